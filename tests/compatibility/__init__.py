@@ -1,0 +1,1 @@
+"""The two promises: programs of every release keep working, and their data keeps opening."""

@@ -1,0 +1,44 @@
+"""The real code of earlier releases, taken from the history of this repository."""
+
+from __future__ import annotations
+
+import atexit
+import io
+import shutil
+import subprocess
+import tempfile
+import zipfile
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.support import processes
+
+RELEASES = {
+    "4.0.0": "2a09397",
+    "5.0.0": "111e4fc",
+}
+
+
+@cache
+def checkout(release: str) -> Path:
+    """A directory that holds the package `ddb` of `release`. Skips the test if there is no history to take it from."""
+    if shutil.which("git") is None:
+        pytest.skip(f"git is not installed, so the code of {release} can't be taken from the history")
+    command = ["git", "-C", str(processes.REPOSITORY), "archive", "--format=zip", RELEASES[release], "ddb"]
+    archive = subprocess.run(command, capture_output=True)
+    if archive.returncode != 0:
+        cause = archive.stderr.decode(errors="replace").strip().splitlines()[0]
+        pytest.skip(f"the code of {release} needs a clone with the whole history ({cause})")
+    directory = Path(tempfile.mkdtemp(prefix=f"ddb-{release}-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(directory)
+    return directory
+
+
+def environment(release: str, **extra: str) -> dict[str, str]:
+    """The environment in which `python -m ddb` and `import ddb` mean `release`, whatever the current directory is."""
+    variables = processes.environment(PYTHONPATH=str(checkout(release)), PYTHONSAFEPATH="1", **extra)
+    del variables["PYTHONPYCACHEPREFIX"]  # the bytecode goes away with the directory
+    return variables
