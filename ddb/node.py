@@ -76,6 +76,7 @@ from ddb.storage.checkpoints import Checkpoints
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.disk_space import DiskSpace
 from ddb.storage.log import Log
+from ddb.storage.migration import migrate
 from ddb.storage.snapshot_transfer import SnapshotTransfer
 from ddb.store import Store
 
@@ -688,6 +689,7 @@ def main(arguments: list[str] | None = None) -> int:
             raise unsecured("node", arguments, NOT_SECURED.format(settings.host), "--join CODE")
         if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
             log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
+        migrate(settings.data_dir)
         while True:
             try:
                 node = Node(settings)

@@ -31,6 +31,7 @@ from ddb.storage import sqlite_snapshot
 from ddb.storage.data_directory import RESTORING, DataDirectory
 from ddb.storage.disk import Disk, fsync_directory, write_all
 from ddb.storage.log import Log
+from ddb.storage.migration import migrate
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
 from ddb.wire import parse_address
@@ -40,15 +41,26 @@ RIGHT_US: Final = 1_700_000_000_000_000  # no clock that is right says less
 
 
 class OwnersDisk(Disk):
-    """Gives the files that root opens to the owner of their directory, who runs the node."""
+    """Gives the files and folders that root makes to the owner of their directory, who runs the node."""
 
     def open(self, path: Path) -> int:
         """Open `path`, as `Disk.open` does."""
         handle = super().open(path)
-        if os.geteuid() == 0:
-            owner = path.parent.stat()
-            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        _give_to_owner(path)
         return handle
+
+    def make_directory(self, path: Path) -> None:
+        """Make `path`, as `Disk.make_directory` does."""
+        is_new = not path.exists()
+        super().make_directory(path)
+        if is_new:
+            _give_to_owner(path)
+
+
+def _give_to_owner(path: Path) -> None:
+    if os.geteuid() == 0:
+        owner = path.parent.stat()
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
@@ -100,6 +112,7 @@ class Recovery:
         disk = disk or OwnersDisk()
         if not disk.exists(directory / "identity.json"):
             raise StartupError(f"{directory} holds no data of a cluster.")
+        migrate(directory, disk)
         self._data = DataDirectory(directory, disk=disk)
         try:
             if self._data.identity.cluster is None:

@@ -11,6 +11,7 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
     ["once", CLIENT, SEQ, COMMAND]                    any write of a session but those that open or close one
     ["user_add", NAME, HASH OF THE TOKEN, ALLOW]      ["user_allow", NAME, ALLOW]     ["user_remove", NAME]
     ["as", USER, COMMAND]                             any write of the user with this id
+    ["outcome", [PUT or DELETE, …], REPLY]            what a command did under older rules; only a migration writes it
 
     OPTIONS:   {"if": [CONDITION, …]}, {"lease": LEASE}, or both in one
     CONDITION: {"key": KEY, "op": "=", "rev": 12}, or "version", "value" or "exists" in the place of "rev",

@@ -104,6 +104,7 @@ class StateMachine:
             "user_add": self._user_add,
             "user_allow": self._user_allow,
             "user_remove": self._user_remove,
+            "outcome": self._outcome,
             "noop": lambda rev, _: b'{"ok":true,"rev":%d}' % rev,
         }
         self._known = READS.union(self._apply_by_op)
@@ -341,6 +342,12 @@ class StateMachine:
     def _batch(self, rev: int, command: Command) -> bytes:
         self._run(command[1], rev, 0)
         return b'{"ok":true,"rev":%d}' % rev
+
+    def _outcome(self, rev: int, command: Command) -> bytes:
+        """Do the writes, and give the reply, that were decided before the entry came into this log."""
+        _, writes, reply = command
+        self._run(writes, rev, 0)
+        return str(reply).encode()
 
     def _txn(self, rev: int, command: Command) -> bytes:
         _, conditions, then, otherwise = command

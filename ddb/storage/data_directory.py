@@ -8,6 +8,7 @@
     ballast         room for the time when the disk is full (disk_space.py)
     backup.json     which revision was last backed up from here, and when (operations/backup_copy.py)
     set-aside-…/    old data that the cluster does without, and why.txt; nothing reads it any more
+    migration-…/    new files for the data of an old version, until they take its place (migration.py)
     lock            locked while a process uses the directory
 
 The node's id is made with the directory. So a node whose disk was wiped is a new member, and has no right to the old
@@ -131,7 +132,7 @@ class DataDirectory:
     def save(self, identity: Identity) -> None:
         """Make `identity` the directory's, durably."""
         try:
-            replace_durably(self._disk, self.path / "identity.json", _text(identity))
+            replace_durably(self._disk, self.path / "identity.json", encode_identity(identity))
         except OSError as error:
             if error.errno in NO_ROOM and self.ballast.give():
                 self.save(identity)
@@ -165,7 +166,7 @@ class DataDirectory:
         old = self.identity
         self._disk.make_directory(folder)
         replace_durably(self._disk, folder / "why.txt", f"{why}\n".encode())
-        replace_durably(self._disk, folder / "identity.json", _text(old))
+        replace_durably(self._disk, folder / "identity.json", encode_identity(old))
         starts = old.starts if id == old.id else ()
         self.save(Identity(id, old.cluster, starts=starts, seen=old.seen, aside=folder.name))
         self._move_aside(folder.name)
@@ -193,7 +194,8 @@ class DataDirectory:
             self._lock = None
 
 
-def _text(identity: Identity) -> bytes:
+def encode_identity(identity: Identity) -> bytes:
+    """The content of identity.json."""
     said = {"format": FORMAT, **asdict(identity)}
     return json.dumps({**said, "checksum": _checksum(said)}, indent=1).encode()
 
@@ -250,8 +252,8 @@ def _read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identit
         format = said.pop("format", None)
         if format != FORMAT:
             raise StartupError(
-                f"{file} has format {format}, but this version reads only {FORMAT}. Start the version that wrote it, "
-                "save the data with `ddb export`, and load it with `ddb import` into a node with an empty directory."
+                f"{file} has format {format}, but this version reads only {FORMAT}. Start a node there with the "
+                "version that wrote it, or a later one."
             )
         if not is_whole:
             raise ValueError("its checksum is wrong")

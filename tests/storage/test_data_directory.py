@@ -132,7 +132,7 @@ def test_a_first_start_that_found_no_room_can_be_repeated(tmp_path: Path) -> Non
 
 def test_data_of_another_version_are_refused_with_a_way_to_keep_them(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_text('{"format": 99, "id": "a"}')
-    with pytest.raises(StartupError, match=r"has format 99.*`ddb export`"):
+    with pytest.raises(StartupError, match=r"has format 99.*the version that wrote it"):
         DataDirectory(tmp_path)
 
 

@@ -6,6 +6,7 @@ import atexit
 import io
 import shutil
 import subprocess
+import sys
 import tempfile
 import zipfile
 from functools import cache
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import processes
+from tests.support.harness import Server
 
 RELEASES = {
     "4.0.0": "2a09397",
@@ -42,3 +44,17 @@ def environment(release: str, **extra: str) -> dict[str, str]:
     variables = processes.environment(PYTHONPATH=str(checkout(release)), PYTHONSAFEPATH="1", **extra)
     del variables["PYTHONPYCACHEPREFIX"]  # the bytecode goes away with the directory
     return variables
+
+
+def install(release: str | None, *servers: Server) -> None:
+    """From their next start on, `servers` run `release`, or today's code if that is None."""
+    for server in servers:
+        server.environment = environment(release) if release else processes.environment()
+
+
+def ddb(release: str, *arguments: object, cwd: Path) -> str:
+    """Run the command line of `release`, which must succeed. Returns its output."""
+    command = [sys.executable, "-m", "ddb", *map(str, arguments)]
+    done = subprocess.run(command, env=environment(release), cwd=cwd, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return done.stdout

@@ -1,0 +1,143 @@
+"""What each release left on disk, as `data/RELEASE.zip`. `python -m tests.compatibility.fixtures RELEASE` makes one.
+
+    registry/, n1/, n2/, n3/    the data directories of a cluster that was killed with SIGKILL
+    answers.json                requests, and what the release replied just before
+    export.jsonl                what `ddb export` wrote
+    backup.db, app.ddb          a backup and a user's credentials, if the release had them; then the cluster is secured
+
+The snapshots of the nodes end at different revisions, and n3 has never written one. So each node has to get another
+part of the data from its log. The keys and certificates in these files protect nothing.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+import zipfile
+from pathlib import Path
+from typing import Any
+
+from ddb.verify.hostile_values import DEEP, KEYS, SCALARS, STRINGS
+from tests.support import releases
+from tests.support.harness import Cluster, NodeServer, wait
+
+DATA = Path(__file__).with_name("data")
+YEAR_S = 365 * 24 * 3600
+FIRST_PORT = 18_049  # below the ports that the system hands out, because an unpacked node dials its old neighbours
+
+Request = dict[str, Any]
+
+
+def unpack(release: str, directory: Path) -> dict[str, Any]:
+    """Put the files of `release` into `directory`. Returns its answers.json."""
+    with zipfile.ZipFile(DATA / f"{release}.zip") as archive:
+        archive.extractall(directory)
+    for path in directory.rglob("*"):
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    return json.loads((directory / "answers.json").read_text(encoding="utf-8"))
+
+
+def answer(node: NodeServer, request: Request) -> Request:
+    """The reply of `node`, without the fields that depend on when it is asked."""
+    reply = node.ask(10.0, **request)
+    for lease in reply.get("leases", ()):
+        lease.pop("remaining", None)
+    passing = {"leader", "rev"} if request["op"] in ("scan", "history", "lease_list") else {"leader"}
+    return {name: value for name, value in reply.items() if name not in passing}
+
+
+def write(node: NodeServer, part: str) -> list[Request]:
+    """Write some of everything under the prefix `part`. Returns the requests that a session keeps a reply to."""
+
+    def ask(**request: Any) -> Request:
+        reply = node.ask(10.0, **request)
+        assert reply["ok"], reply
+        return reply
+
+    for number, value in enumerate([*STRINGS, *SCALARS, DEEP, 'long "\\' * 150, "longer\n" * 700]):
+        ask(op="put", key=f"{part}/{number}/{KEYS[number % len(KEYS)]}", value=value)
+    ask(op="put", key=f"{part}/changed", value="first")
+    ask(op="put", key=f"{part}/changed", value="C:\\temp\\new", **{"if": {"value": "first"}})
+    ask(op="put", key=f"{part}/changed", value="never", **{"if": {"value": "first"}})
+    ask(op="batch", ops=[{"op": "put", "key": f"{part}/batch/{text}", "value": text} for text in STRINGS])
+    ask(op="delete", key=f"{part}/batch/hi")
+    kept, revoked = (ask(op="lease_grant", ttl=YEAR_S)["lease"] for _ in range(2))
+    ask(op="put", key=f"{part}/leased", value=1, lease=kept)
+    ask(op="put", key=f"{part}/revoked", value=1, lease=revoked)
+    ask(op="lease_revoke", lease=revoked)
+    in_session = [
+        {"op": "incr", "key": f"{part}/leased", "by": 10**30},
+        {"op": "put", "key": f"{part}/once", "value": '"once"'},
+        {
+            "op": "txn",
+            "if": {"key": f"{part}/once", "exists": True},
+            "then": [{"op": "get", "key": f"{part}/changed"}, {"op": "incr", "key": f"{part}/counter"}],
+        },
+    ]
+    if part == "b":  # 4.0.0 and 5.0.0 do different things with these
+        ask(op="put", key="b/huge", value=10**150, lease=kept)
+        node.ask(10.0, op="incr", key="b/huge")
+        in_session += [{"op": "incr", "key": "b/huge"}, {"op": "incr", "key": "b/changed"}]
+    client = ask(op="session_open")["client"]
+    requests = [{**request, "client": client, "seq": seq} for seq, request in enumerate(in_session, 1)]
+    for request in requests:
+        node.ask(10.0, **request)
+    return requests
+
+
+def make(release: str, directory: Path) -> None:
+    """Have the real `release` write its files into `directory`."""
+    is_secured = release != "4.0.0"
+    cluster = Cluster(directory, 3, secure=is_secured)
+    assert cluster.registry
+    for port, server in enumerate([cluster.registry, *cluster.nodes], FIRST_PORT):
+        server.address = f"127.0.0.1:{port}"
+    releases.install(release, *cluster.servers)
+    with cluster:
+        n1, n2, _ = cluster.nodes
+        requests = []
+        for part, node in (("a", n1), ("b", n2)):
+            requests += write(cluster.leader(), part)
+            cluster.wait_equal()
+            assert node.ask(10.0, op="snapshot")["ok"]
+        assert n1.ask(10.0, op="transfer", to="n2" if cluster.leader() is n1 else "n1")["ok"]
+        requests += write(cluster.leader(), "c")
+
+        admin = ["--credentials", "registry/admin.ddb"] if is_secured else []
+        at = ["--server", n2.address, *admin]
+        if is_secured:
+            releases.ddb(release, "user", "add", "app", "--allow", "a/:r", "--allow", "app/:rw", *at, cwd=directory)
+            releases.ddb(release, "backup", "backup.db", *at, cwd=directory)
+        releases.ddb(release, "export", "export.jsonl", *at, cwd=directory)
+
+        changed = n1.ask(op="get", key="a/changed")
+        requests += [
+            {"op": "scan"},
+            {"op": "history", "limit": 1000},
+            {"op": "get", "key": "a/changed", "rev": changed["created"]},
+            {"op": "lease_list"},
+            *({"op": "lease_list", "lease": one["lease"]} for one in n1.ask(op="lease_list")["leases"]),
+        ]
+        replies = [[request, answer(n1, request)] for request in requests]
+        last = cluster.wait_equal()
+        wait(lambda: all(status["log"]["persisted"] == last for status in cluster.statuses().values()))
+        answers = {"replies": replies, "statuses": cluster.statuses()}
+        for server in cluster.servers:  # all at once, so that nobody is elected meanwhile
+            server.stop_signal()
+    (directory / "answers.json").write_text(json.dumps(answers, indent=1), encoding="utf-8")
+
+
+def main(release: str) -> None:
+    """Write `data/RELEASE.zip`. The file of a release is never made again: it stands for the data that people have."""
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        make(release, directory)
+        with zipfile.ZipFile(DATA / f"{release}.zip", "x", zipfile.ZIP_DEFLATED) as archive:
+            for path in sorted(directory.rglob("*")):
+                if path.is_file() and path.suffix != ".out" and path.name != "ballast":
+                    archive.write(path, path.relative_to(directory))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

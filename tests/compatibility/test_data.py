@@ -1,0 +1,113 @@
+"""The files that each release wrote open whole: data directories, exports, backups and credentials (fixtures.py)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ddb
+from tests.compatibility.fixtures import DATA, answer, unpack
+from tests.support import processes
+from tests.support.harness import Cluster, NodeServer, wait
+from tests.support.releases import RELEASES
+
+WITH_CREDENTIALS = [release for release in RELEASES if release != "4.0.0"]
+
+
+def cluster_on(directory: Path) -> Cluster:
+    """The cluster whose data directories are in `directory`."""
+    return Cluster(directory, 3, secure=(directory / "registry" / "authority.pem").exists(), expect=None)
+
+
+def recorded(answers: dict[str, Any], op: str) -> dict[str, Any]:
+    return next(reply for request, reply in answers["replies"] if request["op"] == op)
+
+
+def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
+    """Reads first, because a repeated write of a session takes a revision."""
+    for request, reply in sorted(answers["replies"], key=lambda pair: "client" in pair[0]):
+        today = answer(node, request)
+        assert {name: today.get(name) for name in reply} == reply, (node.name, request)
+
+
+def test_every_release_has_its_files() -> None:
+    assert {path.stem for path in DATA.iterdir()} == RELEASES.keys()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_members(
+    release: str, tmp_path: Path
+) -> None:
+    answers = unpack(release, tmp_path)
+    with cluster_on(tmp_path) as cluster:
+        cluster.wait_equal()
+        for node in cluster.nodes:
+            before, now = answers["statuses"][node.name], node.status()
+            for field in ("id", "cluster", "keys", "sessions", "leases", "digest"):
+                assert now[field] == before[field], (node.name, field)
+            assert [(m["id"], m["role"]) for m in now["members"]] == [(m["id"], m["role"]) for m in before["members"]]
+            assert now["term"] > before["term"]
+            assert now["snapshot"] == before["snapshot"], "no node needed the data of another"
+        assert cluster.registry and cluster.registry.ask(op="status")["cluster"] == before["cluster"]
+        for node in cluster.nodes:
+            assert_same_answers(node, answers)
+
+        newcomer = cluster.new_node()
+        newcomer.start()
+        cluster.wait_ready()
+        assert_same_answers(newcomer, answers)
+
+        written = cluster.leader().ask(op="incr", key="c/counter")
+        assert (written["value"], written["version"]) == (2, 2)
+        assert written["rev"] > before["log"]["last"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_data_of_one_node_recover_a_cluster(release: str, tmp_path: Path) -> None:
+    answers = unpack(release, tmp_path)
+    done = processes.run("ddb.cli.main", "recover", "--data-dir", tmp_path / "n1", "--yes")
+    assert done.returncode == 0, done.stderr
+    cluster = Cluster(tmp_path, 1, registry=False)
+    cluster.nodes[0].is_secured = release in WITH_CREDENTIALS
+    with cluster:
+        assert answer(cluster.nodes[0], {"op": "scan"}) == recorded(answers, "scan")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_export_is_imported(release: str, tmp_path: Path) -> None:
+    answers = unpack(release, tmp_path)
+    (tmp_path / "empty").mkdir()
+    with Cluster(tmp_path / "empty", 1, registry=False) as cluster:
+        done = processes.ddb(cluster.addresses, "import", str(tmp_path / "export.jsonl"))
+        assert done.returncode == 0, done.stderr
+        imported = cluster.nodes[0].ask(op="scan")["items"]
+    expected = recorded(answers, "scan")["items"]
+    assert [(item["key"], item["value"]) for item in imported] == [(item["key"], item["value"]) for item in expected]
+
+
+@pytest.mark.parametrize("release", WITH_CREDENTIALS)
+def test_a_backup_is_restored(release: str, tmp_path: Path) -> None:
+    answers = unpack(release, tmp_path)
+    (tmp_path / "restored").mkdir()
+    cluster = Cluster(tmp_path / "restored", 1, registry=False)
+    (node,) = cluster.nodes
+    done = processes.run("ddb.cli.main", "restore", tmp_path / "backup.db", "--data-dir", node.directory)
+    assert done.returncode == 0, done.stderr
+    with cluster:
+        for op in ("scan", "lease_list"):
+            assert answer(node, {"op": op}) == recorded(answers, op)
+
+
+@pytest.mark.parametrize("release", WITH_CREDENTIALS)
+def test_credentials_keep_their_rights(release: str, tmp_path: Path) -> None:
+    unpack(release, tmp_path)
+    with cluster_on(tmp_path) as cluster:
+        wait(lambda: cluster.nodes[0].ask(op="ready")["ok"], what="the log is applied")
+        app = cluster.client(credentials=tmp_path / "app.ddb")
+        assert app["a/changed"] == "C:\\temp\\new"
+        assert app.put("app/1", 1).version == 1
+        with pytest.raises(ddb.Forbidden):
+            app.put("a/changed", 1)
+        assert cluster.client(credentials=tmp_path / "registry" / "admin.ddb").put("a/changed", 1).version == 3

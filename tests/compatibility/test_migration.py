@@ -1,0 +1,393 @@
+"""The migration of a data directory of 4.0.0: interrupted, without room, with damaged files, and with what 4.0.0 did
+otherwise than today's version. test_data.py starts whole clusters on such directories."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import json
+import os
+import re
+import shutil
+import sqlite3
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ddb.codec import decode_batch
+from ddb.errors import StartupError
+from ddb.messages import HardState
+from ddb.state.kv import StateMachine
+from ddb.storage import log_record
+from ddb.storage.data_directory import DataDirectory
+from ddb.storage.disk import Disk
+from ddb.storage.log import Log
+from ddb.storage.migration import OLD, WORK, migrate
+from ddb.store import Store
+from ddb.verify.hostile_values import STRINGS
+from tests.compatibility.fixtures import answer, unpack
+from tests.support import releases
+from tests.support.harness import Cluster, NodeServer, wait
+
+SEGMENT = "log/00000001.log"
+
+
+@pytest.fixture
+def before(tmp_path: Path) -> dict[str, Any]:
+    """The status of n1 under 4.0.0. Its files are in `tmp_path`."""
+    return unpack("4.0.0", tmp_path)["statuses"]["n1"]
+
+
+@pytest.fixture
+def data(tmp_path: Path, before: dict[str, Any]) -> Path:
+    """The data directory of n1, which has a snapshot and a log behind it."""
+    return tmp_path / "n1"
+
+
+def old_files(directory: Path) -> dict[str, bytes]:
+    return {name: (directory / name).read_bytes() for name in ("identity.json", SEGMENT, "state.db")}
+
+
+def opened(directory: Path) -> tuple[HardState, int, str]:
+    """The term and vote in a migrated directory, its last index, and the digest there."""
+    with (
+        closing(DataDirectory(directory, Interrupting())) as data,
+        Log(data.log_path) as log,
+        Store.open(data.store_path) as store,
+    ):
+        machine = StateMachine(store, store.meta.applied)
+        for batch in log.batches:
+            machine.apply_batch(decode_batch(log.read(batch.first)))
+        return log.hard_state, machine.applied, f"{store.digest:016x}"
+
+
+def assert_migrated(directory: Path, before: dict[str, Any], files: dict[str, bytes]) -> None:
+    term, vote = re.findall(rb'\{"term":(\d+),"vote":"([^"]+)"', files[SEGMENT])[-1]
+    assert opened(directory) == (HardState(int(term), vote.decode()), before["log"]["last"], before["digest"])
+    assert old_files(directory / OLD) == files
+    assert not (directory / WORK).exists()
+
+
+def append(directory: Path, *records: dict[str, Any]) -> None:
+    """Add a group of records to the old log."""
+    content = (directory / SEGMENT).read_bytes().rstrip(b"\n") + b"\n"
+    payloads = [json.dumps(record, separators=(",", ":")).encode() for record in records]
+    (directory / SEGMENT).write_bytes(content + b"".join(log_record.encode_group(payloads, len(content))))
+
+
+def batch(index: int, term: int, key: str) -> dict[str, Any]:
+    return {"first": index, "last": index, "term": term, "at": 1, "entries": [["put", key, 1]]}
+
+
+# --- interruptions ------------------------------------------------------------------------------------------------
+
+
+class Interrupting(Disk):
+    """Calls `interrupt(method)` before each call that changes something. It syncs nothing, which is quicker, and makes no
+    difference unless the power fails."""
+
+    def __init__(self, interrupt: Callable[[str], object] = lambda method: None) -> None:
+        def call(name: str, *arguments: Any) -> Any:
+            interrupt(name)
+            return None if "sync" in name else getattr(Disk, name)(self, *arguments)
+
+        for name in ("make_directory", "open", "pwrite", "truncate", "rename", "remove", "fdatasync", "fsync_dir"):
+            setattr(self, name, partial(call, name))
+
+
+def assert_old_or_new(directory: Path, files: dict[str, bytes]) -> bool:
+    """Returns whether `directory` is still one of 4.0.0. Then its files are as they were."""
+    is_old = "format" not in json.loads((directory / "identity.json").read_bytes())
+    if is_old:
+        assert old_files(directory) == files
+    return is_old
+
+
+def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(data: Path, before: dict[str, Any]) -> None:
+    """A copy that is made between two steps is what SIGKILL would leave there."""
+    files, copies = old_files(data), {}
+
+    def copy(method: str) -> None:
+        content = frozenset((path, path.is_dir() or path.read_bytes()) for path in data.rglob("*"))
+        if content not in copies:
+            copies[content] = shutil.copytree(data, data.with_name(f"crashed{len(copies)}"))
+
+    migrate(data, Interrupting(copy))
+    are_old = [assert_old_or_new(crashed, files) for crashed in copies.values()]
+    assert are_old == sorted(are_old, reverse=True) and set(are_old) == {True, False}
+    for crashed in copies.values():
+        migrate(crashed, Interrupting())
+        assert_migrated(crashed, before, files)
+
+
+def test_a_disk_that_is_full_from_any_step_on_loses_nothing(data: Path, before: dict[str, Any]) -> None:
+    def fill(steps: Iterator[int], method: str) -> None:
+        if method in ("make_directory", "pwrite", "rename") and next(steps) <= 0:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    files = old_files(data)
+    for step in itertools.count():
+        directory = shutil.copytree(data, data.with_name(f"full{step}"))
+        try:
+            migrate(directory, Interrupting(partial(fill, itertools.count(step, -1))))
+            break
+        except StartupError as error:
+            assert re.search("disk is full|No space left", error.message)
+        if assert_old_or_new(directory, files):
+            assert not (directory / WORK).exists(), "the space is free again"
+        else:
+            migrate(directory, Interrupting())
+            assert_migrated(directory, before, files)
+    assert step > 10
+    assert_migrated(directory, before, files)
+
+
+def test_a_real_file_system_with_less_and_less_room_loses_nothing(data: Path, before: dict[str, Any]) -> None:
+    """SQLite writes past `Disk`, so only this reaches its failures."""
+    small = data.with_name("small")
+    small.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", small]
+    if not shutil.which("mount") or subprocess.run(mount, capture_output=True).returncode:
+        pytest.skip("a small file system can't be mounted here: that needs root on Linux")
+    try:
+        files, directory = old_files(data), shutil.copytree(data, small / "n1")
+        for free_kib in itertools.count(0, 8):
+            (small / "filler").write_bytes(b"")
+            (small / "filler").write_bytes(bytes(shutil.disk_usage(small).free - (free_kib << 10)))
+            try:
+                migrate(directory)
+                break
+            except StartupError as error:
+                assert "The disk is full" in error.message
+                assert assert_old_or_new(directory, files)
+        assert free_kib > 0
+        (small / "filler").unlink()
+        assert_migrated(directory, before, files)
+    finally:
+        subprocess.run(["umount", "-l", small], check=True)
+
+
+def test_a_directory_in_use_is_left_alone(data: Path) -> None:
+    files, disk = old_files(data), Disk()
+    lock = disk.lock(data / "lock")
+    with pytest.raises(StartupError, match="in use by another process"):
+        migrate(data)
+    disk.close(lock)
+    assert old_files(data) == files
+
+
+def test_going_back_and_migrating_again_keeps_both_old_copies(data: Path, before: dict[str, Any]) -> None:
+    files = old_files(data)
+    migrate(data)
+    shutil.rmtree(data / "log")
+    shutil.copytree(data / OLD, data, dirs_exist_ok=True)
+    migrate(data)
+    assert_migrated(data, before, files)
+    assert old_files(data / f"{OLD}-1") == files
+
+
+# --- the old log --------------------------------------------------------------------------------------------------
+
+
+def keys_in_log(directory: Path, after: int) -> list[str]:
+    with Log(directory / "log") as log:
+        return [json.loads(log.read(one.first))["entries"][0][1] for one in log.batches if one.first > after]
+
+
+def test_entries_that_a_later_leader_overruled_stay_void(data: Path, before: dict[str, Any]) -> None:
+    last, term = before["log"]["last"], before["term"]
+    append(data, batch(last + 1, term, "kept"), batch(last + 2, term, "void"))
+    append(data, {"term": term + 1, "vote": "n9", "doubt": False}, {"cut": {"index": last + 1, "term": term}})
+    append(data, batch(last + 2, term + 1, "instead"))
+    migrate(data)
+    assert keys_in_log(data, last) == ["kept", "instead"]
+    assert opened(data)[0] == HardState(term + 1, "n9")
+
+
+@pytest.mark.parametrize("is_reset", [True, False])
+def test_a_snapshot_from_the_leader_replaces_the_log(data: Path, tmp_path: Path, is_reset: bool) -> None:
+    """Also if the node died before it could write the `reset`."""
+    shutil.copy(tmp_path / "n2" / "state.db", data / "state.db")
+    with closing(sqlite3.connect(data / "state.db")) as snapshot:
+        meta = dict(snapshot.execute("SELECT name, value FROM meta"))
+    applied, term = int(meta["applied"]), int(meta["term"])
+    content = (data / SEGMENT).read_bytes()
+    (data / SEGMENT).write_bytes(content[: content.rindex(b"\n", 0, content.index(b'{"first":20,')) + 1])
+    if is_reset:
+        append(data, {"reset": {"index": applied, "term": term}}, batch(applied + 1, term, "next"))
+    migrate(data)
+    assert keys_in_log(data, 0) == ["next"] * is_reset
+    assert opened(data)[1] == applied + is_reset
+
+
+def test_a_write_that_a_crash_tore_is_dropped(data: Path, before: dict[str, Any]) -> None:
+    append(data, batch(before["log"]["last"] + 1, before["term"], "torn"))
+    (data / SEGMENT).write_bytes((data / SEGMENT).read_bytes()[:-9] + b"\n" * 100)
+    files = old_files(data)
+    migrate(data)
+    assert_migrated(data, before, files)
+
+
+def change_log(data: Path) -> None:
+    (data / SEGMENT).write_bytes((data / SEGMENT).read_bytes().replace(b'"b/changed"', b'"b/chonged"', 1))
+
+
+def leave_in_doubt(data: Path) -> None:
+    append(data, {"term": 9, "vote": None, "doubt": True})
+    (data / f"{SEGMENT}.damaged").touch()
+
+
+def execute(sql: str) -> Callable[[Path], None]:
+    def change(data: Path) -> None:
+        with closing(sqlite3.connect(data / "state.db", isolation_level=None)) as snapshot:
+            assert snapshot.execute(sql).rowcount
+
+    return change
+
+
+DAMAGE = {
+    "no valid record begins here": change_log,
+    "no leader has replaced what it lost": leave_in_doubt,
+    "is missing": lambda data: shutil.rmtree(data / "log"),
+    "row of 'a/once' is not what was written": execute("UPDATE kv SET value = '1' WHERE key = 'a/once'"),
+    "its rows are not the": execute("DELETE FROM kv WHERE key = 'a/once'"),
+    "record 'lease/": execute("UPDATE ledger SET value = '1' WHERE name LIKE 'lease/%'"),
+    "what it tells of the revisions": execute("UPDATE history SET changes = changes || '1'"),
+    "its history is not the": execute("DELETE FROM history"),
+    "checksum of its table meta": execute("UPDATE meta SET value = '1' WHERE name = 'applied'"),
+    "not a database": lambda data: (data / "state.db").write_bytes(b"x" * 4096),
+}
+
+
+@pytest.mark.parametrize("cause", DAMAGE)
+def test_damaged_data_is_refused_and_stays_as_it_is(data: Path, cause: str) -> None:
+    def files() -> dict[Path, bytes]:
+        return {p: p.read_bytes() for p in data.rglob("*") if p.is_file() and not p.name.endswith(("-wal", "-shm"))}
+
+    DAMAGE[cause](data)
+    damaged = files()
+    with pytest.raises(StartupError, match=f"{re.escape(cause)}.* was not migrated.* joins as a new member"):
+        migrate(data)
+    assert files() == damaged
+
+
+# --- with the real 4.0.0 ------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Iterator[NodeServer]:
+    """A node of 4.0.0 that is a database of its own, and not started yet."""
+    cluster = Cluster(tmp_path, 1, registry=False)
+    releases.install("4.0.0", *cluster.nodes)
+    yield cluster.nodes[0]
+    cluster.print_logs()
+    cluster.close()
+
+
+def start(node: NodeServer, release: str | None) -> None:
+    """Kill `node`, and start `release` in its place."""
+    releases.install(release, node)
+    node.restart()
+    wait(lambda: node.ask(op="ready")["ok"], 30, f"{node} serves")
+
+
+def ask(node: NodeServer, **request: Any) -> dict[str, Any]:
+    reply = node.ask(30.0, **request)
+    assert reply["ok"], reply
+    return reply
+
+
+def test_strings_that_4_0_0_damaged_after_a_restart_are_mended(old: NodeServer) -> None:
+    start(old, "4.0.0")
+    for number, text in enumerate(STRINGS):
+        ask(old, op="put", key=f"put/{number}", value=text)
+    ask(old, op="batch", ops=[{"op": "put", "key": f"batch/{n}", "value": text} for n, text in enumerate(STRINGS)])
+    client = ask(old, op="session_open")["client"]
+    ask(old, op="batch", ops=[{"op": "put", "key": "once", "value": "a\\tb"}], client=client, seq=1)
+    then, otherwise = ([{"op": "put", "key": "txn", "value": text}] for text in ("a\tb", "a\\tb"))
+    ask(old, op="txn", then=then, **{"else": otherwise})
+    questions = [{"op": "scan"}, {"op": "history"}]
+    right = [answer(old, question) for question in questions]
+    start(old, "4.0.0")
+    assert ask(old, op="get", key="put/4")["value"] == "C:\temp\new"
+    ask(old, op="snapshot")
+
+    start(old, None)
+    assert [answer(old, question) for question in questions] == right
+
+
+def test_broken_json_is_mended_also_without_the_log_and_ambiguous_history_is_dropped(old: NodeServer) -> None:
+    start(old, "4.0.0")
+    values = {"quotes": 'say "hi"', "lines": 'a\n7 0 "b"', "plain": "plain"}
+    for key, value in values.items():
+        ask(old, op="put", key=key, value=value)
+    start(old, "4.0.0")
+    applied, term = ask(old, op="snapshot")["rev"], old.status()["term"]
+    old.kill()
+    append(old.directory, {"reset": {"index": applied, "term": term}})
+
+    start(old, None)
+    assert {item["key"]: item["value"] for item in ask(old, op="scan")["items"]} == values
+    assert f"is ambiguous up to revision {applied - 1}" in old.log
+    assert old.status()["history"]["oldest"] == applied
+
+
+def test_writes_beyond_todays_limits_stay_done(old: NodeServer) -> None:
+    start(old, "4.0.0")
+    lease = ask(old, op="lease_grant", ttl=3600)["lease"]
+    for part in range(3):
+        ask(old, op="batch", ops=[{"op": "put", "key": f"k/{part}/{n}", "value": n} for n in range(7000)])
+    then = [
+        {"op": "count", "prefix": "k/"},
+        {"op": "put", "key": "counted", "value": '"yes"', "lease": lease},
+        {"op": "delete", "key": "k/0/0"},
+    ]
+    in_session = {"op": "txn", "then": then, "client": ask(old, op="session_open")["client"], "seq": 1}
+    reply = answer(old, in_session)
+    assert reply["results"][0]["count"] == 21_000
+    ask(old, op="txn", then=[{"op": "scan", "prefix": "k/", "limit": 5000}, {"op": "incr", "key": "scanned"}])
+    digest = old.status()["digest"]
+
+    for _ in ("migrates", "reads the new log"):
+        start(old, None)
+        assert old.status()["digest"] == digest
+    assert answer(old, in_session) == reply
+    assert ask(old, op="get", key="scanned")["value"] == 1
+    assert ask(old, op="lease_list", lease=lease)["leases"][0]["attached"] == ["counted"]
+    assert old.ask(op="outcome", writes=[])["error"] == "bad_request", "no client may send one"
+
+
+def test_a_log_of_several_segments_is_read_whole_and_none_may_be_missing(old: NodeServer, tmp_path: Path) -> None:
+    start(old, "4.0.0")
+    for number in range(40):
+        ask(old, op="put", key=f"k{number % 3}", value=f"{number}".ljust(1 << 20, "x"))
+    digest = old.status()["digest"]
+    old.kill()
+    with_gap = shutil.copytree(old.directory, tmp_path / "gap")
+    (with_gap / "log" / "00000002.log").unlink()
+    with pytest.raises(StartupError, match=r"00000003\.log, byte 0: it follows"):
+        migrate(with_gap)
+
+    start(old, None)
+    assert old.status()["digest"] == digest
+
+
+def test_4_0_0_opens_the_files_that_were_set_aside_and_5_0_0_the_new_ones(old: NodeServer) -> None:
+    start(old, "4.0.0")
+    ask(old, op="put", key="city", value="Oslo")
+    start(old, None)
+    ask(old, op="put", key="city", value="Rome")
+    start(old, "5.0.0")
+    assert ask(old, op="get", key="city")["value"] == "Rome"
+    old.kill()
+    releases.install("4.0.0", old)
+    old.spawn()
+    assert old.wait_ended() == 1, "it must not take the new files for its own"
+    old.directory /= OLD
+    start(old, "4.0.0")
+    assert ask(old, op="get", key="city")["value"] == "Oslo"
