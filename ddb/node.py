@@ -276,7 +276,7 @@ class Node:
             wanted |= self._contacts.keys()
         if not raft.config.members:  # this node has set its old data aside, and these can take it in again
             wanted |= self.data.identity.seen.keys()
-        self.peers.keep(wanted)
+        self.peers.keep(wanted - self.admission.too_old().keys())
 
     @property
     def may_have_company(self) -> bool:

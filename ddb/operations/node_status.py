@@ -109,6 +109,7 @@ def warnings(node: Node) -> list[str]:
     """Tell the people who run `node` what is wrong, and what to do."""
     replica = node.replica
     found = [why for why in (node.discovery and node.discovery.warning, node.checkpoints.failure) if why]
+    found += node.admission.too_old().values()
     refusals = node.peers.refusals()
     if not replica.raft.config.members:  # this node has not joined yet
         found += dict.fromkeys(str(reply.get("message")) for reply in refusals.values())

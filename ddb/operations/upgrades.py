@@ -7,6 +7,8 @@ member knows the new one. From then on, older versions can't take part.
 
 If you add something that an older version would not understand, raise the last of LEVELS, and use it only from that
 `Configuration.level` on.
+
+Version 4.0.0 is from before the levels, and its nodes can't work with later ones. They are upgraded together.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from ddb import __version__
 from ddb.errors import BadRequest
 from ddb.messages import Configuration
 
@@ -22,9 +25,22 @@ LEVELS: Final = (1, 1)
 """The first and the last level that this version knows."""
 
 
+def is_without_levels(introduction: Mapping[str, Any]) -> bool:
+    """Whether a node of version 4.0.0 introduces itself."""
+    return "levels" not in introduction
+
+
+def mixed_cluster(old_node: str) -> str:
+    """The sentence that refuses a node of version 4.0.0."""
+    return (
+        f"Node {old_node} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}: stop all nodes of 4.0.0, "
+        "and start them with the new version."
+    )
+
+
 def levels_of(introduction: Mapping[str, Any]) -> tuple[int, int]:
     """The first and the last level that another node knows. Raises BadRequest if it says something else."""
-    match introduction.get("levels", [1, 1]):
+    match introduction.get("levels"):
         case [int(first), int(last)]:
             return first, last
     raise BadRequest("A node introduces itself with the first and the last of the `levels` that it knows.")

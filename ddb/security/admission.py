@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from ddb import wire
 from ddb.errors import (
@@ -59,6 +59,7 @@ PATIENCE_S: Final = PEER_TIMEOUT_S + 5.0
 ALONE_S: Final = 1.0  # for so long, the only voter of a cluster waits at its start for others that know better
 COPY_REMEMBERED_S: Final = 300.0  # for so long, a start stays refused that wanted the place of a running member
 COPIES_MAX: Final = 100  # such starts that are remembered
+TOO_OLD_S: Final = 2.0  # a node of version 4.0.0 counts as gone when it has not introduced itself for so long
 REMOVED: Final = "The node was removed from the cluster."
 
 
@@ -76,6 +77,7 @@ class Admission:
         self._has_taken_part = False  # since the start
         self._removed: dict[str, Sequence[str]] = {}  # by voter: whom it knows to be removed
         self._copies: dict[str, tuple[str, float]] = {}  # by refused start: whose data it has, and when it was refused
+        self._too_old: dict[str, tuple[str, float]] = {}  # by id: why a node of 4.0.0 was last refused, and when
         if node.data.identity.missing is not None:
             self._outdated(node.data.identity.missing, dispensable=False)
 
@@ -139,8 +141,29 @@ class Admission:
         if node.is_secured and node.discovery is not None and "former" in (node.data.identity.founding or ()):
             # Its data may be older than the removal of a machine, and only the registry knows of that.
             raise ShuttingDown(f"Node {node.name!r} takes nobody until the registry serves its new cluster.")
-        upgrades.check(request["name"], upgrades.levels_of(request), raft.config_at(raft.commit))
         wire.parse_address(request["address"])
+        if upgrades.is_without_levels(request):
+            self._refuse_too_old(request)
+        self._too_old.pop(request["id"], None)
+        upgrades.check(request["name"], upgrades.levels_of(request), raft.config_at(raft.commit))
+
+    def _refuse_too_old(self, request: dict[str, Any]) -> NoReturn:
+        """Refuse a node of version 4.0.0. It does not refuse this one in turn, so this one must stop speaking to it."""
+        node, id = self._node, request["id"]
+        why = upgrades.mixed_cluster(f"{request['name'][:100]!r} at {request['address'][:300]}")
+        known = self.too_old()
+        if id not in node.peers.introduced() and (id in known or len(known) < COPIES_MAX):
+            self._too_old[id] = why, node.now()
+            if id not in known:
+                log.error("%s", why)
+                node.disconnected(id)
+        raise BadRequest(why)
+
+    def too_old(self) -> dict[str, str]:
+        """The nodes of version 4.0.0 that try to connect, by id, each with the sentence that refuses it."""
+        now = self._node.now()
+        self._too_old = {id: (why, at) for id, (why, at) in self._too_old.items() if now - at < TOO_OLD_S}
+        return {id: why for id, (why, _) in self._too_old.items()}
 
     def _is_vouched_for(self, id: str) -> bool:
         """Whether the registry, or a majority of the voters, knows nothing of a removal of the node `id`.

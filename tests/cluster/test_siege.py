@@ -581,6 +581,7 @@ def introduction(node: NodeServer) -> dict[str, Any]:
     return {
         "op": "peer",
         "version": 1,
+        "levels": [1, 1],
         "to": status["id"],
         "cluster": status["cluster"],
         "id": "stranger",

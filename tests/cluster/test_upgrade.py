@@ -1,21 +1,159 @@
-"""A cluster is upgraded node by node, and can go back until `ddb upgrade`.
+"""Upgrades, with the real code of earlier releases: node by node from 5.0.0 and back, and all together from 4.0.0.
 
-There is one version so far. So the others are this one with other feature levels.
+No release has a second feature level yet. So the last test gives today's code other levels.
 """
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tests.support.harness import Cluster, NodeServer, wait
+import pytest
+
+from ddb import __version__
+from ddb.verify.hostile_values import marked
+from tests.support import releases
+from tests.support.harness import Cluster, NodeServer, Server, wait
+from tests.support.load import Load, Register
 from tests.support.processes import ddb
 
 OLD, NEXT, LATER = ("1", "1"), ("1", "2"), ("2", "2")
 TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
-def test_versions_work_together_and_go_back_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
+def replace(release: str | None, *servers: Server) -> None:
+    """Stop `servers`, and start them again with the code of `release`, or with today's if that is None."""
+    for server in servers:
+        if server.alive:
+            assert server.term() == 0
+    releases.install(release, *servers)
+    for server in servers:
+        server.spawn()
+    for server in servers:
+        server.wait_listening()
+
+
+def agreed(cluster: Cluster) -> None:
+    """Wait until all nodes have applied the same entries, and make sure that they have the same data then."""
+
+    def states() -> list[tuple[int, str]]:
+        found = [(status["log"]["applied"], status["digest"]) for status in cluster.statuses().values()]
+        return found if len(found) == len(cluster.nodes) and len({applied for applied, _ in found}) == 1 else []
+
+    assert len(set(wait(states, 30, "all nodes have applied the same"))) == 1
+
+
+def lead(cluster: Cluster, node: NodeServer) -> None:
+    wait(lambda: node.ask(op="transfer", to=node.name) and cluster.leader() is node, 30, f"{node} leads")
+
+
+def test_5_0_0_is_upgraded_node_by_node_under_writes_and_can_go_back(cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3, start=False)
+    assert three.registry
+    n1, n2, n3 = three.nodes
+    releases.install("5.0.0", *three.servers)
+    three.start()
+
+    with Load(three, writers=2) as load, Register(three):
+
+        def step(release: str | None, server: Server, leaders: tuple[NodeServer, ...] = ()) -> None:
+            replace(release, server)
+            assert server.ask(op="status")["version"] == (release or __version__)
+            three.wait_ready(30)
+            load.wait_for(5, time.monotonic())
+            for leader in leaders:
+                lead(three, leader)
+                load.wait_for(5, time.monotonic())
+
+        step(None, n1, leaders=(n1, n2))  # today's version leads a majority of the old one, and follows it
+        step(None, n2, leaders=(n3,))
+        step(None, three.registry)
+        step(None, n3)
+        for node in three.nodes:  # so that the old version has to read snapshots of today's, too
+            assert node.ask(10, op="snapshot")["ok"]
+        for server in (n2, three.registry, n3, n1):
+            step("5.0.0", server)
+    agreed(three)
+    load.check(three.nodes)
+
+
+@pytest.mark.parametrize(("sender", "receiver"), [("5.0.0", None), (None, "5.0.0")])
+def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
+    cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
+) -> None:
+    one = cluster(1, start=False, secure=True, retain=0)
+    releases.install(sender, *one.servers)
+    one.start()
+    leader = one.leader()
+    for number in range(20):
+        assert leader.ask(op="put", key=f"k{number}", value=marked("v", number))["ok"]
+    rev = leader.ask(10, op="snapshot")["rev"]
+    wait(lambda: leader.status()["log"]["first"] > 1, what="the log is compacted")
+    newcomer = one.new_node()
+    replace(receiver, newcomer)
+    agreed(one)
+    assert newcomer.status()["snapshot"]["rev"] >= rev
+    assert newcomer.ask(op="scan")["items"] == leader.ask(op="scan")["items"]
+
+
+def test_the_command_line_of_5_0_0_works_with_todays_server(alone: Cluster, tmp_path: Path) -> None:
+    """tests/compatibility/ does the same with the Python clients."""
+
+    def old(*arguments: str) -> str:
+        return releases.ddb("5.0.0", "--server", alone.addresses, *arguments, cwd=tmp_path)
+
+    old("put", "text", TEXT)
+    assert old("get", "text") == TEXT + "\n"
+    assert __version__ in old("status")
+    assert "1 key" in old("backup", "today.db")
+
+
+def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3, start=False)
+    n1, n2, n3 = three.nodes
+    releases.install("4.0.0", *three.servers)
+    three.start()
+
+    def refuses(new: NodeServer, old: NodeServer) -> None:
+        sentence = (
+            f"Node '{old.name}' at {old.address} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}"
+        )
+        wait(lambda: sentence in new.log and sentence in old.log, what=f"both log: {sentence}")
+        wait(lambda: sentence in ddb(new.address, "status").stderr, what=f"status says: {sentence}")
+
+    with Load(three, writers=2) as load:
+        empty = three.new_node()
+        empty.start()
+        refuses(empty, three.leader())
+        assert (empty.status()["cluster"], empty.status()["log"]["last"]) == (None, 0)
+
+        n1.kill()
+        replace(None, n1)
+        refuses(n1, n3)
+        load.wait_for(5, time.monotonic(), 30)  # the old majority goes on
+
+        n2.kill()
+        n3.stop_signal()
+        replace(None, n2)
+        n3.cont()
+        refuses(n2, n3)
+        refuses(n1, n3)
+        load.wait_for(5, time.monotonic(), 30)  # and now the new one
+        last = n3.status()["log"]["last"]
+        load.wait_for(5, time.monotonic(), 30)
+        assert n3.status()["log"]["last"] == last, "no entry of the new version goes into the old log"
+
+        n3.kill()
+        replace(None, n3)
+        three.wait_ready(30)
+    agreed(three)
+    load.check(three.nodes)
+    wait(lambda: not any(status["warnings"] for status in three.statuses().values()), what="no warning is left")
+
+
+def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         n1, n2, n3 = nodes = list(cluster.nodes)
 
