@@ -79,7 +79,7 @@ def migrate(directory: Path, disk: Disk | None = None) -> None:
     except (OSError, ReadOnly) as error:
         origin = error.__cause__ if isinstance(error, ReadOnly) else error
         if getattr(origin, "errno", None) in NO_ROOM or getattr(origin, "sqlite_errorcode", None) in NOT_WRITTEN:
-            cause = "The disk is full, and a migration needs about as much free space as the data takes"
+            cause = "The disk is full, and a migration needs up to twice as much free space as the data takes"
         else:
             cause = str(error).rstrip(".")
         raise StartupError(
