@@ -15,6 +15,7 @@ import logging
 import os
 import secrets
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from selectors import EVENT_READ, EVENT_WRITE
@@ -264,13 +265,13 @@ class Connection:
         reply (RFC 9112 §9.6). So input is read and ignored for a moment."""
         if self.sock is None or self._lingering:
             return
+        with contextlib.suppress(OSError):
+            self.sock.shutdown(socket.SHUT_WR)  # with TLS, this sends close_notify (RFC 8446 §6.1)
         if self.ended:
             self.end("closed here")
             return
         self._lingering = True
         self._paused = False
-        with contextlib.suppress(OSError):
-            self.sock.shutdown(socket.SHUT_WR)
         self.watch()
         self.loop.call_later(LINGER_S, self.close)
 
@@ -300,7 +301,9 @@ def prepare(sock: socket.socket) -> None:
     with contextlib.suppress(AttributeError, OSError):  # not every family of sockets knows these, nor every system
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)  # a silent stream hears only so that it is closed
+        if sys.platform != "darwin":  # macOS has no such option
+            # Only a keepalive tells a silent stream that its client has gone.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
 
 
 def prepare_for_peer(sock: socket.socket) -> None:

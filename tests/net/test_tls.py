@@ -112,7 +112,8 @@ def test_large_messages_of_all_sizes_arrive_whole_both_ways(server: Running, con
 
 
 def test_a_client_that_sends_no_more_gets_its_replies(server: Running, context: ssl.SSLContext) -> None:
-    with connect(server, context) as client:
+    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # the end must be TLS's own, close_notify
+    with context.wrap_socket(server.connect(), server_hostname="127.0.0.1", suppress_ragged_eofs=False) as client:
         client.sendall(frames(*[ECHO] * 3, {"op": "large", "size": 1_000_000}))
         socket.socket.shutdown(client, socket.SHUT_WR)  # without a word in TLS, like many programs
         assert len(read_frames(client, 4)) == 4
