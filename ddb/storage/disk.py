@@ -16,6 +16,7 @@ import errno
 import fcntl
 import os
 import sqlite3
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -32,7 +33,7 @@ NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 def _full_fsync(handle: int) -> None:
     """Empty the disk's own cache, too. On macOS, fsync leaves data there, and a power cut would lose it."""
     try:
-        fcntl.fcntl(handle, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined]
+        fcntl.fcntl(handle, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined, unused-ignore]
     except OSError as error:
         if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
             raise
@@ -121,7 +122,7 @@ class Disk:
 
     def drop_cache(self, handle: int) -> None:
         """Let the next reads come from the medium, not from memory, if the system can do that."""
-        if hasattr(os, "posix_fadvise"):
+        if sys.platform != "darwin" and hasattr(os, "posix_fadvise"):
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def pread(self, handle: int, count: int, offset: int) -> bytes:
