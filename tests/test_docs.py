@@ -49,7 +49,7 @@ with socket.create_connection((sys.argv[-2], int(sys.argv[-1])), 10) as connecti
 
 CURL = """#!{python}
 # A stand-in for curl, where there is none: the few options that the documentation uses.
-import argparse, http.client, signal, sys, urllib.parse
+import argparse, http.client, signal, ssl, sys, urllib.parse
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 parser = argparse.ArgumentParser()
 parser.add_argument("-s", action="store_true")
@@ -59,13 +59,19 @@ parser.add_argument("-H", dest="headers", action="append", default=[])
 parser.add_argument("-d", dest="data")
 parser.add_argument("-o", dest="output")
 parser.add_argument("-w", dest="after", default="")
+parser.add_argument("--cacert")
 parser.add_argument("url")
 args = parser.parse_args()
 url = urllib.parse.urlsplit(args.url)
-headers = dict(header.split(": ", 1) for header in args.headers)
+lines = [open(header[1:]).read().strip() if header.startswith("@") else header for header in args.headers]
+headers = dict(line.split(": ", 1) for line in lines)
 if args.data is not None:
     headers.setdefault("Content-Type", "application/x-www-form-urlencoded")
-connection = http.client.HTTPConnection(url.netloc, timeout=10)
+if url.scheme == "https":
+    context = ssl.create_default_context(cafile=args.cacert)
+    connection = http.client.HTTPSConnection(url.netloc, timeout=10, context=context)
+else:
+    connection = http.client.HTTPConnection(url.netloc, timeout=10)
 target = url.path + (url.query and "?" + url.query)
 connection.request(args.method or ("GET" if args.data is None else "POST"), target, args.data, headers)
 response = connection.getresponse()

@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ddb.state.history import LOOKED_AT_MAX
+from tests.support.alone import memory_bytes
 from tests.support.harness import NodeServer, RegistryServer, wait
 from tests.support.proving import size
 from tests.support.talk import Talk, frame, line
@@ -59,12 +60,6 @@ def sentence(reply: dict[str, Any], code: str) -> None:
         message
     )
     assert "Traceback" not in message and "\n" not in message
-
-
-def resident_bytes(server: NodeServer) -> int:
-    """How much memory the process holds now."""
-    status = Path(f"/proc/{server.pid}/status").read_text()
-    return next(int(row.split()[1]) for row in status.splitlines() if row.startswith("VmRSS")) * 1024
 
 
 # --- frames and payloads
@@ -285,7 +280,7 @@ def test_a_flood_of_connections_with_half_a_message_leaves_room_for_others(node:
 def test_clients_that_never_read_do_not_fill_the_memory(node: NodeServer) -> None:
     with Talk(node.address) as talk:
         assert talk.ask(op="put", key="large", value="x" * (1 << 20))["ok"]
-    before = resident_bytes(node)
+    before = memory_bytes(node)
     with contextlib.ExitStack() as stack:
         for _ in range(4):
             talk = stack.enter_context(Talk(node.address, timeout_s=0.2))
@@ -293,12 +288,12 @@ def test_clients_that_never_read_do_not_fill_the_memory(node: NodeServer) -> Non
                 for _ in range(100):
                     talk.send(frame({"op": "get", "key": "large"}) * 500)
         still_serves(node)
-        assert resident_bytes(node) - before < 400 << 20
+        assert memory_bytes(node) - before < 400 << 20
     still_serves(node)
 
 
 def test_unfinished_giants_do_not_fill_the_memory(node: NodeServer) -> None:
-    before = resident_bytes(node)
+    before = memory_bytes(node)
     refused = 0
     with contextlib.ExitStack() as stack:
         giants = [stack.enter_context(Talk(node.address)) for _ in range(24)]
@@ -306,7 +301,7 @@ def test_unfinished_giants_do_not_fill_the_memory(node: NodeServer) -> None:
             with contextlib.suppress(ConnectionError):
                 giant.send(b"16000000\n", b"x" * 15_000_000)
         still_serves(node)
-        assert resident_bytes(node) - before < 500 << 20
+        assert memory_bytes(node) - before < 500 << 20
         for giant in giants:
             giant.socket.settimeout(0.05)
             with contextlib.suppress(TimeoutError, ConnectionError, EOFError):

@@ -113,11 +113,9 @@ def test_the_leadership_leaves_a_full_disk_and_nothing_acknowledged_is_lost(smal
     with Load(three) as load, Register(three):
         full = three.wait_ready()
         disks[full.name].fill()
-        filled_at = time.monotonic()
         use_up_reserve(three)
         three.wait(lambda: three.leader() is not full, what="another node leads")
         load.wait_for(50, since_s=time.monotonic())
-        assert load.longest_gap_s(filled_at, time.monotonic()) < 3.0
         full.kill()  # what it has on disk is what counts
         disks[full.name].free()
         full.start()

@@ -1,9 +1,11 @@
-"""A leader that dies, freezes or leaves, and what its cluster makes of it: real processes on loopback."""
+"""A leader that dies, freezes or leaves, and what its cluster makes of it: real processes on loopback.
+
+How long each of these takes is tested on the simulated clock, in tests/test_timing.py.
+"""
 
 from __future__ import annotations
 
 import socket
-import statistics
 import threading
 import time
 from collections.abc import Callable
@@ -22,35 +24,29 @@ Clusters = Callable[..., Cluster]
 
 @pytest.mark.proof
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_after_kill_9_of_the_leader_the_next_write_succeeds_within_half_a_second(
-    cluster: Clusters, election: str
-) -> None:
+def test_after_kill_9_of_the_leader_writes_go_on_and_none_is_lost(cluster: Clusters, election: str) -> None:
     three = cluster(3, election=election)
-    gaps_s = []
     with Load(three) as load, Register(three) as register:
         for _ in range(size(3, 10)):
             leader = three.wait_ready()
-            killed_at = time.monotonic()
             leader.kill()
-            gaps_s.append(load.wait_for(1, since_s=killed_at).ended_s - killed_at)
+            load.wait_for(1, since_s=time.monotonic())
             leader.start()
     three.wait_ready()
     three.wait_equal()
     load.check(three.nodes)
     assert min(register.reads.values()) > 0
-    assert statistics.median(gaps_s) < 0.5, gaps_s
 
 
-def test_a_frozen_leader_is_replaced_within_two_seconds_and_steps_down_when_it_goes_on(cluster: Clusters) -> None:
+@pytest.mark.proof
+def test_a_frozen_leader_is_replaced_and_steps_down_when_it_goes_on(cluster: Clusters) -> None:
     three = cluster(3)
-    gaps_s = []
     with Load(three, writers=6, stays=True) as load, Register(three) as register:
-        for _ in range(2):
+        for _ in range(size(1, 5)):
             leader = three.wait_ready()
             term = leader.status()["term"]
-            frozen_at = time.monotonic()
             leader.stop_signal()
-            gaps_s.append(load.wait_for(1, since_s=frozen_at).ended_s - frozen_at)
+            load.wait_for(1, since_s=time.monotonic())
             three.wait(lambda old=leader: (three.find_leader() or old) is not old, what="another leader")
             leader.cont()
             # Whatever had queued up at the old leader is answered now: the register's readers hold it to the truth.
@@ -59,7 +55,6 @@ def test_a_frozen_leader_is_replaced_within_two_seconds_and_steps_down_when_it_g
     three.wait_equal()
     load.check(three.nodes)
     assert min(register.reads.values()) > 0
-    assert max(gaps_s) < 2.0, gaps_s
 
 
 def test_two_nodes_that_were_started_by_mistake_may_be_stopped_again(cluster: Clusters) -> None:
@@ -71,29 +66,25 @@ def test_two_nodes_that_were_started_by_mistake_may_be_stopped_again(cluster: Cl
     for node in mistakes:
         node.ask_to_leave()
     for node in mistakes:
-        assert node.wait_ended(3.0) == 0, node.log
+        assert node.wait_ended() == 0, node.log
     one.client(0).put("still", "writable")
 
 
 @pytest.mark.proof
 def test_sigterm_of_the_leader_fails_no_request_that_is_retried_once(cluster: Clusters) -> None:
     three = cluster(3)
-    gaps_s = []
     with Load(three) as load, Register(three):
         for _ in range(size(3, 10)):
             leader = three.wait_ready()
             load.wait_for(20, since_s=time.monotonic())
-            told_at = time.monotonic()
             assert leader.term() == 0, leader.log
             load.wait_for(20, since_s=time.monotonic())
-            gaps_s.append(load.longest_gap_s(told_at, time.monotonic()))
             leader.start()
     three.wait_ready()
     three.wait_equal()
     load.check(three.nodes)
     assert not [w for w in load.writes if w.unknown]
     assert [w for w in load.writes if w.tries > 2 and w.rev] == []
-    assert min(gaps_s) < 0.1, gaps_s  # other tests make it longer, and nothing makes it shorter
 
 
 def test_a_leader_cut_off_from_the_rest_answers_neither_a_write_nor_a_linearizable_read(cluster: Clusters) -> None:
@@ -161,11 +152,9 @@ def test_a_node_that_returns_with_an_older_log_and_the_highest_name_neither_wins
     # It comes back in the very moment of an election, behind everybody.
     term = leader.status()["term"]
     leader.kill()
-    killed_at = time.monotonic()
     returning.start()
     new = three.leader()
     assert new is not returning and new is not leader, repr(new)
-    assert time.monotonic() - killed_at < 3.0
     assert client.put("after", 1).rev > 0
     leader.start()
     assert three.wait_ready().status()["term"] - term <= 5
@@ -207,22 +196,18 @@ def test_without_its_registry_a_cluster_reads_writes_and_fails_over(cluster: Clu
 
 @pytest.mark.proof
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_a_transfer_under_load_loses_nothing_and_takes_a_moment(cluster: Clusters, election: str) -> None:
+def test_a_transfer_under_load_loses_nothing(cluster: Clusters, election: str) -> None:
     three = cluster(3, election=election)
-    gaps_s = []
     with Load(three) as load, Register(three):
         for _ in range(size(3, 10)):
             target = three.followers()[0]
-            began_at = time.monotonic()
             reply = three.leader().ask(op="transfer", to=target.name)
             assert (reply["name"], reply["leader"]) == (target.name, target.address)
             load.wait_for(10, since_s=time.monotonic())
-            gaps_s.append(load.longest_gap_s(began_at, time.monotonic()))
             assert three.leader() is target
     three.wait_equal()
     load.check(three.nodes)
     assert [w for w in load.writes if w.unknown] == []
-    assert min(gaps_s) < 0.2, gaps_s
 
 
 def test_a_node_that_stands_still_twice_does_no_write_that_waited_too_long(cluster: Clusters) -> None:

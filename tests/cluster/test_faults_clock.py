@@ -37,17 +37,17 @@ def test_wall_clocks_that_jump_by_hours_and_decades_break_nothing(
     clocks["n1"].order(off_s=FAR_S[0])
     three.start()
     lot = random.Random(SEED)
-    gaps_s = []
+    elections = []
     with judged(three, tmp_path) as load:
         for off_s in [HOUR_S, -HOUR_S, *FAR_S] * (5 if LONG else 1):
+            term = three.leader().status()["term"]
             clocks[lot.choice(three.nodes).name].order(-off_s)
             clocks[three.leader().name].order(off_s)
-            jumped_s = time.monotonic()
-            load.wait_for(50, since_s=jumped_s)
-            gaps_s.append(load.longest_gap_s(jumped_s, time.monotonic()))
+            load.wait_for(50, since_s=time.monotonic())
+            elections.append(three.leader().status()["term"] - term)
         for node in three.nodes:
             node.restart()  # it reads what was written then
-    assert statistics.median(gaps_s) < 0.5, f"a jump is no reason for an election: {gaps_s}"
+    assert statistics.median(elections) == 0, f"a jump is no reason for an election: {elections}"
 
 
 def test_an_entry_keeps_the_time_that_its_leader_gave_it(cluster: Clusters) -> None:

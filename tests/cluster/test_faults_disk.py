@@ -127,9 +127,7 @@ def test_one_disk_that_takes_a_second_for_each_fsync_holds_up_nobody(
     with judged(three, tmp_path) as load:
         node = three.leader() if role == "leader" else three.followers()[0]
         disks[node.name].order("sync /log/ delay_ms 1000")
-        began_s = time.monotonic()
-        time.sleep(2.0)
-        assert len(load.acknowledged(began_s)) > 50, "four writers that wait for such a disk get some ten writes done"
+        load.wait_for(200, since_s=time.monotonic(), timeout_s=25.0)  # four writers that wait for that disk do 100
         disks[node.name].mend()
 
 

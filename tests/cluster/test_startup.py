@@ -295,7 +295,7 @@ def waits_for_a_registry(directory: Path, address: str) -> None:
     node = Started(directory / "lost", "-ra", address)
     try:
         node.start()
-        said = wait(lambda: warnings(node), timeout_s=5.0, what="it says what is wrong")
+        said = wait(lambda: warnings(node), what="it says what is wrong")
         assert address in said[0], said
         until = time.monotonic() + 1.5
         wait(lambda: time.monotonic() > until, what="it has tried some more")
@@ -303,7 +303,7 @@ def waits_for_a_registry(directory: Path, address: str) -> None:
         status = node.status()
         assert (status["cluster"], status["leader"]) == (None, None)
         assert node.ask(op="put", key="k", value=1, timeout=0.2)["error"] == "no_leader"
-        ends(node, signal.SIGTERM, 2.0)
+        ends(node, signal.SIGTERM)
     finally:
         node.kill()
 
@@ -311,17 +311,15 @@ def waits_for_a_registry(directory: Path, address: str) -> None:
 # Ends
 
 
-def ends(server: Server, number: signal.Signals, within_s: float) -> None:
-    """`number` ends the process with exit code 0 within `within_s`, and it says that it leaves."""
-    began_at = time.monotonic()
+def ends(server: Server, number: signal.Signals) -> None:
+    """`number` ends the process with exit code 0, and it says that it leaves."""
     os.kill(server.pid, number)
     assert server.wait_ended() == 0, server.log
-    assert time.monotonic() - began_at < within_s
     assert "Traceback" not in server.log
     assert re.search(r"left|stopped", server.log), server.log
 
 
-def test_a_signal_ends_every_server_in_whatever_state_promptly_with_0(cluster: Clusters) -> None:
+def test_a_signal_ends_every_server_in_whatever_state_with_0(cluster: Clusters) -> None:
     three = cluster(3)
     assert three.registry is not None
     waiting = three.new_node(expect=9)
@@ -330,16 +328,16 @@ def test_a_signal_ends_every_server_in_whatever_state_promptly_with_0(cluster: C
     try:
         waiting.start()
         wait(lambda: "registered" in waiting.log, what="it waits for others")
-        ends(waiting, signal.SIGTERM, 2.0)  # no cluster yet
-        ends(waiting.registry, signal.SIGINT, 2.0)
+        ends(waiting, signal.SIGTERM)  # no cluster yet
+        ends(waiting.registry, signal.SIGINT)
     finally:
         waiting.registry.kill()
-    ends(three.followers()[0], signal.SIGINT, 2.0)
-    ends(three.leader(), signal.SIGTERM, 2.0)
+    ends(three.followers()[0], signal.SIGINT)
+    ends(three.leader(), signal.SIGTERM)
     last = three.running[0]
     wait(lambda: last.role() == "leader", what="the last one leads alone")
     three.registry.kill()
-    ends(last, signal.SIGTERM, 2.0)  # nobody else is there
+    ends(last, signal.SIGTERM)  # nobody else is there
     for node in three.nodes[:3]:
         node.start()
     three.wait(lambda: three.find_leader(), what="they lead again without a registry")

@@ -45,22 +45,28 @@ def slowness() -> float:
 
 
 def test_pipelined_requests_of_many_connections_do_not_hold_back_the_timers() -> None:
+    served = 0
+
     def work(request: dict[str, Any], responder: Responder) -> None:
+        nonlocal served
+        served += 1
         time.sleep(0.0005)
         responder.reply(b'{"ok":true}')
 
     service = Echo()
     service.other = work
     with running(service) as server:
-        fired = [time.monotonic()]
+        at_turns, at_timer = [0], [0]  # how many requests had been served by then
+        server.call(lambda: server.loop.on_turn.append(lambda: at_turns.append(served)))
         clients = [server.connect() for _ in range(20)]
         server.call(lambda: [client.sendall(frames(*[{"op": "work"}] * 50)) for client in clients])
-        timer = server.call(lambda: server.loop.every(0.001, lambda: fired.append(time.monotonic())))
+        timer = server.call(lambda: server.loop.every(0.001, lambda: at_timer.append(served)))
         for client in clients:
             assert len(read_frames(client, 50)) == 50
             client.close()
         server.call(timer.cancel)
-    assert max(b - a for a, b in pairwise(fired)) < 0.25  # all at once would take half a second
+    assert max(b - a for a, b in pairwise(at_turns)) <= 100  # a slow machine serves fewer in a turn, never more
+    assert any(0 < count < 1000 for count in at_timer)
 
 
 def test_reads_that_can_be_answered_all_at_once_are_answered_over_several_turns() -> None:

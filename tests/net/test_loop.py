@@ -8,7 +8,7 @@ import time
 import pytest
 
 from ddb.errors import InvariantError, invariant
-from ddb.net.loop import SLICE_S, Loop
+from ddb.net.loop import SLICE_S, TURN_KEPT_S, Loop
 from tests.support.harness import wait
 from tests.support.serving import TIMEOUT_S, turn_until
 
@@ -55,20 +55,36 @@ def test_on_turn_comes_after_all_that_was_posted() -> None:
     assert seen == ["a", "b", "turn"]
 
 
-def test_a_long_turn_is_remembered_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+class Clock:
+    """A clock that moves only when it is told to."""
+
+    now_s = 1000.0
+
+    def advance(self, span_s: float) -> None:
+        self.now_s += span_s
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    """The clock of the loops that the test makes."""
+    made = Clock()
+    monkeypatch.setattr("ddb.net.loop.now", lambda: made.now_s)
+    return made
+
+
+def test_a_long_turn_is_remembered_for_a_while(clock: Clock) -> None:
     with Loop() as loop:
-        loop.post(time.sleep, 0.05)
+        loop.post(clock.advance, 2.0)
         loop.turn(0)
         loop.turn(0)
-        assert loop.longest_turn_s >= 0.05
-        monkeypatch.setattr("ddb.net.loop.TURN_KEPT_S", -1.0)
-        loop.post(time.sleep, 0.1)
+        assert loop.longest_turn_s == 2.0
+        clock.advance(TURN_KEPT_S)
+        loop.post(clock.advance, 1.0)
         loop.turn(0)
-        loop.turn(0)
-        assert loop.longest_turn_s < 0.05
+        assert loop.longest_turn_s == 1.0
 
 
-def test_timers_fire_in_order_and_a_cancelled_one_never() -> None:
+def test_timers_fire_in_order_and_a_cancelled_one_never(clock: Clock) -> None:
     fired: list[str] = []
     with Loop() as loop:
         loop.call_later(0.03, lambda: fired.append("late"))
@@ -76,6 +92,7 @@ def test_timers_fire_in_order_and_a_cancelled_one_never() -> None:
         cancelled = loop.call_later(0.02, lambda: fired.append("cancelled"))
         cancelled.cancel()
         cancelled.cancel()
+        clock.advance(1.0)
         turn_until(loop, lambda: "late" in fired)
     assert fired == ["early", "late"]
 

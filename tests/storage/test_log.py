@@ -179,10 +179,10 @@ def test_the_log_can_be_closed_twice(tmp_path: Path) -> None:
     log = Log(tmp_path / "log")
     log.close()
     log.close()
-    before = len(os.listdir("/proc/self/fd")) if os.path.isdir("/proc/self/fd") else 0
+    before = set(os.listdir("/dev/fd"))
     with Log(tmp_path / "log"):
         pass
-    assert before == (len(os.listdir("/proc/self/fd")) if before else 0), "no descriptor leaks"
+    assert set(os.listdir("/dev/fd")) <= before, "no descriptor leaks"
 
 
 def test_a_directory_that_can_not_be_used_is_a_sentence(tmp_path: Path) -> None:

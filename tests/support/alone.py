@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from ddb.client.client import Client, connect
 from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, wait
 
@@ -48,6 +50,13 @@ def wait_leading(node: NodeServer) -> None:
     wait(lambda: node.role() == "leader", what="the node leads itself")
 
 
+def proc(name: str) -> Path:
+    """The path of `name` in /proc. Skips the test on a system without that, like macOS."""
+    if not Path("/proc/self/status").exists():
+        pytest.skip("this system has no /proc")
+    return Path("/proc", name)
+
+
 def memory_bytes(server: Server) -> int:
     """How much memory the process of `server` has in use now."""
     return _status_bytes(server, "VmRSS")
@@ -60,16 +69,16 @@ def memory_peak_bytes(server: Server) -> int:
 
 def forget_memory_peak(server: Server) -> None:
     """From now on, its peak is what it has in use now, or will have."""
-    Path(f"/proc/{server.pid}/clear_refs").write_text("5")
+    proc(f"{server.pid}/clear_refs").write_text("5")
 
 
 def _status_bytes(server: Server, field: str) -> int:
-    status = Path(f"/proc/{server.pid}/status").read_text()
+    status = proc(f"{server.pid}/status").read_text()
     line = next(line for line in status.splitlines() if line.startswith(field))
     return int(line.split()[1]) * 1024
 
 
 def cpu_s(server: Server) -> float:
     """How many seconds of processor time the process of `server` has used."""
-    fields = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()
+    fields = proc(f"{server.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / 100

@@ -13,7 +13,6 @@ The writers speak frames by themselves, like the harness: a broken client can't 
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import socket
@@ -163,12 +162,6 @@ class Load:
             return done if len(done) >= count else []
 
         return wait(enough, timeout_s, f"{count} writes were acknowledged")[0]
-
-    def longest_gap_s(self, since_s: float, until_s: float) -> float:
-        """The longest time between two acknowledgements, from `since_s` to `until_s`."""
-        ends = [w.ended_s for w in self.acknowledged() if since_s <= w.ended_s <= until_s]
-        marks = [since_s, *ends, until_s]
-        return max(later - earlier for earlier, later in itertools.pairwise(marks))
 
     def check(self, nodes: list[NodeServer]) -> None:
         """Hold what each of `nodes` itself has (they must have applied the same) against the history."""

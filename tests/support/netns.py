@@ -74,7 +74,10 @@ class Namespace:
         self._addresses = addresses
 
     def __enter__(self) -> Firewall:
-        self._outside = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            self._outside = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            raise Unavailable("this system has no network namespaces") from None
         try:
             _call("setns", self._outside, CLONE_NEWNET)  # where it is already: whoever may do that can come back later
             _call("unshare", CLONE_NEWNET)

@@ -12,6 +12,7 @@ import pytest
 from ddb.operations.fault_injection import Breaker
 from ddb.operations.local_cluster import Child
 from tests.cli.test_up import Up
+from tests.support.alone import proc
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import LISTENING, wait
 
@@ -89,6 +90,7 @@ def test_a_visitor_breaks_the_cluster_and_learns_why_a_write_needs_a_majority(pa
 
 
 def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
+    processes = proc("")
     node = Child("n1", [sys.executable, "-c", "input()"], tmp_path / "log")
     restarted = []
 
@@ -97,7 +99,7 @@ def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
         child.process = subprocess.Popen(child.command, stdin=subprocess.PIPE)
 
     def state() -> str:
-        return Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()[0]
+        return (processes / f"{node.process.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
     restart(node)
     wishes = tmp_path / "faults"
