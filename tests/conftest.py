@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ from tests.support import proving
 from tests.support.alone import emptied
 from tests.support.harness import Cluster
 
-SLOW = {"bench", "cluster", "course", "web", "test_docs.py", "test_kills.py", "test_mutants.py", "test_run.py"}
+LONGEST = {"bench", "cluster", "course", "web", "test_docs.py", "test_kills.py", "test_mutants.py", "test_run.py"}
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -27,7 +28,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with the files that take longest, so that no worker has nothing to do in the end."""
-    items.sort(key=lambda item: SLOW.isdisjoint(item.path.parts))
+    items.sort(key=lambda item: LONGEST.isdisjoint(item.path.parts))
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from looking at thousands of tests and their modules again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

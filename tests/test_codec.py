@@ -129,6 +129,7 @@ def test_every_kind_of_message_is_tested_here() -> None:
     assert set(EVERY) == {Append, Forward, ForwardReply, *codec._KINDS.values()}
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("kind", EVERY, ids=lambda cls: cls.__name__)
 def test_every_message_comes_out_as_it_went_in(kind: type[Any]) -> None:
     @given(EVERY[kind])

@@ -1,6 +1,7 @@
 """Planted bugs (tests/mutants) are noticed by a test or by the simulator. Each is planted in a process of its own.
 
-The simulator looks for all that it can find in the long form, and by default for those that no test notices and a few.
+The default run plants one bug in five, and the others are `slow`. The simulator looks for those that no test notices
+and a few more. In the long form, it looks for all that it can find.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from tests.mutants.claims import check, module_of
 from tests.mutants.forks import Forks
 from tests.mutants.planting import Mutant, Patch, Rotten, mutant, planted
 from tests.mutants.simulated import Found, recorded, search, simulate
-from tests.support.proving import size
+from tests.support.proving import few, size
 
 SEEDS_MORE = range(1, 31)  # where the code has changed, the bug may be found in other seeds than was recorded
 CLAIMED = [bug for bug in CATALOGUE if bug.claim]
 CLAIMS = sorted({bug.claim for bug in CLAIMED})
+SAMPLE = CLAIMED[::5]
 FOUND = recorded()
 SIMULATED = [bug for bug in CATALOGUE if bug.name in FOUND]
 SIMULATED = size([bug for number, bug in enumerate(SIMULATED) if not bug.claim or number % 5 == 0], SIMULATED)
@@ -28,6 +30,11 @@ RUNS = sorted({(FOUND[bug.name].aim, FOUND[bug.name].seed) for bug in SIMULATED}
 RUNS = size([run for run in RUNS if run[0] != "all faults"], RUNS)  # tests/sim/test_run.py has some with all faults
 for _claim in CLAIMS:
     module_of(_claim)  # once, here, rather than in each forked process
+
+
+def sampled(cases: list[Any], sample: list[Any]) -> list[Any]:
+    """All `cases`. Those outside of `sample` are slow."""
+    return [pytest.param(case, marks=[] if case in sample else [pytest.mark.slow]) for case in cases]
 
 
 def work_of(item: pytest.Item) -> tuple[Callable[[], Any], Mutant | None] | None:
@@ -86,19 +93,19 @@ def test_a_mutant_fits_the_code_and_is_taken_out_again(bug: Mutant) -> None:
         pass
 
 
-@pytest.mark.parametrize("bug", CLAIMED, ids=str)
+@pytest.mark.parametrize("bug", sampled(CLAIMED, SAMPLE), ids=str)
 def test_a_claim_notices_the_mutant(bug: Mutant, outcome: str | None) -> None:
     assert outcome is not None, f"{bug.claim} does not notice: {bug.wrong}"
     assert "does not end" not in outcome
 
 
-@pytest.mark.parametrize("claim", CLAIMS, ids=str)
+@pytest.mark.parametrize("claim", sampled(CLAIMS, [bug.claim for bug in SAMPLE]), ids=str)
 def test_without_a_mutant_the_claim_holds(claim: str, outcome: str | None) -> None:
     assert outcome is None
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("bug", SIMULATED, ids=str)
+@pytest.mark.parametrize("bug", few(SIMULATED, 4), ids=str)
 def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> None:
     assert outcome is not None, f"neither {FOUND[bug.name]} nor more seeds notice: {bug.wrong}"
     assert "does not end" not in outcome
@@ -111,7 +118,7 @@ def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() 
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("aim", "seed"), RUNS, ids=str)
+@pytest.mark.parametrize(("aim", "seed"), few(RUNS), ids=str)
 def test_without_a_mutant_the_simulator_finds_nothing(aim: str, seed: int, outcome: str | None) -> None:
     assert outcome is None
 

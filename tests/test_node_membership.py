@@ -21,6 +21,7 @@ from ddb.operations.node_status import warnings
 from ddb.replication import Sending
 from ddb.security.admission import Admission
 from ddb.sim import cluster
+from tests.support.proving import few
 from tests.support.simulated import Simulated
 
 
@@ -292,7 +293,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
 
 
 @pytest.mark.parametrize("nodes, down, mistakes", [(1, 0, 1), (1, 0, 2), (3, 0, 4), (3, 1, 2)])
-@pytest.mark.parametrize("pause_s", [0.0, 3.0])
+@pytest.mark.parametrize("pause_s", few([0.0, 3.0]))
 def test_nodes_that_were_started_by_mistake_may_stop_again(
     monkeypatch: pytest.MonkeyPatch, nodes: int, down: int, mistakes: int, pause_s: float
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.raft_net import Net, Peer
 SEEDS = (
     [int(os.environ["DDB_SEED"])]
     if "DDB_SEED" in os.environ
-    else range(int(os.environ.get("DDB_SEEDS", size(150, 1000))))
+    else range(int(os.environ.get("DDB_SEEDS", size(50, 1000))))
 )
 STEPS = 1200
 PEACE_S = 20.0

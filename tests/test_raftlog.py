@@ -152,7 +152,7 @@ class Model(RuleBasedStateMachine):
 
 
 Model.TestCase.settings = settings(max_examples=size(40, 150), stateful_step_count=25, deadline=None)
-TestRaftLogIsAListOfBatches = Model.TestCase
+TestRaftLogIsAListOfBatches = pytest.mark.proof(Model.TestCase)
 
 
 def log_of(*batches: Batch, base: tuple[int, int] = (0, 0), bytes_max: int = 1 << 20) -> RaftLog:

@@ -482,7 +482,7 @@ def small_steps_taken() -> Iterator[str]:
         yield stack.enter_context(tempfile.TemporaryDirectory(prefix="ddb-test-"))
 
 
-TestStoreIsADict = StoreModel.TestCase
+TestStoreIsADict = pytest.mark.proof(StoreModel.TestCase)
 TestStoreIsADict.settings = settings(
     max_examples=size(20, 60), stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )

@@ -16,7 +16,7 @@ from tests.support.simulated import Simulated
 pytestmark = [
     pytest.mark.proof,
     pytest.mark.parametrize("election", ["bully", "raft"]),
-    pytest.mark.parametrize("seed", range(size(2, 20))),
+    pytest.mark.parametrize("seed", range(size(1, 20))),
 ]
 
 

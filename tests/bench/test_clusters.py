@@ -14,6 +14,7 @@ import pytest
 from bench.databases import zookeeper
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY, environment
+from tests.support.proving import few
 
 QUICK = ["--seconds", "0.2"]
 
@@ -25,16 +26,18 @@ def start(module: str, directory: Path, *arguments: str) -> subprocess.Popen[str
 
 @pytest.mark.parametrize(
     ("module", "arguments", "shown"),
-    [
-        ("cluster", ["--nodes", "1", "--clients", "1,8"], ["| put   |       8 |", "| stale |       8 |"]),
-        ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
-        (
-            "compare",
-            ["--databases", "ddb", "--clients", "4", "--rounds", "1", "--failovers", "1"],
-            ["put, 4", "killed"],
-        ),
-        ("profile", ["--clients", "4"], ["µs a request", "| all"]),
-    ],
+    few(
+        [
+            ("cluster", ["--nodes", "1", "--clients", "1,8"], ["| put   |       8 |", "| stale |       8 |"]),
+            ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
+            (
+                "compare",
+                ["--databases", "ddb", "--clients", "4", "--rounds", "1", "--failovers", "1"],
+                ["put, 4", "killed"],
+            ),
+            ("profile", ["--clients", "4"], ["µs a request", "| all"]),
+        ]
+    ),
 )
 def test_each_benchmark_prints_a_table(module: str, arguments: list[str], shown: list[str], tmp_path: Path) -> None:
     output, _ = (process := start(module, tmp_path, *QUICK, *arguments)).communicate(timeout=120)
@@ -43,6 +46,7 @@ def test_each_benchmark_prints_a_table(module: str, arguments: list[str], shown:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["etcd", "zookeeper"])
 def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> None:
     if not (shutil.which("etcd") if name == "etcd" else zookeeper.JAR.exists()):

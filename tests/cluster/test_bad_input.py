@@ -206,8 +206,9 @@ THINGS = st.recursive(
 )
 
 
+@pytest.mark.proof
 @given(st.sampled_from(OPS), st.dictionaries(st.sampled_from(FIELDS + OTHER_FIELDS), THINGS, max_size=6))
-@settings(max_examples=size(100, 400), deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=size(50, 400), deadline=None, suppress_health_check=list(HealthCheck))
 def test_no_combination_of_fields_is_a_bug(talk_all_along: Talk, op: str, fields: dict[str, Any]) -> None:
     fields = {**fields, "timeout": 1} if type(fields.get("timeout")) in (int, float) else fields
     reply = talk_all_along.ask(**fields, op=op)
@@ -221,6 +222,7 @@ def talk_all_along(node: NodeServer) -> Iterator[Talk]:
         yield talk
 
 
+@pytest.mark.proof
 @given(st.binary(min_size=1, max_size=300))
 @settings(max_examples=size(50, 400), deadline=None, suppress_health_check=list(HealthCheck))
 def test_no_bytes_harm_the_node(node: NodeServer, stream: bytes) -> None:

@@ -18,6 +18,7 @@ from ddb.errors import ReadOnly
 from ddb.store import Store
 from tests.support.harness import Cluster, NodeServer
 from tests.support.load import Load, Register, rows
+from tests.support.proving import few
 from tests.test_store import checkpoint, put, remove
 
 DISK_BYTES = 8 << 20
@@ -92,6 +93,7 @@ def read_only(node: NodeServer) -> bool:
     return bool(node.status()["read_only"])
 
 
+@pytest.mark.slow
 def test_a_cluster_goes_on_while_a_followers_disk_is_full(small: Small) -> None:
     three, disks = small(3)
     full = three.followers()[0]
@@ -124,7 +126,7 @@ def test_the_leadership_leaves_a_full_disk_and_nothing_acknowledged_is_lost(smal
     load.check(three.nodes)
 
 
-@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("count", few([1, 3]))
 def test_with_every_disk_full_reads_go_on_and_writes_are_refused_until_there_is_room(small: Small, count: int) -> None:
     some, disks = small(count)
     leader = some.leader()
@@ -191,6 +193,7 @@ def test_three_full_nodes_take_a_fourth_and_deletions_and_restart(small: Small) 
     assert len(put_until_refused(leader, "again")) > len(keys) // 2
 
 
+@pytest.mark.slow
 def test_deleting_a_range_of_large_values_frees_the_disks_of_three_full_nodes(small: Small) -> None:
     three, disks = small(3, 40 << 20)
     leader = three.leader()
@@ -210,6 +213,7 @@ def test_deleting_a_range_of_large_values_frees_the_disks_of_three_full_nodes(sm
         three.wait(lambda file=file: file.stat().st_size < 1 << 20, what="the snapshot's file is small")
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_deletions_needs_no_more_room_than_what_is_left(tmp_path: Path) -> None:
     """The keys that go lie on the same pages as those that stay, so SQLite would write nearly all pages to its log."""
     if os.geteuid() != 0:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.harness import Cluster, NodeServer
 from tests.support.load import Load, flood, rows
-from tests.support.proving import size
+from tests.support.proving import few, size
 
 Clusters = Callable[..., Cluster]
 
@@ -43,6 +43,7 @@ def test_after_kill_9_of_every_node_each_has_every_acknowledged_write_every_time
     assert len({s["digest"] for s in three.statuses().values()}) == 1
 
 
+@pytest.mark.slow
 def test_a_follower_that_was_down_for_ten_thousand_writes_catches_up(cluster: Clusters) -> None:
     three = cluster(3)
     down = three.followers()[0]
@@ -80,6 +81,7 @@ def test_a_follower_that_was_down_past_the_logs_compaction_catches_up_by_snapsho
     assert {**before, **revs}.items() <= {key: item["rev"] for key, item in rows(down).items()}.items()
 
 
+@pytest.mark.slow
 def test_a_snapshot_whose_receiver_or_sender_dies_on_the_way_is_sent_anew(cluster: Clusters) -> None:
     three = cluster(3, checkpoint_every=10, retain=1)
     for n in range(24):
@@ -199,7 +201,7 @@ def flip(path: Path, offset: int) -> None:
         file.write(bytes([byte ^ 4]))
 
 
-@pytest.mark.parametrize("compacted", [False, True])
+@pytest.mark.parametrize("compacted", few([False, True]))
 def test_a_flipped_byte_in_the_log_is_refused_until_it_is_repaired_from_the_leader(
     cluster: Clusters, compacted: bool
 ) -> None:
@@ -220,7 +222,7 @@ def test_a_flipped_byte_in_the_log_is_refused_until_it_is_repaired_from_the_lead
     repair(three, rotten)
 
 
-@pytest.mark.parametrize("how", ["rotten", "cut", "garbage"])
+@pytest.mark.parametrize("how", few(["rotten", "cut", "garbage"]))
 def test_a_damaged_snapshot_is_refused_until_it_is_repaired_from_the_leader(cluster: Clusters, how: str) -> None:
     three = cluster(3, checkpoint_every=500, retain=50, replace_after=1)
     for n in range(5):
@@ -257,6 +259,7 @@ def test_a_missing_log_is_refused_for_the_node_can_not_know_what_it_promised(clu
     assert {key: item["rev"] for key, item in rows(lost).items()} == revs
 
 
+@pytest.mark.slow
 def test_a_missing_snapshot_is_made_anew_from_the_log_or_refused_where_that_begins_too_late(cluster: Clusters) -> None:
     three = cluster(3, checkpoint_every=30, retain=1, replace_after=1)
     revs = flood(three.leader(), 100)

@@ -16,18 +16,18 @@ import pytest
 from ddb import wire
 from tests.support.harness import Cluster, NodeServer, exchange, read_reply
 from tests.support.load import Load, Register
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.relay import Network
 
 Clusters = Callable[..., Cluster]
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("election", ["bully", "raft"])
+@pytest.mark.parametrize("election", few(["bully", "raft"]))
 def test_after_kill_9_of_the_leader_writes_go_on_and_none_is_lost(cluster: Clusters, election: str) -> None:
     three = cluster(3, election=election)
     with Load(three) as load, Register(three) as register:
-        for _ in range(size(3, 10)):
+        for _ in range(size(2, 10)):
             leader = three.wait_ready()
             leader.kill()
             load.wait_for(1, since_s=time.monotonic())
@@ -74,7 +74,7 @@ def test_two_nodes_that_were_started_by_mistake_may_be_stopped_again(cluster: Cl
 def test_sigterm_of_the_leader_fails_no_request_that_is_retried_once(cluster: Clusters) -> None:
     three = cluster(3)
     with Load(three) as load, Register(three):
-        for _ in range(size(3, 10)):
+        for _ in range(size(2, 10)):
             leader = three.wait_ready()
             load.wait_for(20, since_s=time.monotonic())
             assert leader.term() == 0, leader.log
@@ -161,7 +161,7 @@ def test_a_node_that_returns_with_an_older_log_and_the_highest_name_neither_wins
     assert returning.ask(op="count")["count"] == 21
 
 
-@pytest.mark.parametrize("wiped", [False, True])
+@pytest.mark.parametrize("wiped", few([True, False]))
 def test_without_its_registry_a_cluster_reads_writes_and_fails_over(cluster: Clusters, wiped: bool) -> None:
     three = cluster(3)
     client = three.client()
@@ -195,11 +195,11 @@ def test_without_its_registry_a_cluster_reads_writes_and_fails_over(cluster: Clu
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("election", ["bully", "raft"])
+@pytest.mark.parametrize("election", few(["bully", "raft"]))
 def test_a_transfer_under_load_loses_nothing(cluster: Clusters, election: str) -> None:
     three = cluster(3, election=election)
     with Load(three) as load, Register(three):
-        for _ in range(size(3, 10)):
+        for _ in range(size(2, 10)):
             target = three.followers()[0]
             reply = three.leader().ask(op="transfer", to=target.name)
             assert (reply["name"], reply["leader"]) == (target.name, target.address)

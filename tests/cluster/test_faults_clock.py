@@ -43,13 +43,14 @@ def test_wall_clocks_that_jump_by_hours_and_decades_break_nothing(
             term = three.leader().status()["term"]
             clocks[lot.choice(three.nodes).name].order(-off_s)
             clocks[three.leader().name].order(off_s)
-            load.wait_for(50, since_s=time.monotonic())
+            load.wait_for(50 if LONG else 20, since_s=time.monotonic())
             elections.append(three.leader().status()["term"] - term)
         for node in three.nodes:
             node.restart()  # it reads what was written then
     assert statistics.median(elections) == 0, f"a jump is no reason for an election: {elections}"
 
 
+@pytest.mark.slow
 def test_an_entry_keeps_the_time_that_its_leader_gave_it(cluster: Clusters) -> None:
     three = cluster(3, start=False)
     clocks = skewed(three)
@@ -62,6 +63,7 @@ def test_an_entry_keeps_the_time_that_its_leader_gave_it(cluster: Clusters) -> N
     assert told[0] == told[1] == told[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("election", cases("bully", "raft", brief=1))
 def test_clocks_that_run_at_different_rates_break_nothing(cluster: Clusters, tmp_path: Path, election: str) -> None:
     three = cluster(3, start=False, election=election)

@@ -20,6 +20,7 @@ from tests.cluster.test_disk_full import Small, read_only, small, use_up_reserve
 from tests.support.faulting import LONG, SEED, FailingDisk, cases, judged, shim
 from tests.support.harness import Cluster, NodeServer
 from tests.support.load import flood, rows
+from tests.support.proving import few
 
 __all__ = ["shim", "small"]
 
@@ -56,7 +57,8 @@ def ended(node: NodeServer, *words: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "role,call", cases(("leader", "sync"), ("follower", "write"), ("leader", "write"), ("follower", "sync"), brief=2)
+    "role,call",
+    few(cases(("leader", "sync"), ("follower", "write"), ("leader", "write"), ("follower", "sync"), brief=2)),
 )
 def test_a_node_whose_log_fails_ends_and_takes_nothing_with_it(
     failing: Failing, tmp_path: Path, role: str, call: str
@@ -87,6 +89,7 @@ def test_when_every_disk_fails_at_once_nothing_acknowledged_is_lost(failing: Fai
         three.start_nodes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", cases("sync", "write", brief=1))
 def test_a_node_whose_snapshot_fails_ends_and_takes_nothing_with_it(
     failing: Failing, tmp_path: Path, call: str
@@ -103,6 +106,7 @@ def test_a_node_whose_snapshot_fails_ends_and_takes_nothing_with_it(
         node.start()
 
 
+@pytest.mark.slow
 def test_a_leader_that_can_not_read_its_log_leaves_the_lead_to_one_that_can(failing: Failing, tmp_path: Path) -> None:
     three, disks = failing
     down = three.followers()[0]
@@ -131,6 +135,7 @@ def test_one_disk_that_takes_a_second_for_each_fsync_holds_up_nobody(
         disks[node.name].mend()
 
 
+@pytest.mark.slow
 def test_a_majority_of_slow_disks_makes_writes_slow_and_nothing_worse(failing: Failing, tmp_path: Path) -> None:
     three, disks = failing
     with judged(three, tmp_path) as load:
@@ -154,6 +159,7 @@ def test_a_quota_ends_no_node_and_writing_goes_on_when_it_is_raised(failing: Fai
     assert len(three.running) == 3
 
 
+@pytest.mark.slow
 def test_disks_that_fill_up_one_after_the_other_lose_nothing(small: Small, tmp_path: Path) -> None:
     three, disks = small(3)
     with judged(three, tmp_path) as load:
@@ -196,12 +202,12 @@ def serves(node: NodeServer) -> bool:
         return False
 
 
-@pytest.mark.parametrize("what", ["log", "snapshot"])
+@pytest.mark.parametrize("what", few(["log", "snapshot"]))
 def test_a_bit_that_rotted_while_a_node_was_down_is_never_served(cluster: Clusters, tmp_path: Path, what: str) -> None:
     three = cluster(3, checkpoint_every=200, retain=100, replace_after=1)
     lot = random.Random(SEED)
     with judged(three, tmp_path) as load:
-        for _ in range(30 if LONG else 2):
+        for _ in range(30 if LONG else 1):
             node = lot.choice(three.nodes)
             load.wait_for(50, since_s=time.monotonic())
             node.kill()

@@ -4,8 +4,10 @@ While clients write, read and race each other, the network is broken in every sh
 every way of tests/support/netns.py. Where a majority is left that can talk, writes go on; afterwards everybody agrees,
 nothing acknowledged is lost, and the clients' histories are linearizable.
 
-The default run takes every other shape, once; `tox -e faults` takes each in every way, under both elections, with three and
-with five nodes. Disks, clocks and long ways have files of their own (tests/cluster/test_faults_disk.py, …_clock.py,
+The default run takes two shapes, and `.ci/run` every other one. `tox -e faults` takes each in every way, under both
+elections, with three and with five nodes.
+
+Disks, clocks and long ways have files of their own (tests/cluster/test_faults_disk.py, …_clock.py,
 …_delay.py); tests/cluster/test_faults_swarm.py does everything at once.
 """
 
@@ -21,6 +23,7 @@ import pytest
 from tests.support.faulting import LONG, judged
 from tests.support.harness import Cluster
 from tests.support.netns import Break, Firewall, Namespace, Unavailable
+from tests.support.proving import few
 from tests.support.shapes import SHAPES, Shape
 
 HELD_S = 1.0  # longer than an election takes: a member that hears nobody has stood for leader
@@ -56,7 +59,7 @@ def name(case: Shape | Break) -> str:
     return case.value if isinstance(case, Break) else case.__name__
 
 
-@pytest.mark.parametrize("shape,how", CASES if LONG else FEW, ids=name)
+@pytest.mark.parametrize("shape,how", few(CASES if LONG else FEW, 2), ids=name)
 def test_a_network_that_breaks_stops_no_majority_and_spoils_nothing(
     some: Cluster, firewall: Firewall, tmp_path: Path, shape: Shape, how: Break
 ) -> None:

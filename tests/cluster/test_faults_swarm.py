@@ -23,7 +23,7 @@ from tests.support.netns import Break, Firewall, Namespace, Unavailable, Way
 
 __all__ = ["shim"]
 
-SECONDS = 60.0 if LONG else 4.0
+SECONDS = 60.0 if LONG else 2.5
 RUNS = [(SEED + n, (3, 5)[n % 2], ("bully", "raft")[n // 2 % 2]) for n in (range(12) if LONG else [1])]
 HOSTS = [f"127.0.8.{n}" for n in range(1, 6)]
 EIO_RULES = [f"{call} {part} errno {errno.EIO}" for call in ("sync", "write") for part in ("/log/", "state.db")]

@@ -108,6 +108,8 @@ def sessions() -> Iterator[tuple[str, str, str, str]]:
             yield heading, host, command, expected
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl here")
 def test_the_commands_of_the_guide_do_what_it_says(hosts: dict[str, Host]) -> None:
     first = hosts["host1"]
     subprocess.run(

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.alone import node_alone
 from tests.support.harness import Cluster, NodeServer, wait
-from tests.support.proving import State, times
+from tests.support.proving import State, few, times
 from tests.support.talk import Talk, frame
 
 Clusters = Callable[..., Cluster]
@@ -149,7 +149,7 @@ def test_a_node_that_was_sent_a_snapshot_knows_the_sessions_and_leases_in_it(clu
 
 @pytest.mark.proof
 @pytest.mark.parametrize("repetition", REPEATED)
-@pytest.mark.parametrize("asked_node", ["leader", "follower"])
+@pytest.mark.parametrize("asked_node", few(["follower", "leader"]))
 def test_a_lease_ends_after_its_ttl_and_never_before(
     cluster: Clusters, asked_node: str, repetition: int, record_property: State
 ) -> None:
@@ -192,6 +192,7 @@ def test_a_lease_lives_through_the_leader_s_death_and_then_for_its_ttl(
     assert gone_s >= TTL_S
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("repetition", REPEATED)
 def test_a_leader_that_was_frozen_ends_no_lease_that_was_kept_alive_meanwhile(

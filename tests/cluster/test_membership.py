@@ -15,6 +15,7 @@ import pytest
 from tests.support import hostile_data
 from tests.support.harness import Cluster, NodeServer, RegistryServer, exchange
 from tests.support.load import Load, rows
+from tests.support.proving import few, size
 
 Clusters = Callable[..., Cluster]
 
@@ -31,7 +32,7 @@ def one_cluster(nodes: Cluster) -> None:
 # Formation
 
 
-@pytest.mark.parametrize(("count", "election"), [(3, "raft"), (5, "bully")])
+@pytest.mark.parametrize(("count", "election"), few([(3, "raft"), (5, "bully")]))
 def test_nodes_given_nothing_but_the_registry_form_one_cluster(cluster: Clusters, count: int, election: str) -> None:
     some = cluster(count, start=False, election=election, expect=None)
     assert some.registry is not None
@@ -45,6 +46,7 @@ def test_nodes_given_nothing_but_the_registry_form_one_cluster(cluster: Clusters
     assert {s["election"] for s in some.statuses().values()} == {election}
 
 
+@pytest.mark.slow
 def test_nodes_started_at_the_same_instant_form_one_cluster_every_time(cluster: Clusters) -> None:
     three = cluster(3, start=False, expect=None)
     clusters = set()
@@ -225,7 +227,7 @@ def voters(asked: NodeServer) -> set[str]:
 # Leadership and membership by hand
 
 
-@pytest.mark.parametrize("election", ["bully", "raft"])
+@pytest.mark.parametrize("election", few(["bully", "raft"]))
 def test_leadership_goes_where_it_is_sent(cluster: Clusters, election: str) -> None:
     three = cluster(3, election=election)
     for target in (*three.followers(), three.leader()):
@@ -241,7 +243,7 @@ def test_leadership_goes_where_it_is_sent(cluster: Clusters, election: str) -> N
     assert three.leader().ask(op="transfer", to=dead.name)["error"] == "bad_request"
 
 
-@pytest.mark.parametrize("whom", ["a follower", "the leader"])
+@pytest.mark.parametrize("whom", few(["the leader", "a follower"]))
 def test_a_removed_member_ends_and_is_refused_for_good(cluster: Clusters, whom: str) -> None:
     four = cluster(4)
     removed = four.leader() if whom == "the leader" else four.followers()[0]
@@ -287,10 +289,11 @@ def test_the_last_majority_can_not_be_removed(cluster: Clusters) -> None:
 # Members that come, go, and come back otherwise
 
 
+@pytest.mark.proof
 def test_a_fourth_node_with_an_empty_directory_becomes_a_spare_and_serves_all_data(cluster: Clusters) -> None:
     three = cluster(3, checkpoint_every=200, retain=50)
     with Load(three, writers=8) as load:
-        load.wait_for(1000, timeout_s=30)
+        load.wait_for(size(300, 1000), timeout_s=30)
         fourth = three.new_node()
         fourth.start()
         three.wait_ready()
@@ -317,6 +320,7 @@ def test_a_long_dead_voter_gives_way_to_a_newcomer_and_returns_as_a_spare(cluste
     assert dead.ask(op="get", key="k")["value"] == 1
 
 
+@pytest.mark.slow
 def test_a_cluster_outlives_all_its_first_members(cluster: Clusters) -> None:
     three = cluster(3, replace_after=1, checkpoint_every=100, retain=10)
     first = list(three.nodes)

@@ -32,6 +32,7 @@ from ddb.state.commands import REMOVALS, WRITES
 from ddb.verify import hostile_values
 from tests.cluster.test_disk_full import Disk
 from tests.support.harness import Cluster, NodeServer, Server
+from tests.support.proving import few
 from tests.support.talk import Talk, line
 
 Reply = dict[str, Any]
@@ -364,32 +365,50 @@ def stages(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stages]:
         yield Stages(stack.enter_context(cluster), disks)
 
 
-@pytest.fixture(scope="module", params=["live", "restarted"])
-def well(stages: Stages, request: pytest.FixtureRequest) -> Stages:
-    """The cluster as it was started, and after all of its nodes were killed at once and started again."""
-    if request.param == "restarted":
-        for node in stages.cluster.nodes:
-            node.kill()
-        stages.cluster.start_nodes()
-        stages.cluster.wait_ready()
+@pytest.fixture(scope="module")
+def restarted(stages: Stages) -> Stages:
+    """The cluster after all of its nodes were killed at once and started again."""
+    for node in stages.cluster.nodes:
+        node.kill()
+    stages.cluster.start_nodes()
+    stages.cluster.wait_ready()
     return stages
+
+
+def go_through_table(stages: Stages, dialect: str, role: str) -> None:
+    g = stages.given()
+    node = stages.node(role)
+    for row in table(g):
+        ask(dialect, node, row)
+    stages.remember(g)
+
+
+def read_again(stages: Stages) -> None:
+    """Every node must answer the reads of all passes as the leader did then."""
+    for node in stages.cluster.nodes:
+        for _, rows in stages.passes:
+            for row in rows:
+                by_frames(node, row)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("dialect", DIALECTS)
-def test_every_operation_answers_as_the_table_says(well: Stages, dialect: str, role: str) -> None:
-    g = well.given()
-    node = well.node(role)
-    for row in table(g):
-        ask(dialect, node, row)
-    well.remember(g)
+def test_every_operation_answers_as_the_table_says(stages: Stages, dialect: str, role: str) -> None:
+    go_through_table(stages, dialect, role)
 
 
-def test_every_node_answers_the_same_before_and_after_a_restart(well: Stages) -> None:
-    for node in well.cluster.nodes:
-        for _, rows in well.passes:
-            for row in rows:
-                by_frames(node, row)
+def test_every_node_answers_the_same(stages: Stages) -> None:
+    read_again(stages)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("dialect", few(DIALECTS))
+def test_every_operation_answers_as_the_table_says_after_a_restart(restarted: Stages, dialect: str, role: str) -> None:
+    go_through_table(restarted, dialect, role)
+
+
+def test_every_node_answers_the_same_after_a_restart(restarted: Stages) -> None:
+    read_again(restarted)
 
 
 @contextlib.contextmanager

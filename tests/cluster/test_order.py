@@ -17,6 +17,7 @@ from ddb.raft import Raft
 from ddb.sim.host import PORT, Host, SimLoop
 from ddb.state import kv
 from ddb.storage import checkpoints
+from tests.support.proving import few
 from tests.support.simulated import Simulated
 
 Reply = dict[str, Any]
@@ -153,7 +154,7 @@ def written(sim: Healthy, key: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("at", ["first", "follower", "other"])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", few(range(3)))
 def test_pipelined_writes_take_effect_in_their_order_while_the_leadership_moves(at: str, seed: int) -> None:
     sim = Healthy(seed)
     pipe = sim.pipe(getattr(sim, at))
@@ -168,7 +169,7 @@ def test_pipelined_writes_take_effect_in_their_order_while_the_leadership_moves(
     assert written(sim, "k") == list(range(300))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", few(range(3)))
 def test_pipelined_writes_take_effect_once_and_in_their_order_whatever_happens_to_the_nodes(seed: int) -> None:
     sim = Healthy(seed)
     cluster, rng = sim.cluster, random.Random(seed)

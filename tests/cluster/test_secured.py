@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from ddb import connect
-from ddb.errors import StartupError, Unauthorized
+from ddb.errors import OutcomeUnknown, StartupError, Unauthorized
 from ddb.security.certificates import Authority, Key
 from ddb.security.credentials import Credentials
 from ddb.security.joining import ask, own_certificate
@@ -283,6 +283,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     assert removed.status()["id"] != id
 
 
+@pytest.mark.slow
 def test_all_members_come_back_while_the_registry_is_away(tmp_path: Path) -> None:
     with Cluster(tmp_path, 4, secure=True) as cluster:
         cluster.wait_ready()
@@ -335,7 +336,10 @@ def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
                     assert done.returncode == 0, done.stderr
                 assert watcher.recv(1) == b""
             writer.join(10)
-            assert "only encrypted connections" in str(failures[0])
+            # The node may have closed the connection under a write that was on its way.
+            assert isinstance(failures[0], OutcomeUnknown) or "only encrypted connections" in str(failures[0])
+            with connect(cluster.nodes[0].address) as late, pytest.raises(Unauthorized, match="only encrypted"):
+                late.incr("written")
         finally:
             stop.set()
             writer.join()
@@ -349,6 +353,7 @@ def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
         wait(lambda: re.search(refusals, unsecured.log))
 
 
+@pytest.mark.slow
 def test_a_secured_registry_serves_another_cluster_only_with_the_operators_consent(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry = cluster.nodes, cluster.registry

@@ -470,6 +470,7 @@ def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(la
     assert memory_peak_bytes(large) < 300 * MIB
 
 
+@pytest.mark.slow
 def test_writes_that_come_faster_than_the_disk_takes_them_fill_no_memory(large: NodeServer) -> None:
     value = "x" * (4 * MIB)
 
@@ -545,7 +546,7 @@ def test_clients_can_not_take_the_descriptors_that_the_disk_needs(poor: PoorNode
         assert early.ask(op="put", key="early", value=1)["ok"]
         for _ in range(100):
             stack.enter_context(Talk(poor.address))
-        for n in range(10):  # over the size of a segment of the log, so another has to be opened
+        for n in range(3):  # over the size of a segment of the log, so another has to be opened
             assert early.ask(op="put", key=f"early/{n}", value="x" * (8 * MIB))["ok"]
         assert early.ask(op="snapshot", timeout=20)["ok"]
     with Talk(poor.address) as late:

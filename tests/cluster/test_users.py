@@ -21,6 +21,7 @@ from ddb.security.credentials import Credentials, hash_token
 from tests.cluster.test_operations import Given, table
 from tests.support.harness import Cluster, Server
 from tests.support.processes import ddb as run_ddb
+from tests.support.proving import few
 from tests.support.talk import Talk, http, line
 
 FOR_ALL = {"auth", "ready", "peer"}
@@ -104,7 +105,7 @@ def check(cluster: Cluster, node: Server, ask: Ask) -> None:
         talk.socket.close()
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("role", few(["follower", "leader"]))
 @pytest.mark.parametrize("dialect", DIALECTS)
 def test_users_may_do_what_their_rights_allow(cluster: Cluster, dialect: str, role: str) -> None:
     check(cluster, cluster.leader() if role == "leader" else cluster.followers()[0], DIALECTS[dialect])
@@ -121,6 +122,7 @@ def test_a_write_that_is_forbidden_does_not_go_into_the_log(cluster: Cluster, ro
         assert talk.ask(op="put", key="p/large", value="x" * 100_000)["rev"] == last + 1
 
 
+@pytest.mark.slow
 def test_rights_are_the_same_after_a_restart_and_from_a_snapshot(cluster: Cluster) -> None:
     for node in cluster.nodes:
         node.kill()

@@ -319,12 +319,15 @@ def test_what_is_not_retained_is_compacted_also_after_a_restart(tmp_path: Path) 
             return bool(status["log"]["applied"] - status["snapshot"]["rev"] < 20)
 
         for _ in range(2):
+            wait_leading(node)
+            assert ask(node.address, op="get", key="a")["value"] == 299  # so it has applied its whole log
+            applied = node.status()["log"]["applied"]  # a start adds an entry
             wait(settled, what="the last checkpoint that is due is written, so what is kept changes no more")
             with Talk(node.address) as one:
                 refused = one.ask(**{"op": "watch", "key": "a", "from": 1})
                 assert refused["error"] == "compacted"
                 oldest = refused["oldest"]
-                assert last - 200 < oldest <= last - 49
+                assert last - 200 < oldest <= applied - 49
                 assert one.ask(**{"op": "history", "from": oldest - 1})["error"] == "compacted"
                 assert one.ask(**{"op": "watch", "key": "a", "from": oldest})["ok"]
                 assert event(one)["rev"] == oldest
@@ -452,6 +455,7 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
     record_property("resumed", [onlooker.resumed for onlooker in onlookers])
 
 
+@pytest.mark.slow
 def test_a_watcher_goes_on_behind_a_snapshot_that_its_node_was_sent(cluster: Clusters) -> None:
     three = cluster(3, retain=3000, checkpoint_every=100)
     leader = three.leader()

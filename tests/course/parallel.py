@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import pytest
 
 Case = TypeVar("Case")
+
+
+def groups(cases: Iterable[Case], *brief: Case) -> list[Any]:
+    """For `parametrize`: the `brief` cases as one test, and all others as a slow one."""
+    others = [case for case in cases if case not in brief]
+    return [pytest.param(list(brief), id="some"), pytest.param(others, id="others", marks=pytest.mark.slow)]
 
 
 def in_parallel(run: Callable[[Case], None], cases: Iterable[Case]) -> None:

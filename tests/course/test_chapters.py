@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from tests.course.parallel import in_parallel
+from tests.course.parallel import groups, in_parallel
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY
 from tests.test_docs import Example, Shell, Translation, blocks, examples, free_ports, make_place, matches
@@ -140,7 +140,9 @@ def run(shell: Shell, example: Example, translation: Translation) -> None:
         time.sleep(0.25)  # each try starts a process
 
 
-def test_each_chapter_shows_what_happens(tmp_path: Path) -> None:
+@pytest.mark.skipif(shutil.which("ps") is None, reason="there is no ps here")
+@pytest.mark.parametrize("documents", groups(DOCUMENTS, CHAPTERS[0], CHAPTERS[2]))
+def test_each_chapter_shows_what_happens(tmp_path: Path, documents: list[Path]) -> None:
     def read(document: Path) -> None:
         """On a busy machine, there may be an election that the chapter doesn't tell of. Then begin again, twice."""
         for attempt in range(3):
@@ -151,7 +153,7 @@ def test_each_chapter_shows_what_happens(tmp_path: Path) -> None:
                 if attempt == 2:
                     raise
 
-    in_parallel(read, DOCUMENTS)
+    in_parallel(read, documents)
 
 
 def run_chapter(document: Path, parent: Path) -> None:

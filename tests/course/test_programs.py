@@ -13,7 +13,7 @@ import pytest
 
 from course import bug, check, cluster
 from course.cluster import Cluster, Wrong
-from tests.course.parallel import in_parallel
+from tests.course.parallel import groups, in_parallel
 from tests.course.solutions import SOLUTIONS
 from tests.support.processes import REPOSITORY
 
@@ -56,7 +56,8 @@ def test_a_killed_server_has_lost_everything_and_names_no_other(tmp_path: Path) 
         processes.expect("n1", check.get("city"), {"found": False})
 
 
-def test_each_version_keeps_its_promises_and_breaks_as_told(tmp_path: Path) -> None:
+@pytest.mark.parametrize("versions", groups(LINES, "1.0", "2.2", "3.3"))
+def test_each_version_keeps_its_promises_and_breaks_as_told(tmp_path: Path, versions: list[str]) -> None:
     def run(version: str) -> None:
         directory = tmp_path / version
         directory.mkdir()
@@ -72,7 +73,7 @@ def test_each_version_keeps_its_promises_and_breaks_as_told(tmp_path: Path) -> N
                 assert symptom in str(wrong.value)
                 assert promise in check.PROMISES[cure]  # so the cure is tested, too
 
-    in_parallel(run, LINES)
+    in_parallel(run, versions)
 
 
 @pytest.mark.parametrize("version", LINES)
@@ -85,7 +86,8 @@ def test_a_version_is_short_and_needs_nothing_but_python(version: str) -> None:
 # --- the exercises --------------------------------------------------------------------------------------------------
 
 
-def test_the_check_finds_each_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("versions", groups(BUGS, "1.0", "3.1"))
+def test_the_check_finds_each_bug(tmp_path: Path, versions: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "ELECTION_S", 8.0)  # one of the bugs is that nobody is ever elected
 
     def run(version: str) -> None:
@@ -99,10 +101,11 @@ def test_the_check_finds_each_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
             promise(processes)
         assert symptom in str(wrong.value)
 
-    in_parallel(run, BUGS)
+    in_parallel(run, versions)
 
 
-def test_ddb_passes_all_checks_and_each_extension_can_be_built(tmp_path: Path) -> None:
+@pytest.mark.parametrize("versions", groups(["ddb", *SOLUTIONS], "1.0", "3.0"))
+def test_ddb_passes_all_checks_and_each_extension_can_be_built(tmp_path: Path, versions: list[str]) -> None:
     def run(version: str) -> None:
         if version == "ddb":
             promises = [promise for group in check.PROMISES.values() for promise in group]
@@ -116,7 +119,7 @@ def test_ddb_passes_all_checks_and_each_extension_can_be_built(tmp_path: Path) -
         copy.write_text(text, encoding="utf-8")
         check.check(str(copy), version, [check.EXTENSIONS[version]])
 
-    in_parallel(run, ["ddb", *SOLUTIONS])
+    in_parallel(run, versions)
 
 
 @pytest.mark.parametrize("address", ["8050", "127.0.0.1:x", "127.0.0.1:99999", "192.0.2.1:8050", "127.0.0.1:8050:1"])

@@ -124,6 +124,7 @@ def answers(seed: int, secret_seed: int, token: str) -> Iterator[Any]:
     yield [watch.received for watch in watches]
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("seed", range(size(2, 100)))
 def test_what_a_user_may_not_read_changes_no_answer(secured_nodes: None, seed: int) -> None:
     said = 0

@@ -22,12 +22,12 @@ from ddb.sim.invariants import MAJORITY
 from ddb.sim.report import Tally, describe
 from ddb.sim.run import LINEARIZABLE, Options, Result, Simulation, minimize, run
 from ddb.sim.watchers import BEGINS
-from tests.support.proving import size
+from tests.support.proving import few, size
 
 ROOT = Path(__file__).parents[2]
 JOBS = max(1, min(4, os.cpu_count() or 1))
 FIRST = int(os.environ.get("DDB_SIM_SEED") or random.randrange(1 << 32))
-COUNT = int(os.environ.get("DDB_SIM_SEEDS") or size(16, 64))
+COUNT = int(os.environ.get("DDB_SIM_SEEDS") or size(6, 64))
 COUNT_MAX = COUNT + 400
 EVENTFUL = (6, 33, 35, 28)  # seeds that show everything in `RARE`, until the code changes and others are needed
 
@@ -75,7 +75,7 @@ def results() -> list[Result]:
         found = list(pool.map(run, map(Options, EVENTFUL)))
         while len(found) < COUNT or (missing(found) and len(found) < COUNT_MAX):
             first = FIRST + len(found)
-            found += pool.map(run, map(Options, range(first, first + min(16, max(COUNT - len(found), 4)))))
+            found += pool.map(run, map(Options, range(first, first + min(16, max(COUNT - len(found), 2)))))
     return found
 
 
@@ -85,6 +85,7 @@ def test_no_seed_finds_a_violation(results: list[Result]) -> None:
     assert not broken, "\n".join(line for result in broken[:3] for line in describe(result))
 
 
+@pytest.mark.proof
 def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
     tally = Tally()
     for result in results:
@@ -94,6 +95,7 @@ def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
     assert tally.operations > 10 * len(results)
 
 
+@pytest.mark.proof
 def test_most_histories_can_be_judged(results: list[Result]) -> None:
     undecided = sum(result.events["history too hard to judge"] for result in results)
     assert undecided <= 1 + len(results) / 20
@@ -115,6 +117,7 @@ def test_the_same_seed_gives_the_same_trace_in_every_process(seed: int) -> None:
     assert trace(seed, "1") == first
 
 
+@pytest.mark.slow
 def test_a_seed_decides_everything() -> None:
     one, two = run(Options(6)), run(Options(6))
     assert (one.plan, one.faults, one.events, one.steps, one.state) == (
@@ -135,7 +138,7 @@ def test_a_seed_uses_some_kinds_of_faults_and_only_chosen_ones() -> None:
     assert draw_faults(random.Random(1), 30.0, ()) == []
 
 
-@pytest.mark.parametrize(("nodes", "election"), [(3, "bully"), (5, "raft"), (7, "bully")])
+@pytest.mark.parametrize(("nodes", "election"), few([(3, "bully"), (5, "raft"), (7, "bully")]))
 def test_a_cluster_without_faults_works(nodes: int, election: str) -> None:
     result = run(Options(1, nodes=nodes, election=election, faults=()))
     assert result.violation is None
@@ -214,6 +217,7 @@ def test_minimize_finds_fewer_faults_that_violate_the_same_invariant(capsys: pyt
     assert f"--keep {','.join(map(str, small.keep))}" in said or not small.keep
 
 
+@pytest.mark.slow
 def test_stale_reads_that_claim_to_be_fresh_are_found_by_the_checker(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a node answers from its own state, only the clients can tell: by what they read, and by where watches
     begin."""

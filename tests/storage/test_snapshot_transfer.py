@@ -26,6 +26,7 @@ from ddb.storage.snapshot_transfer import FOLLOW_PATIENCE_S, SEND_PATIENCE_S, In
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
 from tests.storage.test_checkpoints import HOME, StoringMember, at_once
+from tests.support.proving import few
 
 CHUNK_BYTES = 3000
 MEMBERS = (Member("id1", "n1", "10.0.0.1:8050", True), Member("id2", "n2", "10.0.0.2:8050", True))
@@ -246,7 +247,7 @@ class Pair:
         self.receiver.close()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", few(range(20), 4))
 @pytest.mark.parametrize("share", [0.0, 0.1, 0.5])
 def test_a_snapshot_arrives_however_many_of_its_messages_get_lost(seed: int, share: float) -> None:
     pair = Pair()

@@ -66,7 +66,7 @@ def wait(condition: Callable[[], T], timeout_s: float = 10.0, what: str = "") ->
             seen = error
         if waited_s > timeout_s:
             raise AssertionError(f"not within {timeout_s} s: {what or 'the condition'} (last seen: {seen!r})")
-        time.sleep(0.01)
+        time.sleep(min(0.01 + waited_s / 10, 0.05))  # most conditions ask servers, which takes processor time
         now = time.monotonic()
         waited_s += min(now - looked_at, 1.0)
         looked_at = now

@@ -29,6 +29,7 @@ from tests.support.harness import Cluster, NodeServer, ask, exchange, wait
 REPLY_TIMEOUT_S = 3.0
 LONG = os.environ.get("DDB_TEST_FAULTS") == "long"
 PAUSE_S = 0.002 if LONG else 0.01  # between two attempts, and two writes: load, not a benchmark
+REGISTER_PAUSE_S = 0.002 if LONG else 0.03
 
 
 @dataclass(slots=True)
@@ -239,7 +240,7 @@ class Register:
                 value = reply["value"] if reply["found"] else 0
             elif reply is not None:
                 talker.move_on()
-            time.sleep(PAUSE_S)
+            time.sleep(REGISTER_PAUSE_S)
         talker.close()
 
     def _read(self, node: NodeServer) -> None:
@@ -252,7 +253,7 @@ class Register:
                 found = reply["value"] if reply["found"] else 0
                 if found < floor:
                     self.stale.append(f"{node.name} answered {found} after {floor} was acknowledged")
-            time.sleep(PAUSE_S)
+            time.sleep(REGISTER_PAUSE_S)
         talker.close()
 
 

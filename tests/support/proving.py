@@ -2,12 +2,15 @@
 
 A proof is a test marked `proof`. It is small in the default run, and of the size that docs/testing.md tells where
 DDB_TEST_PROOFS=long; then what it did is printed at the end. DDB_TEST_PROOFS_SEED draws other lots.
+
+A test marked `slow` is left out of the default run, which has another test of its kind. `.ci/run` and the long form
+run it.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import pytest
@@ -32,6 +35,17 @@ def size(brief: Size, long: Size) -> Size:
 def times(long: int) -> range:
     """For `parametrize`: once in the default run, `long` times in the long form."""
     return range(size(1, long))
+
+
+def few(cases: Iterable[Any], brief: int = 1) -> list[Any]:
+    """For `parametrize`: the default run takes the first `brief` cases, and the others are `slow`. A tuple stands for
+    several arguments."""
+    return [
+        pytest.param(
+            *(case if isinstance(case, tuple) else [case]), marks=[pytest.mark.slow] if number >= brief else []
+        )
+        for number, case in enumerate(cases)
+    ]
 
 
 def examples(long: int) -> Callable[[Test], Test]:

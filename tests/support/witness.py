@@ -27,7 +27,7 @@ from tests.support.harness import NodeServer
 from tests.support.load import LONG, Talker
 
 REPLY_TIMEOUT_S = 2.0
-PAUSE_S = 0.004 if LONG else 0.01  # between two operations of a client; more would take long to judge
+PAUSE_S = 0.004 if LONG else 0.03  # between two operations of a client; more would take long to judge
 AGE_S = 2.0  # then the keys are others: a key's history stays short, however many outcomes are unknown
 
 Request = dict[str, Any]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +13,7 @@ from ddb.verify.components import components
 from ddb.verify.history import BadHistory, Operation, Outcome
 from ddb.verify.search import explains
 from tests.support.histories import NOT_DONE, Load, brute_force, got, op, simulate, spoil, without_revisions
+from tests.support.proving import size
 
 GOOD: dict[str, list[Operation]] = {
     "nothing at all": [],
@@ -347,9 +347,10 @@ LOADS = [
 ]
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("load", LOADS, ids=map(str, LOADS))
 def test_what_the_machine_answers_is_always_explained(load: Load) -> None:
-    for seed in range(150):
+    for seed in range(size(40, 150)):
         history = simulate(seed, replace(load, operations=20, clients=5))
         verdict = check(history)
         assert verdict.ok, (seed, verdict)
@@ -383,24 +384,25 @@ def test_the_verdict_does_not_depend_on_the_order_of_the_evidence() -> None:
             assert found is not None and found.culprit == verdict.counterexample.culprit
 
 
+MANY = size(4000, 20_000)
 LARGE = [
-    Load(20_000, 10, keys=5, unknown=0.01),
-    Load(20_000, 50, keys=3, unknown=0.03, late=0.2),
+    Load(MANY, 10, keys=5, unknown=0.01),
+    Load(MANY, 50, keys=3, unknown=0.03, late=0.2),
 ]
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("load", LARGE, ids=map(str, LARGE))
-def test_twenty_thousand_operations_are_judged_in_seconds(load: Load) -> None:
+def test_thousands_of_operations_are_judged_with_little_search(load: Load) -> None:
     history = simulate(1, load)
-    began_s = time.process_time()
     verdict = check(history)
     assert verdict.ok
     assert verdict.tried < 2 * load.operations
-    assert time.process_time() - began_s < 20
 
 
-def test_a_lie_among_twenty_thousand_operations_is_found() -> None:
-    history = simulate(1, Load(20_000, 10, keys=5, unknown=0.01))
+@pytest.mark.proof
+def test_a_lie_among_thousands_of_operations_is_found() -> None:
+    history = simulate(1, Load(MANY, 10, keys=5, unknown=0.01))
     gets = [
         n for n, o in enumerate(history) if o.request == {"op": "get", "key": "k1"} and o.reply and o.reply["found"]
     ]

@@ -704,6 +704,7 @@ def test_progress_elsewhere_is_a_plain_line_now_and_then(monkeypatch: pytest.Mon
 # ----------------------------------------------------------- real clusters
 
 
+@pytest.mark.slow
 def test_a_real_cluster_is_linearizable_while_its_leader_dies(
     cluster: Callable[..., Cluster], start: Callable[..., Process]
 ) -> None:
@@ -741,6 +742,7 @@ if "ddb.node" in sys.orig_argv:
 """
 
 
+@pytest.mark.slow
 def test_nodes_with_a_known_bug_are_found_out_and_their_logs_stay(
     start: Callable[..., Process], tmp_path: Path
 ) -> None:
@@ -753,6 +755,7 @@ def test_nodes_with_a_known_bug_are_found_out_and_their_logs_stay(
     assert (Path(found["directory"]) / "n1.out").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 def test_a_node_that_ends_by_itself_is_a_flaw_and_its_log_stays(start: Callable[..., Process], tmp_path: Path) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600", "--election", "raft")
@@ -776,6 +779,7 @@ def test_frozen_nodes_end_even_when_it_is_killed_outright(start: Callable[..., P
         wait(lambda pid=pid: gone(pid), 15, f"process {pid} ends")  # type: ignore[misc]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 def test_ctrl_c_while_a_node_is_frozen_heals_judges_and_leaves_nothing(
     start: Callable[..., Process], tmp_path: Path

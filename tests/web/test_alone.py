@@ -97,6 +97,7 @@ def lists(page: Page, keys: str) -> None:
     page.wait(f"fake.listed() === {json.dumps(keys)}", 5)
 
 
+@pytest.mark.slow
 def test_any_text_is_read_quickly_and_numbers_stay_as_they_are(keys: Page) -> None:
     values = r"""[`"${"x".repeat(9e6)}"`, `"${"\\n".repeat(1e6)}"`, '{"1.0":"1.0 \\" 2.0","\\\\":7}',
         "[1.0,-0.0,-1E+5,1e300,9007199254740993]"]"""
@@ -135,6 +136,7 @@ def test_the_list_of_keys_stays_right_while_others_write(keys: Page) -> None:
     lists(keys, "a b")
 
 
+@pytest.mark.slow
 def test_the_list_of_keys_does_not_grow_without_limit(keys: Page) -> None:
     keys.run("fake.limit = 10")
     keys.type("#find", "")

@@ -40,6 +40,7 @@ def do(page: Page, action: str, name: str) -> None:
     page.wait("!document.querySelector('#member').open")
 
 
+@pytest.mark.slow
 @needs_chromium
 def test_a_visitor_breaks_the_cluster_and_learns_why_a_write_needs_a_majority(page: Page) -> None:
     def leader() -> str:

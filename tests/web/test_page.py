@@ -12,6 +12,7 @@ import pytest
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import Cluster, wait
 from tests.support.processes import REPOSITORY
+from tests.support.proving import size
 from tests.support.talk import Talk
 
 pytestmark = needs_chromium
@@ -89,6 +90,7 @@ def test_the_readme_shows_the_page(cluster: Cluster, browser: Browser) -> None:
     assert "(docs/live.png)" in (REPOSITORY / "README.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_a_recording_can_be_paused_stepped_saved_and_opened_without_a_cluster(
     cluster: Cluster, browser: Browser, page: Page
 ) -> None:
@@ -122,6 +124,7 @@ def test_a_recording_can_be_paused_stepped_saved_and_opened_without_a_cluster(
     offline.close()
 
 
+@pytest.mark.slow
 def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
     cluster: Cluster, browser: Browser, page: Page
 ) -> None:
@@ -149,15 +152,16 @@ def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
     its_own.close()
 
 
+@pytest.mark.proof
 def test_keys_are_found_and_edited_without_overwriting_what_others_wrote(
     cluster: Cluster, browser: Browser, page: Page
 ) -> None:
     db = cluster.client()
-    for first in range(0, 50_000, 5000):
+    for first in range(size(45_000, 0), 50_000, 5000):
         db.batch([{"op": "put", "key": f"many/{n:05}", "value": n} for n in range(first, first + 5000)])
     db.put(HOSTILE, 9007199254740993)
     page.click("nav a[href='#keys']")
-    page.wait_text("#found", "1,000 of 50,0")
+    page.wait_text("#found", size("1,000 of 5,0", "1,000 of 50,0"))
     page.type("#find", "many/4999")
     page.wait_text("#found", "10 of 10")
     db.put("many/4999 new", 1)
@@ -271,6 +275,7 @@ def test_an_effect_that_is_told_before_its_cause_is_shown_below_it(page: Page) -
     assert rows == [[1, 0], [0, 1], [1, 0]]
 
 
+@pytest.mark.slow
 def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
     many = b"".join(b'{"op":"put","key":"load","value":%d}\n' % n for n in range(64))
     stop = threading.Event()
@@ -308,6 +313,7 @@ def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Pa
     assert page.run("document.querySelector('#tour').hidden")
 
 
+@pytest.mark.slow
 def test_the_health_of_all_members_is_plotted(cluster: Cluster, page: Page) -> None:
     dead = cluster.followers()[1]
     dead.kill()
