@@ -31,7 +31,9 @@ else:
     def __getattr__(name: str) -> Any:
         if name in ("aio", "errors"):
             return importlib.import_module(f"ddb.{name}")
-        if name in ("connect", "__all__") or name[0].isupper():  # any other one is a module that is being imported
+        if name == "__all__":
+            return [*importlib.import_module("ddb.client.api").__all__, "__version__", "aio"]
+        if name == "connect" or name[0].isupper():  # any other one is a module that is being imported
             return getattr(importlib.import_module("ddb.client.api"), name)
         raise AttributeError(f"module 'ddb' has no attribute {name!r}")
 

@@ -14,3 +14,6 @@ It is written by hand in client/aio_*.py. The blocking client is generated from 
 """
 
 from ddb.client.aio_api import *  # noqa: F403
+from ddb.client.aio_client import TIMEOUT_S as TIMEOUT_S
+from ddb.client.aio_runtime import Opening as Opening
+from ddb.client.servers import State as State

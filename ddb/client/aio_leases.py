@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from ddb.client.aio_runtime import Background, Monitor, surely, tell
+from ddb.client.aio_runtime import Background, Closing, Ending, Monitor, close_with, surely, tell
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError
 
@@ -105,15 +105,16 @@ class Lease:
                 raise BadRequest("This lease has been closed or lost; get a new one.")
         return self
 
-    async def close(self) -> None:
-        """Stop keeping the lease alive, so that it ends after its time. May be called twice."""
-        self._db._kept.discard(self)
-        if self._background is not None:
-            await self._background.stop()
+    def close(self) -> Closing:
+        """Stop keeping the lease alive at once, so that it ends after its time. May be called twice."""
+        return close_with(lambda: self._db._kept.discard(self), self._background)
 
-    def give_back(self, timeout_s: float | None = None) -> Background:
-        """End the lease in a task of its own, which goes on if the caller is interrupted. If no node can be reached, it
-        ends after its time."""
+    def give_back(self, timeout_s: float | None = None) -> Ending:
+        """End the lease, like `revoke`, but raise no error: if no node can be reached, it ends after its time."""
+        return Ending(self._give_back(timeout_s).wait)
+
+    def _give_back(self, timeout_s: float | None = None) -> Background:
+        """End the lease in a task of its own, which goes on if the caller is interrupted."""
         if self._background is not None and not self.lost:
             self._background.end()  # first, because perhaps no other thread can start
         return Background(lambda background: end_all(self._db, [self], timeout_s), "ddb-lease-ends")
@@ -123,7 +124,11 @@ class Lease:
 
     @surely
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self.give_back().wait()
+        await self.give_back()
+
+    def __repr__(self) -> str:
+        state = "lost" if self.lost else f"{self.remaining_s:.1f} s"
+        return f"<Lease {self.id} {state}>"
 
     def _taken(self) -> object:
         return self._background if self.until_s else None

@@ -235,7 +235,7 @@ class Operations(Dictionary):
         >>> (await db.get("a")).rev == rev
         True
         """
-        return await self._ask(requests.batch(ops), lambda reply: int(reply["rev"]), timeout_s)
+        return await self._ask(requests.batch(ops), results.rev, timeout_s)
 
     async def txn(
         self,
@@ -429,9 +429,53 @@ class Operations(Dictionary):
         """
         return await self._ask({"op": "members"}, results.members, timeout_s)
 
+    async def member_remove(self, name: str, *, timeout_s: float | None = None) -> int:
+        """Remove the member with this `name` or id for good. Returns the revision of the new configuration.
+
+        >>> await db.member_remove("nobody")
+        Traceback (most recent call last):
+        ddb.errors.BadRequest: ...
+        """
+        return await self._ask({"op": "member_remove", "name": name}, results.rev, timeout_s)
+
+    async def member_promote(self, name: str, *, timeout_s: float | None = None) -> int:
+        """Make the learner called `name` a voter. Returns the revision of the new configuration.
+
+        >>> await db.member_promote("nobody")
+        Traceback (most recent call last):
+        ddb.errors.BadRequest: ...
+        """
+        return await self._ask({"op": "member_promote", "name": name}, results.rev, timeout_s)
+
     async def transfer(self, to: str | None = None, *, timeout_s: float | None = None) -> str:
         """Make the voter `to` the leader, or the most up-to-date one. Returns the new leader's name."""
         return await self._ask(given(op="transfer", to=to), lambda reply: str(reply["name"]), timeout_s)
+
+    async def snapshot(self, *, at: str | None = None, timeout_s: float | None = None) -> int:
+        """Let the server at the address `at`, or any, write a snapshot to its disk. Returns the snapshot's revision.
+
+        >>> (await db.put("city", "Oslo")).rev <= await db.snapshot()
+        True
+        """
+        return await self._ask({"op": "snapshot"}, results.rev, timeout_s, at)
+
+    async def log(
+        self,
+        from_: int | None = None,
+        limit: int | None = None,
+        *,
+        at: str | None = None,
+        timeout_s: float | None = None,
+    ) -> list[dict[str, Any]]:
+        """Return at most `limit` entries of the replicated log, from the index `from_` on, as the server at the address
+        `at`, or any, keeps them.
+
+        >>> rev = (await db.put("city", "Oslo")).rev
+        >>> (await db.log(rev, 1))[0]["command"]
+        ['put', 'city', 'Oslo']
+        """
+        request = given(op="log", limit=limit, **{"from": from_})
+        return await self._ask(request, lambda reply: list(reply["entries"]), timeout_s, at)
 
 
 def _check_repeat(repeat: bool, if_: Conditions | None) -> None:

@@ -163,7 +163,7 @@ class Shared(Recipe):
         if hold is not None:
             if hold.lease is None or not hold.lost:
                 raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
-            await hold.lease.give_back(CLEAN_UP_S).wait()  # the cluster may end it later than the client says
+            await hold.lease.give_back(CLEAN_UP_S)  # the cluster may end it later than the client says
         return hold
 
     def _take(self, hold: Hold, lost: Hold | None) -> bool:
@@ -189,7 +189,7 @@ class Shared(Recipe):
     async def _release(self, owner: object) -> None:
         with self._state.lock:  # else `on_lost` could get it anew at the same moment, and nobody would release that
             hold = self._releasable(owner)
-            ending = None if hold is None or hold.lease is None else hold.lease.give_back()
+            ending = None if hold is None or hold.lease is None else hold.lease._give_back()
             self._holds = tuple(other for other in self._holds if other is not hold or ending is None)
         if ending is not None:
             await ending.wait()  # it goes on if the caller is interrupted
@@ -264,7 +264,7 @@ class Semaphore(Shared):
             got = token is not None and self._take(Hold(owner, key, token, lease), lost)
         finally:
             if not got:
-                await lease.give_back(CLEAN_UP_S).wait()
+                await lease.give_back(CLEAN_UP_S)
         return got
 
     async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:

@@ -13,7 +13,7 @@ import itertools
 import logging
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 _log = logging.getLogger("ddb.client")
 E = TypeVar("E")
@@ -33,7 +33,7 @@ def this_task() -> object:
 
 
 def has_ended(owner: object) -> bool:
-    """Whether any task may release what `owner` holds."""
+    """Whether `owner` can no longer release what it holds."""
     return not isinstance(owner, asyncio.Task) or owner.done()
 
 
@@ -120,6 +120,62 @@ class Background:
             await asyncio.wait([self._task])
 
 
+class Ending(Coroutine[Any, Any, None]):
+    """The result of a call that takes effect at once. A program may await it, to `wait` until its tasks have ended. It
+    may also drop it, and Python does not warn. So it is a coroutine that is only made when somebody runs it."""
+
+    def __init__(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self.wait = wait
+
+    @functools.cached_property
+    def _waiting(self) -> Coroutine[Any, Any, None]:
+        return self.wait()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._waiting.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._waiting.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._waiting.throw(*error)
+
+    def close(self) -> None:
+        self._waiting.close()
+
+
+Closing: TypeAlias = Ending
+"""What `close_with` returns."""
+
+
+def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
+    """Call `end`, and end the `backgrounds`. Await the result to wait until they have ended."""
+    begun = [background for background in backgrounds if background is not None]
+
+    def end_all() -> None:
+        end()
+        for background in begun:
+            background.end()
+
+    async def wait() -> None:
+        for background in begun:
+            await background.stop()
+
+    loop = begun[0]._loop if begun else None
+    if loop is not None and loop.is_running() and loop is not _running_loop():
+        loop.call_soon_threadsafe(end_all)  # another thread calls, as for `asyncio.run_coroutine_threadsafe`
+    else:
+        end_all()
+    return Ending(wait)
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 class Opening(Generic[E]):
     """The result of a call that is awaited (`x = await opening`), or entered at once (`async with opening as x`, or
     `async for event in opening`)."""
@@ -160,4 +216,8 @@ class Subscripts:
 
 
 class Dictionary(Subscripts):
-    """The blocking client can be used like a dictionary. This one can't, for the same reason."""
+    """The blocking client can be used like a dictionary. This one can only be iterated over."""
+
+    def __aiter__(self) -> AsyncIterator[str]:
+        keys: AsyncIterator[str] = self.keys()  # type: ignore[attr-defined]
+        return keys

@@ -9,7 +9,7 @@ from ddb.client.leases import Lease
 from ddb.client.queues import Counter, Queue, Task
 from ddb.client.recipes import Election, Lock, Party, ReadLock, Semaphore, WriteLock
 from ddb.client.sessions import Session
-from ddb.client.transactions import Attempt, Pipeline
+from ddb.client.transactions import Attempt, Attempts, Later, Pipeline
 from ddb.client.watch import Watch
 from ddb.client.recipe_keys import Leader
 from ddb.client.requests import Condition
@@ -47,10 +47,10 @@ from ddb.errors import (
 )
 
 __all__ = [
-    "Attempt", "BadRequest", "Barrier", "Change", "Client", "Compacted", "Condition", "Conflict", "Counter", "DdbError",
-    "DeleteResult", "DoubleBarrier", "Election", "Event", "Forbidden", "HistoryPage", "IncrResult", "Item", "Leader",
-    "Lease", "LeaseInfo", "Lock", "LockLost", "MemberInfo", "NoLeader", "NotInTime", "OutcomeUnknown", "Overloaded",
-    "Party", "Pipeline", "PutResult", "Queue", "ReadLock", "ReadOnly", "ScanResult", "Semaphore", "Session",
-    "SessionExpired", "SessionLost", "Task", "Timeout", "TooLarge", "TxnResult", "Unauthorized", "Unreachable", "Watch",
-    "WriteLock", "connect",
+    "Attempt", "Attempts", "BadRequest", "Barrier", "Change", "Client", "Compacted", "Condition", "Conflict", "Counter",
+    "DdbError", "DeleteResult", "DoubleBarrier", "Election", "Event", "Forbidden", "HistoryPage", "IncrResult", "Item",
+    "Later", "Leader", "Lease", "LeaseInfo", "Lock", "LockLost", "MemberInfo", "NoLeader", "NotInTime",
+    "OutcomeUnknown", "Overloaded", "Party", "Pipeline", "PutResult", "Queue", "ReadLock", "ReadOnly", "ScanResult",
+    "Semaphore", "Session", "SessionExpired", "SessionLost", "Task", "Timeout", "TooLarge", "TxnResult", "Unauthorized",
+    "Unreachable", "Watch", "WriteLock", "connect",
 ]  # fmt: skip

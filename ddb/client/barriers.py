@@ -51,7 +51,7 @@ class Barrier(Shared):
             held = self._take(Hold(owner, key, done.rev, lease), lost)
         finally:
             if not held:
-                ending = lease.give_back(CLEAN_UP_S) if lease else Background(lambda _: self._drop(key), "ddb-drop")
+                ending = lease._give_back(CLEAN_UP_S) if lease else Background(lambda _: self._drop(key), "ddb-drop")
                 ending.wait()
 
     def _drop(self, key: str) -> None:
@@ -96,6 +96,11 @@ class DoubleBarrier(Semaphore):
     def __init__(self, db: Client, name: str, count: int, ttl_s: float = 10.0) -> None:
         super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)
         self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()  # who entered together
+
+    @property
+    def count(self) -> int:
+        """How many enter and leave together."""
+        return self.limit
 
     def enter(self, wait_s: float | None = None) -> bool:
         """Wait until `count` participants are here, at most `wait_s` seconds. Returns whether they are."""

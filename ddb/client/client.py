@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar, Unpack
 
@@ -25,7 +25,7 @@ from ddb.client.queues import Counter, Queue
 from ddb.client.recipes import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
 from ddb.client.runtime import Monitor
 from ddb.client.sessions import Session
-from ddb.client.transactions import Attempt, Pipeline, attempts
+from ddb.client.transactions import Attempt, Attempts, Pipeline
 from ddb.client.watch import Feed, Watch
 from ddb.client.clock import seconds
 from ddb.client.requests import given, next_page
@@ -67,8 +67,10 @@ def connect(
     ...     other.put("city", "Oslo").applied
     True
     """
-    patience_s = seconds(timeout_s if unreachable_s is None else unreachable_s, "unreachable_s")
-    return Client(know(servers, registry, credentials, discover, patience_s), seconds(timeout_s, "timeout_s"))
+    patience_s = timeout_s if unreachable_s is None else unreachable_s
+    return Client(
+        servers, timeout_s, registry=registry, credentials=credentials, discover=discover, unreachable_s=patience_s
+    )
 
 
 class Client(Operations):
@@ -78,9 +80,23 @@ class Client(Operations):
     `error.definite` is False if a write may have been done nevertheless. Any number of threads may share a client.
     """
 
-    def __init__(self, known: Knowledge, timeout_s: float) -> None:
-        super().__init__(Connections(known, timeout_s))
-        self.timeout_s = timeout_s
+    def __init__(
+        self,
+        servers: str | Sequence[str] | Knowledge | None,
+        timeout_s: float = TIMEOUT_S,
+        *,
+        registry: str | None = None,
+        credentials: str | PathLike[str] | Credentials | None = None,
+        discover: bool = True,
+        unreachable_s: float = TIMEOUT_S,
+    ) -> None:
+        """The arguments are those of `connect`."""
+        self.timeout_s = seconds(timeout_s, "timeout_s")
+        if isinstance(servers, Knowledge):
+            known = servers
+        else:
+            known = know(servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s"))
+        super().__init__(Connections(known, self.timeout_s))
         self._known = known
         self._state = Monitor()
         self._closables: weakref.WeakSet[Watch | Lease] = weakref.WeakSet()
@@ -176,7 +192,7 @@ class Client(Operations):
                 session.end(some)
         return outcomes
 
-    def transaction(self, *, timeout_s: float | None = None) -> Iterator[Attempt]:
+    def transaction(self, *, timeout_s: float | None = None) -> Attempts:
         """Return a loop of attempts at a transaction. What the block writes is only done if nothing that it read has
         changed. Otherwise the block runs again, after a short random pause. Don't leave the loop by `break` or
         `return`. Raises Conflict if `timeout_s` is over.
@@ -188,7 +204,7 @@ class Client(Operations):
         >>> db.get("left").value
         2
         """
-        return attempts(self, self.timeout_s if timeout_s is None else timeout_s)
+        return Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
 
     def transact(self, function: Callable[[Attempt], T], *, timeout_s: float | None = None) -> T:
         """Run `function` as a transaction, and return what it returned. It gets the transaction as its argument, and is

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from ddb.client import requests
 from ddb.client.leases import Lease
@@ -25,6 +25,9 @@ from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, DdbError, LockLost, NotInTime, SessionExpired
 
+if TYPE_CHECKING:
+    from ddb.client.client import Client
+
 T = TypeVar("T")
 PAGE: Final = 16
 PRIORITY: Final = 100
@@ -33,6 +36,14 @@ PRIORITY: Final = 100
 class Sessional(Recipe):
     """A recipe whose writes are done exactly once, in the session of the block around it or in one of the client's.
     Tasks may share it. It may stand in a `with` statement, but nothing has to be closed."""
+
+    @property
+    def client(self) -> Client:
+        """The client that made it."""
+        return self._db
+
+    def close(self) -> None:
+        """Does nothing, because the sessions belong to the client, which closes them."""
 
     def _once(self, work: Callable[[Session], T]) -> T:
         """Do `work` in a session. If the cluster has forgotten it, open a new one."""
@@ -148,6 +159,15 @@ class Queue(Sessional):
         """
         return Task(self, wait_s, ttl_s)
 
+    def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
+        """Remove an `item` that was claimed with `lease`, and do the `writes` in the same step, as the block of `take`
+        does at its end. Raises LockLost if the claim is gone."""
+        claim = self._claim(item)
+        mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
+        remove = [requests.delete(item.key), requests.delete(claim)]
+        if not self._once(lambda session: self._db.txn(mine, [*remove, *writes])):
+            raise LockLost(f"The claim on an item of the queue {self.name!r} ran out before it was done.")
+
     def size(self) -> int:
         """Count the items, including those that somebody works on."""
         return self._db.count(f"{self.prefix}item/")
@@ -248,7 +268,7 @@ class Task:
             self._queue._first(lambda item: self._take(item, lease, deadline), deadline, self._wait_s)
         finally:
             if self._claimed is None:
-                lease.give_back(CLEAN_UP_S).wait()
+                lease.give_back(CLEAN_UP_S)
         return self
 
     def _take(self, item: Item, lease: Lease, deadline: Deadline) -> bool:
@@ -269,17 +289,12 @@ class Task:
 
     @surely
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        (item, lease, _token), guard = self._claim, self.guard
+        item, lease, _token = self._claim
         try:
             if kind is None:
-                mine: list[Condition] = [guard, {"key": item.key, "rev": item.rev}]
-                remove = [{"op": "delete", "key": key} for key in (item.key, guard["key"])]
-                if not self._queue._once(lambda session: self._db.txn(mine, [*remove, *self._writes])):
-                    raise LockLost(
-                        f"The claim on an item of the queue {self._queue.name!r} ran out before it was done."
-                    )
+                self._queue.finish(item, lease.id, self._writes)
         finally:
-            ending, self._writes, self._claimed = lease.give_back(), [], None
+            ending, self._writes, self._claimed = lease._give_back(), [], None
             ending.wait()
 
 

@@ -166,7 +166,7 @@ class Shared(Recipe):
         if hold is not None:
             if hold.lease is None or not hold.lost:
                 raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
-            hold.lease.give_back(CLEAN_UP_S).wait()  # the cluster may end it later than the client says
+            hold.lease.give_back(CLEAN_UP_S)  # the cluster may end it later than the client says
         return hold
 
     def _take(self, hold: Hold, lost: Hold | None) -> bool:
@@ -192,7 +192,7 @@ class Shared(Recipe):
     def _release(self, owner: object) -> None:
         with self._state.lock:  # else `on_lost` could get it anew at the same moment, and nobody would release that
             hold = self._releasable(owner)
-            ending = None if hold is None or hold.lease is None else hold.lease.give_back()
+            ending = None if hold is None or hold.lease is None else hold.lease._give_back()
             self._holds = tuple(other for other in self._holds if other is not hold or ending is None)
         if ending is not None:
             ending.wait()  # it goes on if the caller is interrupted
@@ -267,7 +267,7 @@ class Semaphore(Shared):
             got = token is not None and self._take(Hold(owner, key, token, lease), lost)
         finally:
             if not got:
-                lease.give_back(CLEAN_UP_S).wait()
+                lease.give_back(CLEAN_UP_S)
         return got
 
     def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:

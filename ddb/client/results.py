@@ -8,7 +8,7 @@ import base64
 import binascii
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, Self, TypeVar
 
 from ddb.errors import BadFrame, BadRequest
 
@@ -58,15 +58,18 @@ class DeleteResult:
         return self.deleted > 0
 
 
+@dataclass(init=False, repr=False, eq=False)
 class IncrResult(int):
-    """The new value, which is also called `value`, with its revision `rev`."""
+    """The new value. It prints and compares as an integer. `value` is the plain integer, and `rev` its revision."""
 
+    value: int
     rev: int
 
-    @property
-    def value(self) -> int:
-        """The plain integer."""
-        return int(self)
+    def __new__(cls, value: int, rev: int = 0) -> Self:
+        result = super().__new__(cls, value)
+        result.value = int(result)
+        result.rev = rev
+        return result
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +225,11 @@ def read(request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], rep
         ) from error
 
 
+def rev(reply: Mapping[str, Any]) -> int:
+    """Read a reply that tells only a revision."""
+    return int(reply["rev"])
+
+
 def item(reply: Mapping[str, Any]) -> Item:
     """Read an item from a reply to `get`, or from the list of a `scan`."""
     return Item(reply["key"], from_wire(reply.get("value")), reply["rev"], reply["created"], reply["version"])
@@ -246,9 +254,7 @@ def delete_result(reply: Mapping[str, Any]) -> DeleteResult:
 
 def incr_result(reply: Mapping[str, Any]) -> IncrResult:
     """Read a reply to `incr`."""
-    result = IncrResult(reply["value"])
-    result.rev = reply["rev"]
-    return result
+    return IncrResult(reply["value"], reply["rev"])
 
 
 def scan_result(reply: Mapping[str, Any]) -> ScanResult:

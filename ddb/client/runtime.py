@@ -6,6 +6,7 @@ new lock there, and `Background.gone` tells that the work does not go on.
 
 from __future__ import annotations
 
+import contextvars
 import logging
 import os
 import sys
@@ -13,20 +14,39 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 _log = logging.getLogger("ddb.client")
 sleep = time.sleep
-this_task = threading.current_thread
 INTERRUPTS = (BaseException,)
 """What may end a call at any moment: Ctrl-C, and whatever else a signal handler raises, such as a time limit."""
 MISSING: Final = object()
 STOP_S: Final = 3.0
 
 
+class Caller:
+    """A thread in one context. `asyncio.to_thread` gives each call a context of its own. So a call is not taken for the
+    holder of a lock just because it runs in the thread of the pool that acquired that."""
+
+    def __init__(self) -> None:
+        self.thread = threading.current_thread()
+
+
+_caller: contextvars.ContextVar[Caller] = contextvars.ContextVar("ddb_caller")
+
+
+def this_task() -> object:
+    """The present caller."""
+    caller = _caller.get(None)
+    if caller is None or caller.thread is not threading.current_thread():  # a context may be copied to another thread
+        caller = Caller()
+        _caller.set(caller)
+    return caller
+
+
 def has_ended(owner: object) -> bool:
-    """Whether any thread may release what `owner` holds."""
-    return isinstance(owner, threading.Thread) and not owner.is_alive()
+    """Whether `owner` can no longer release what it holds."""
+    return isinstance(owner, Caller) and not owner.thread.is_alive()
 
 
 class surely:
@@ -153,6 +173,26 @@ class Background:
         self.end()
         if not self.gone and self._thread is not threading.current_thread():
             self._thread.join(STOP_S)
+
+
+class Ending:
+    """The result of a call that asyncio programs may await. A thread waits at once."""
+
+    def __init__(self, wait: Callable[[], None]) -> None:
+        self.wait = wait
+        wait()
+
+
+Closing: TypeAlias = None
+"""What `close_with` returns."""
+
+
+def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
+    """Call `end`, end the `backgrounds`, and wait until they have ended."""
+    end()
+    for background in backgrounds:
+        if background is not None:
+            background.stop()
 
 
 class Subscripts:

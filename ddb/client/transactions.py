@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Iterator, Callable
+from collections.abc import Generator, Iterator, Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from ddb.client import requests, results
@@ -73,7 +73,7 @@ class Pipeline:
     def __init__(self, db: Client, timeout_s: float | None) -> None:
         self._db = db
         self._timeout_s = timeout_s
-        self._calls: list[Later[Any]] = []
+        self.calls: list[Later[Any]] = []  # collected, and not yet sent
 
     def put(
         self, key: str, value: Any, *, if_: Conditions | None = None, lease: int | HasId | None = None
@@ -105,7 +105,7 @@ class Pipeline:
 
     def _add(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
         call = Later(request, read)
-        self._calls.append(call)
+        self.calls.append(call)
         return call
 
     def send(self) -> None:
@@ -117,7 +117,7 @@ class Pipeline:
         >>> visits.result.value
         1
         """
-        calls, self._calls = self._calls, []
+        calls, self.calls = self.calls, []
         if not calls:
             return
         outcomes = self._db._call_many([call.request for call in calls], self._timeout_s)
@@ -207,6 +207,12 @@ class Attempt(Subscripts):
         self.delete(key)
         return value
 
+    def succeeded(self) -> bool:
+        """Whether this attempt was committed. Raises BadRequest if its block has not run to its end."""
+        if self.committed is None:
+            raise BadRequest("Use each attempt in a `with` statement to its end. Catch errors outside the loop.")
+        return self.committed.succeeded
+
     def _write(self, request: dict[str, Any], value: Any) -> None:
         if self.committed is not None:
             raise BadRequest("This transaction has ended; write within its block.")
@@ -231,7 +237,27 @@ class Attempt(Subscripts):
         self.committed = committed
 
 
-def attempts(db: Client, timeout_s: float) -> Iterator[Attempt]:
+class Attempts:
+    """The attempts at a transaction, made by `Client.transaction`. Each loop over it is a transaction of its own."""
+
+    def __init__(self, db: Client, timeout_s: float) -> None:
+        self._db = db
+        self._timeout_s = timeout_s
+        self._latest = _attempts(db, timeout_s)
+
+    def __iter__(self) -> Iterator[Attempt]:
+        self._latest = _attempts(self._db, self._timeout_s)
+        return self._latest
+
+    def __next__(self) -> Attempt:
+        return next(self._latest)
+
+    def close(self) -> None:
+        """Make no more attempts in the present loop."""
+        self._latest.close()
+
+
+def _attempts(db: Client, timeout_s: float) -> Generator[Attempt, None]:
     """Attempts at a transaction, until one is committed. Raises Conflict if `timeout_s` is over."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_s = time.monotonic() + timeout_s
@@ -244,9 +270,7 @@ def attempts(db: Client, timeout_s: float) -> Iterator[Attempt]:
             if attempt.committed is not None and not attempt.committed:
                 _log.warning("a transaction was left after an attempt that was overtaken: it did nothing")
             raise
-        if attempt.committed is None:
-            raise BadRequest("Use each attempt in a `with` statement to its end. Catch errors outside the loop.")
-        if attempt.committed:
+        if attempt.succeeded():
             return
         wait_s = random.uniform(0, pause_s)
         if time.monotonic() + wait_s >= deadline_s - timeout_s / 10:  # a later attempt could hardly end in time

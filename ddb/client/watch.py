@@ -24,7 +24,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client import results
 from ddb.client.connections import Connections, Stream
-from ddb.client.runtime import INTERRUPTS, Background, Monitor, tell
+from ddb.client.runtime import INTERRUPTS, Background, Closing, Monitor, close_with, tell
 from ddb.client.clock import SECONDS_MAX, seconds
 from ddb.client.results import Event
 from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, Failed, decoded, error_of
@@ -123,13 +123,9 @@ class Watch:
             raise feed.error
         return event
 
-    def close(self) -> None:
-        """End the watch, also for a thread that waits for it. May be called twice."""
-        self._feed.end()
-        if self._feed.background is not None:
-            self._feed.background.stop()
-        if self._telling is not None:
-            self._telling.stop()
+    def close(self) -> Closing:
+        """End the watch at once, also for a thread that waits for it. May be called twice."""
+        return close_with(self._feed.end, self._feed.background, self._telling)
 
     def __enter__(self) -> Watch:
         return self

@@ -164,9 +164,9 @@ def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: 
     def give_back() -> Background:
         again.start()
         again.join(0.05)
-        return Lease.give_back(hold.lease)
+        return Lease._give_back(hold.lease)
 
-    hold.lease.give_back = give_back
+    hold.lease._give_back = give_back
     lock.release()
     again.join(5)
     assert taken == [False] and not lock.held
