@@ -73,11 +73,14 @@ class Barrier(Shared):
 
     async def __aenter__(self) -> Barrier:
         await self._hold_for(self._owner(), again=True)  # within a block of the same object, too
+        self._begin_block()
         return self
 
     @surely
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self.release()
+        hold = self._end_block()
+        if hold is not None:
+            await self._release(hold.owner)
 
 
 class DoubleBarrier(Semaphore):
@@ -156,4 +159,6 @@ class DoubleBarrier(Semaphore):
 
     @surely
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await (self.leave() if kind is None else self.release())
+        hold = self._end_block()
+        if hold is not None:
+            await (self._leave(None, hold.owner) if kind is None else self._release(hold.owner))

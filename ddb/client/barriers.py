@@ -76,11 +76,14 @@ class Barrier(Shared):
 
     def __enter__(self) -> Barrier:
         self._hold_for(self._owner(), again=True)  # within a block of the same object, too
+        self._begin_block()
         return self
 
     @surely
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.release()
+        hold = self._end_block()
+        if hold is not None:
+            self._release(hold.owner)
 
 
 class DoubleBarrier(Semaphore):
@@ -159,4 +162,6 @@ class DoubleBarrier(Semaphore):
 
     @surely
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        (self.leave() if kind is None else self.release())
+        hold = self._end_block()
+        if hold is not None:
+            (self._leave(None, hold.owner) if kind is None else self._release(hold.owner))

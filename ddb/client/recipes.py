@@ -10,6 +10,7 @@ Invariants:
 - Nobody else ever creates the same key, so its put may be repeated.
 - Who waits for a lock watches only the key before its own. So one program wakes up when a holder leaves, not all.
 - Each thread that acquires a lock has a place of its own, also if threads share the object.
+- `release` ends the caller's own hold, or else that of another thread. The end of a block ends only that block's hold.
 - An interrupt leaves nothing held: a thread of its own gives back what was taken.
 """
 
@@ -110,7 +111,7 @@ class Recipe:
         self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Hold:
     """Something that the thread `owner` holds, as long as `key` exists. A barrier may be held without a lease."""
 
@@ -131,6 +132,7 @@ class Shared(Recipe):
     def __init__(self, db: Client, name: str) -> None:
         super().__init__(db, name)
         self._holds: tuple[Hold, ...] = ()
+        self._blocks: list[object] = []  # who began the blocks that have not ended
         self._acts_for: dict[object, object] = {}  # threads that call `on_lost`, and the owners of what was lost
 
     def _owner(self) -> object:
@@ -178,15 +180,36 @@ class Shared(Recipe):
         return True
 
     def _releasable(self, owner: object) -> Hold | None:
-        """The hold of `owner`, or of a thread that has ended. Raises BadRequest if only others hold something."""
-        hold = self._taken(owner) or next((hold for hold in self._holds if has_ended(hold.owner)), None)
-        if hold is None and self._holds:
-            raise BadRequest(f"Only the task or thread that holds {self.name!r} can release it.")
-        return hold
+        """The hold of `owner`. An owner that has none takes over that of another thread, unless it is in a block."""
+        with self._state.lock:
+            hold = self._taken(owner)
+            if hold is not None or owner in self._blocks or not self._holds:
+                return hold
+            # A block ends its hold itself, and a thread that still runs may do so. The oldest of the others comes first.
+            hold = min(self._holds, key=lambda hold: (hold.owner in self._blocks, not has_ended(hold.owner)))
+            hold.owner = owner
+            self._holds = (*(other for other in self._holds if other is not hold), hold)  # the next one takes another
+            return hold
+
+    def _begin_block(self) -> None:
+        """Note that the hold of this thread belongs to a block."""
+        with self._state.lock:
+            self._blocks.append(self._owner())
+
+    def _end_block(self) -> Hold | None:
+        """Return the hold of the block that ends, or None if it was released within the block."""
+        owner = self._owner()
+        with self._state.lock:
+            if owner not in self._blocks:
+                if self._taken(owner) is not None or not self._blocks:  # no block has noted this hold
+                    return self._releasable(owner)
+                owner = self._blocks[0]  # the block began in another thread
+            self._blocks.remove(owner)
+            return self._taken(owner)
 
     def release(self) -> None:
-        """Release it, so that the next one gets it. If no node can be reached, that happens when the lease ends. Raises
-        BadRequest if another thread holds it through this object."""
+        """Release it, so that the next one gets it. If no node can be reached, that happens when the lease ends. Any
+        thread may release what another one acquired through this object."""
         return self._release(self._owner())
 
     def _release(self, owner: object) -> None:
@@ -346,12 +369,16 @@ class Semaphore(Shared):
         if not self.acquire():
             when = "before the wait was cancelled" if self._wait_s is None else f"within {self._wait_s} s"
             raise NotInTime(f"The {self.kind} {self.name!r} did not become free {when}.")
+        self._begin_block()
         return self
 
     @surely
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        lost = self.lost
-        self.release()
+        hold = self._end_block()
+        if hold is None:
+            return
+        lost = hold.lost
+        self._release(hold.owner)
         if lost and kind is None:
             raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
 

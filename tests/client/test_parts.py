@@ -755,6 +755,44 @@ def test_an_asyncio_lease_is_kept_alive_by_a_task_and_tells_when_it_is_lost(serv
     asyncio.run(asyncio.wait_for(work(), 20))
 
 
+def in_another_thread(close: Callable[[], Any]) -> Any:
+    loop = asyncio.get_running_loop()
+    return asyncio.to_thread(lambda: asyncio.run_coroutine_threadsafe(close(), loop).result())
+
+
+CLOSINGS: dict[str, Callable[[Callable[[], Any]], Any]] = {
+    "without await": lambda close: (close(), asyncio.sleep(0))[1],
+    "awaited": lambda close: close(),
+    "as a task": lambda close: asyncio.create_task(close()),
+    "with a time limit": lambda close: asyncio.wait_for(close(), 60),
+    "from another thread": in_another_thread,
+}
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("how", CLOSINGS)
+def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: FakeServer, how: str) -> None:
+    server.answer = lambda request: frames(HEAD if request["op"] == "watch" else {"ok": True, "lease": 5, "ttl": 600})
+
+    def tasks() -> set[str]:
+        return {task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("ddb")}
+
+    async def work() -> None:
+        async with aio_of(server) as db:
+            watch, telling, lease = await db.watch("k"), await db.on_change(print, "k"), (await db.lease(600)).keep()
+            waiting = asyncio.create_task(watch.wait(600))
+            assert tasks() == {"ddb-watch", "ddb-on-change", "ddb-lease-5"}
+            for thing in (watch, telling, lease, watch, lease):
+                await CLOSINGS[how](thing.close)
+            assert how == "without await" or not tasks()
+            assert watch.closed and await waiting is None
+            while tasks():
+                await asyncio.sleep(0)
+        assert "lease_revoke" not in server.ops, "a closed lease is left to run out"
+
+    asyncio.run(asyncio.wait_for(work(), 60), debug=True)  # which refuses calls from the wrong thread
+
+
 def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) -> None:
     with FakeServer() as other:
         with client_of(server) as db:

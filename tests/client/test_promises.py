@@ -27,6 +27,7 @@ from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
 
 SOON_S = 3.0  # on a busy machine
+HANG_S = 60.0  # only a call that hangs takes so long
 
 
 @pytest.fixture
@@ -172,20 +173,103 @@ def test_threads_that_share_a_lock_or_semaphore_exclude_one_another(client: Clie
     assert len(most) == 12 and max(most) <= limit and not client.leases() and not shared.held
 
 
-def test_who_did_not_get_a_shared_lock_can_not_release_it(client: Client) -> None:
+HOLDS: dict[str, tuple[Callable[[Any], Any], str, str]] = {
+    "lock": (lambda db: db.lock("l"), "acquire", "release"),
+    "read lock": (lambda db: db.read_lock("l"), "acquire", "release"),
+    "write lock": (lambda db: db.write_lock("l"), "acquire", "release"),
+    "semaphore": (lambda db: db.semaphore("s", 2), "acquire", "release"),
+    "election": (lambda db: db.election("e"), "campaign", "resign"),
+    "party": (lambda db: db.party("p"), "acquire", "release"),
+    "barrier": (lambda db: db.barrier("b", 60), "hold", "release"),
+    "lasting barrier": (lambda db: db.barrier("b"), "hold", "release"),
+    "double barrier": (lambda db: db.double_barrier("d", 1), "enter", "leave"),
+}
+"""How each recipe is made, and its methods that take it and give it back."""
+
+
+@pytest.mark.parametrize("kind", HOLDS)
+def test_a_thread_may_release_what_another_one_holds(client: Client, kind: str) -> None:
+    make, take, give_back = HOLDS[kind]
+    recipe = make(client)
+    with ThreadPoolExecutor(1) as other:
+        other.submit(getattr(recipe, take)).result()
+        assert client.count("ddb/") and recipe.token
+        getattr(recipe, give_back)()
+        assert not client.count("ddb/")
+
+        recipe.__enter__()
+        assert client.count("ddb/")
+        other.submit(recipe.__exit__, None, None, None).result()  # as web frameworks do, with a pool
+        assert not client.count("ddb/")
+
+
+@pytest.mark.parametrize("kind", HOLDS)
+def test_a_task_may_release_what_another_one_holds(alone: Cluster, client: Client, kind: str) -> None:
+    make, take, give_back = HOLDS[kind]
+
+    async def work() -> None:
+        async with aio.connect(alone.addresses) as db:
+            recipe = make(db)
+
+            async def release() -> None:
+                await getattr(recipe, give_back)()
+
+            await getattr(recipe, take)()
+            assert await db.count("ddb/")
+            await asyncio.create_task(release())
+            assert not await db.count("ddb/")
+
+    asyncio.run(work())
+
+
+def test_tasks_that_take_a_blocking_lock_in_the_same_thread_of_a_pool_exclude_one_another(client: Client) -> None:
     lock = client.lock("l")
-    with lock:
-        with ThreadPoolExecutor() as pool:
-            assert not pool.submit(lock.acquire, 0).result()
-            with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
-                pool.submit(lock.release).result()
+
+    async def work() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        assert await asyncio.to_thread(lock.acquire)
+        first = lock.token
+        second = asyncio.create_task(asyncio.to_thread(lock.acquire, HANG_S))
+        while len(lock.contenders()) < 2 and not second.done():
+            await asyncio.sleep(0.005)
+        assert not second.done()
+        lock.release()
+        assert await second and lock.token > first
+        await asyncio.to_thread(lock.release)
+
+    asyncio.run(work())
+    assert not client.count("ddb/")
+
+
+def test_a_block_whose_lock_was_released_within_leaves_the_next_holder_alone(client: Client) -> None:
+    lock = client.lock("l")
+    with ThreadPoolExecutor(1) as other:
+        with lock:
+            other.submit(lock.release).result()
+            assert other.submit(lock.acquire, 0).result()
+            lock.release()
         assert lock.held and client.put("guarded", 1, if_=lock.guard)
-    thread = threading.Thread(target=lock.acquire)
-    thread.start()
-    thread.join()
-    assert lock.held
-    lock.release()  # that of a thread that has ended
-    assert not lock.held and not client.leases()
+
+
+def test_a_thread_releases_its_own_place_first_and_that_of_a_block_last(client: Client) -> None:
+    semaphore = client.semaphore("s", 4)
+
+    def acquire() -> int:
+        assert semaphore.acquire()
+        return semaphore.token
+
+    def tokens() -> list[int]:
+        return [holder.token for holder in semaphore.holders()]
+
+    with semaphore, ThreadPoolExecutor(1) as ada, ThreadPoolExecutor(1) as bob:
+        of_block, of_ada = semaphore.token, ada.submit(acquire).result()
+        bob.submit(acquire).result()
+        with ThreadPoolExecutor(1) as ended:
+            of_ended = ended.submit(acquire).result()
+        for left in ([of_block, of_ada, of_ended], [of_block, of_ada], [of_block]):
+            bob.submit(semaphore.release).result()
+            assert tokens() == left
+    assert not tokens()
 
 
 # 3. Time-outs mean what they say

@@ -273,54 +273,44 @@ def test_who_waits_looks_again_from_time_to_time_for_its_node_may_be_cut_off() -
     play(lambda: Cluster(1), game)
 
 
-def test_who_did_not_get_a_shared_lock_can_not_release_it_but_a_task_may_begin_others_to_do_it() -> None:
-    async def game(cluster: Cluster) -> None:
-        lock = cluster.client().lock("l")
-
-        async def try_it() -> None:
-            await held.wait()
-            assert not await lock.acquire(wait_s=0)
-            with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
-                await lock.release()
-            tried.set()
-
-        held, tried = asyncio.Event(), asyncio.Event()
-        task = asyncio.create_task(try_it())
-        for acquire in (lock.acquire(), asyncio.wait_for(lock.acquire(), 5)):
-            assert await acquire
-            held.set()
-            await tried.wait()
-            assert lock.held
-            await asyncio.wait_for(lock.release(), 5)
-            assert not lock.held
-        await task
-        async with lock:
-            await asyncio.create_task(try_it())
-            assert lock.held
-
-    play(lambda: Cluster(1), game)
-
-
-def test_who_got_a_lock_through_wait_for_holds_it_and_no_other_task_can_release_it() -> None:
+def test_who_got_a_lock_through_wait_for_holds_it_while_other_tasks_wait_in_vain() -> None:
     async def game(cluster: Cluster) -> None:
         db = cluster.client()
         for recipe, ask in ((db.lock("l"), "acquire"), (db.election("e"), "campaign")):
 
             async def fail(recipe: Any = recipe, ask: str = ask) -> None:
+                assert not await getattr(recipe, ask)(wait_s=0)
                 with pytest.raises(TimeoutError):
                     await asyncio.wait_for(getattr(recipe, ask)(), 1)
-                with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
-                    await recipe.release()
 
             assert await asyncio.wait_for(getattr(recipe, ask)(), 5)
             await asyncio.create_task(fail())
             assert recipe.held
             with pytest.raises(errors.BadRequest, match="already"):
                 await getattr(recipe, ask)()
-            await recipe.release()
+            await asyncio.wait_for(recipe.release(), 5)
         assert not await db.count("ddb/")
 
     play(lambda: Cluster(1), game)
+
+
+@pytest.mark.parametrize("kind", ["lasting barrier", "double barrier"])
+def test_tasks_that_release_for_others_at_the_same_time_each_end_another_hold(kind: str) -> None:
+    async def game(cluster: Cluster) -> None:
+        db = cluster.client()
+        barrier, double = db.barrier("b"), db.double_barrier("d", 3)
+        take, give_back = (barrier.hold, barrier.release) if kind == "lasting barrier" else (double.enter, double.leave)
+
+        async def call(method: Callable[[], Any]) -> None:
+            await method()
+
+        await asyncio.gather(*(call(take) for _ in range(3)))
+        assert await db.count("ddb/") == 3
+        await asyncio.gather(*(call(give_back) for _ in range(3)))
+        assert not await db.count("ddb/")
+
+    for seed in range(5):
+        play(lambda: Cluster(seed), game)  # noqa: B023
 
 
 @pytest.mark.parametrize("through", [asyncio.create_task, asyncio.shield, lambda work: asyncio.wait_for(work, 5)])
