@@ -91,7 +91,6 @@ class DoubleBarrier(Semaphore):
     """
 
     kind = "double"
-    mark = ""
 
     def __init__(self, db: Client, name: str, count: int, ttl_s: float = 10.0) -> None:
         super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)

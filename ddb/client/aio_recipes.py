@@ -17,14 +17,24 @@ import hashlib
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
 from ddb.client import requests, results
 from ddb.client.aio_leases import Lease
 from ddb.client.aio_runtime import Monitor, has_ended, surely, tell, this_task
 from ddb.client.aio_watch import Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
-from ddb.client.recipe_keys import Leader, at_least_one, is_numbered, leader_of, prefix_of, whoami
+from ddb.client.recipe_keys import (
+    Leader,
+    at_least_one,
+    is_numbered,
+    leader_of,
+    limit_key,
+    limit_of,
+    line_of,
+    prefix_of,
+    whoami,
+)
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item, PutResult
 from ddb.clock import now
@@ -54,15 +64,20 @@ class Recipe:
         """Return the items of all who hold or wait, in order, and the revision of that state."""
         prefix = self.prefix + below
         items, rev = await self._db._read(prefix, timeout_s)  # a watch from `rev` on tells what changed meanwhile
-        own = [item for item in items if is_numbered(item.key, prefix)]
-        return sorted(own, key=lambda item: item.created), rev
+        return line_of(items, prefix), rev
 
     async def _put_own(self, key: str, value: Any, lease: Lease, timeout_s: float, exists: bool = False) -> PutResult:
         """Put a key that ends with `lease`, if there is none, or if it `exists`. Only this program writes it, so the
         put may be repeated. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
+        return await self._write_own(key, request, results.put_result, timeout_s)
+
+    async def _write_own(
+        self, key: str, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float
+    ) -> T:
+        """Repeat the `request` that puts `key` until it is answered. Raises LockLost if its lease has ended."""
         try:
-            return await self._db._ask(request, results.put_result, timeout_s, repeat=True)
+            return await self._db._ask(request, read, timeout_s, repeat=True)
         except BadRequest as error:
             if "lease" not in error.fields:
                 raise
@@ -234,7 +249,7 @@ class Semaphore(Shared):
     """A lock that `limit` programs hold at a time, in the order of asking. Made by `Client.semaphore`."""
 
     kind = "semaphore"
-    mark: ClassVar[str] = "{}-"  # begins the names of its keys, with the limit, so that others notice a different one
+    mark: ClassVar[str] = ""  # begins the names of its keys
 
     def __init__(
         self,
@@ -282,7 +297,7 @@ class Semaphore(Shared):
         lease = await self._db.lease(self.ttl_s, on_lost=lambda: self._lost(lease), timeout_s=deadline.timeout_s)
         try:
             lease.keep()
-            key = f"{self.prefix}{self.mark.format(self.limit)}{lease.id:016x}"
+            key = f"{self.prefix}{self.mark}{lease.id:016x}"
             token = await self._turn(key, lease, deadline, lost)
             got = token is not None and self._take(Hold(owner, key, token, lease), lost)
         finally:
@@ -292,14 +307,15 @@ class Semaphore(Shared):
 
     async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
         """Put `key`, and return the token when fewer than `limit` are before it. Raises LockLost if the lease ended."""
-        await self._put_own(key, whoami() if self.value is None else self.value, lease, deadline.timeout_s)
+        await self._stand_in_line(key, lease, deadline.timeout_s)
         while True:
-            line, rev = await self._line(deadline.timeout_s)
+            items, rev = await self._db._read(self.prefix, deadline.timeout_s)
+            line = line_of(items, self.prefix)
             mine = next((item for item in line if item.key == key), None)
             if mine is None or lease.lost:
                 raise LockLost(f"The lease of {key} ran out while it waited.")
-            limit, has_limit, _ = line[0].key[len(self.prefix) :].partition("-")
-            if has_limit and limit != str(self.limit):
+            limit = limit_of(line[0].key, items)
+            if limit not in (None, self.limit):
                 raise BadRequest(f"Others give the semaphore {self.name!r} the limit {limit}, and not {self.limit}.")
             before = [item.key for item in line if item.created < mine.created and self._excludes(item.key)]
             if len(before) < self.limit:
@@ -307,6 +323,19 @@ class Semaphore(Shared):
             if not deadline.wait_s or lost not in (None, *self._holds):  # another call got it anew meanwhile
                 return None
             await self._until_left(before[-1:] if self.limit == 1 else before, rev, deadline, self.limit - 1, lease)
+
+    async def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> None:
+        """Put `key`. A semaphore tells its limit in the same step, so that others notice a different one."""
+        value = whoami() if self.value is None else self.value
+        if self.kind != Semaphore.kind:
+            await self._put_own(key, value, lease, timeout_s)
+            return
+        puts = [
+            {"op": "put", "key": key, "value": value, "lease": lease.id},
+            {"op": "put", "key": limit_key(key), "value": self.limit, "lease": lease.id},
+        ]
+        request = requests.txn({"key": key, "exists": False}, puts, ())
+        await self._write_own(key, request, results.txn_result, timeout_s)
 
     def _excludes(self, key: str) -> bool:
         """Whether the holder of `key` keeps others out."""
@@ -397,7 +426,11 @@ class Lock(Semaphore):
     """A lock that one program at a time holds, in the order of asking. Made by `Client.lock`."""
 
     kind = "lock"
-    mark = ""
+
+    def __init__(self, db: Client, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
+        if limit != 1:  # 4.0.0 had `ttl_s` in this place, and that must not become a number of holders
+            raise BadRequest(f"A lock has one holder, not {limit}. Give its time to live as `ttl_s=`.")
+        super().__init__(db, name, limit, ttl_s, **options)
 
 
 class WriteLock(Lock):
@@ -490,7 +523,6 @@ class Party(Semaphore):
     """Programs that know of each other. Made by `Client.party`. Its `async with` block joins, and leaves at the end."""
 
     kind = "party"
-    mark = ""
 
     async def members(self) -> list[Any]:
         """Return the values of all members, the oldest first."""

@@ -2,6 +2,11 @@
 
 To get a lock, a program puts a key below `ddb/lock/NAME/` with a lease. The key's name ends with the lease's id. The
 revision that created it is its place in the line and its fencing token.
+
+Clients of all releases must see each other's keys, or two would hold one lock. So the names of keys never change:
+- A client of 4.0.0 sees only keys whose whole name is the lease's id. So a semaphore's key has that name, and its limit
+  is the value of a second key, `limit/` and the id.
+- A client of 5.0.0 writes the limit before the id instead, as in `2-0000000000000007`. It sees both names.
 """
 
 from __future__ import annotations
@@ -9,6 +14,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,7 +25,7 @@ from ddb.state.commands import KEY_BYTES_MAX
 ROOT: Final = "ddb/"
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # the longest that stands behind one
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
-_HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/)?{_NUMBERED.pattern}")
+_HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +56,27 @@ def prefix_of(kind: str, name: str) -> str:
 def is_numbered(key: str, prefix: str) -> bool:
     """Whether a recipe made this key behind `prefix`. Others are ignored."""
     return _NUMBERED.fullmatch(key, len(prefix)) is not None
+
+
+def line_of(items: Iterable[Item], prefix: str) -> list[Item]:
+    """Those of `items` that stand in the line at `prefix`, in order."""
+    return sorted((item for item in items if is_numbered(item.key, prefix)), key=lambda item: item.created)
+
+
+def limit_key(key: str) -> str:
+    """The key that tells the limit of the program with `key` in a semaphore's line."""
+    prefix, _, name = key.rpartition("/")
+    return f"{prefix}/limit/{name}"
+
+
+def limit_of(key: str, items: Iterable[Item]) -> Any:
+    """The limit that the program with `key` gave its semaphore, or None if it tells none. `items` are all keys of the
+    semaphore."""
+    limit, has_limit, _ = key.rpartition("/")[2].partition("-")
+    if has_limit:
+        return int(limit)
+    wanted = limit_key(key)
+    return next((item.value for item in items if item.key == wanted), None)
 
 
 def is_held(key: str) -> bool:

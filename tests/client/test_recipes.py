@@ -81,6 +81,12 @@ def test_how_many_is_a_whole_number_from_one_on(db: Any, number: Any) -> None:
             make("name", number)
 
 
+def test_a_time_to_live_is_never_taken_for_the_number_of_a_locks_holders(client: Client) -> None:
+    assert ddb.Lock(client, "l", ttl_s=5).limit == 1
+    with pytest.raises(errors.BadRequest, match="one holder, not 5"):
+        ddb.Lock(client, "l", 5)
+
+
 @pytest.mark.parametrize("wait_s", ["5", b"5", [], float("nan"), 1j])
 def test_who_waits_for_no_number_of_seconds_is_told_so_and_waits_for_nothing(client: Client, wait_s: Any) -> None:
     lease = client.lease(60)

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from ddb import errors
 from ddb.client import aio_recipes, aio_watch
 from ddb.client.aio_client import Client
+from ddb.client.recipe_keys import is_held
 from ddb.client.retry import Failed
 from ddb.client.servers import Knowledge
 from ddb.state import kv
@@ -401,6 +402,29 @@ def test_a_task_that_is_cancelled_at_any_moment_of_its_block_leaves_nothing_held
             await asyncio.sleep(1)
             assert {key async for key in db.keys("ddb/") if "/item/" not in key} == {"ddb/queue/q/tickets"}
             assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("ddb-lease")]
+
+    play(lambda: Cluster(1), game)
+
+
+def test_a_semaphore_takes_as_few_writes_as_a_lock_and_no_export_keeps_its_keys() -> None:
+    async def game(cluster: Cluster) -> None:
+        db = cluster.client()
+        async with db.semaphore("s", 2):
+            assert [request["op"] for request in cluster.asked] == ["lease_grant", "txn", "scan"]
+            assert [is_held(key) async for key in db] == [True, True]
+
+    play(lambda: Cluster(1), game)
+
+
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+def test_who_loses_its_lease_before_it_stands_in_line_begins_again(kind: str) -> None:
+    async def game(cluster: Cluster) -> None:
+        db = cluster.client()
+        acquiring = asyncio.create_task((db.lock("l") if kind == "lock" else db.semaphore("s", 1)).acquire())
+        while len(cluster.asked) < 2:
+            await asyncio.sleep(0.0001)
+        cluster.end(*cluster.database.machine.leases.ttl_ms)
+        assert await acquiring and [request["op"] for request in cluster.asked].count("lease_grant") == 2
 
     play(lambda: Cluster(1), game)
 

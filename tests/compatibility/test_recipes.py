@@ -1,0 +1,147 @@
+"""Today's client and the real clients of earlier releases share locks, barriers, queues and counters."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb.client.client import Client
+from tests.support import releases
+from tests.support.harness import Cluster, wait
+
+NAME = '"it\'s" C:\\temp\\new 100%/\U0001f600'
+HANG_S = 60
+
+PROGRAM = f"""
+import sys, ddb
+db, NAME = ddb.connect(sys.argv[1], timeout_s=30), {NAME!a}
+for line in sys.stdin:
+    try:
+        print(ascii(eval(line)), flush=True)
+    except ddb.DdbError as error:
+        print(ascii(type(error).__name__), flush=True)
+"""
+
+
+class Old:
+    """A process with the client of `release`. It evaluates expressions, in which `db` is that client."""
+
+    def __init__(self, release: str, process: subprocess.Popen[str]) -> None:
+        self.release = release
+        self._process = process
+
+    def begin(self, expression: str) -> None:
+        print(expression, file=self._process.stdin, flush=True)
+
+    def result(self) -> Any:
+        """The value of the expression, or the name of its error."""
+        assert self._process.stdout is not None
+        return ast.literal_eval(self._process.stdout.readline())
+
+    def __call__(self, expression: str) -> Any:
+        self.begin(expression)
+        return self.result()
+
+
+@pytest.fixture(params=releases.RELEASES)
+def old(request: pytest.FixtureRequest, alone: Cluster) -> Iterator[Old]:
+    command = [sys.executable, "-c", PROGRAM, alone.addresses]
+    variables = releases.environment(request.param)
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            one = Old(request.param, process)
+            assert one("ddb.__version__") == request.param
+            yield one
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("make", ["db.lock(NAME, 60)", "db.semaphore(NAME, 1, 60)", "db.election(NAME, 60)"])
+def test_each_client_keeps_the_other_out_and_lets_it_in_afterwards(client: Client, old: Old, make: str) -> None:
+    mine = eval(make, {"db": client, "NAME": NAME})
+    assert mine.acquire(0)
+    first = mine.token
+    assert old(f"(theirs := {make}).acquire(0)") is False
+    assert old("[holder.token for holder in theirs.holders()]") == [first]
+    old.begin(f"theirs.acquire({HANG_S})")
+    wait(lambda: len(mine.contenders()) == 2)
+    mine.release()
+    assert old.result() is True
+
+    second = old("theirs.token")
+    assert not mine.acquire(0) and [holder.token for holder in mine.holders()] == [second]
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(mine.acquire, HANG_S)
+        wait(lambda: len(mine.contenders()) == 2)
+        old("theirs.release()")
+        assert waiting.result() and first < second < mine.token
+
+
+def test_each_holder_of_a_semaphore_counts_once_for_both_clients(client: Client, old: Old) -> None:
+    with client.semaphore(NAME, 3, wait_s=0), client.semaphore(NAME, 3, wait_s=0):
+        assert old("db.semaphore(NAME, 3, 60).acquire(0)") is True
+        assert old("db.semaphore(NAME, 3, 60).acquire(0)") is False
+        assert not client.semaphore(NAME, 3).acquire(0)
+
+
+@pytest.mark.parametrize("old", ["5.0.0"], indirect=True)
+def test_a_limit_that_differs_from_that_of_an_old_holder_is_refused(client: Client, old: Old) -> None:
+    assert old("db.semaphore(NAME, 2, 60).acquire(0)") is True
+    with pytest.raises(ddb.BadRequest, match="the limit 2, and not 3"):
+        client.semaphore(NAME, 3).acquire(0)
+
+
+@pytest.mark.parametrize("old", ["5.0.0"], indirect=True)
+def test_read_locks_write_locks_and_parties_are_shared(client: Client, old: Old) -> None:
+    with client.write_lock(NAME):
+        assert old("db.read_lock(NAME).acquire(0)") is False
+    with client.read_lock(NAME):
+        assert old("db.write_lock(NAME).acquire(0), db.read_lock(NAME, 60).acquire(0)") == (False, True)
+    assert not client.write_lock(NAME).acquire(0)
+
+    with client.party(NAME, value="new") as party:
+        assert old("(party := db.party(NAME, 60, value='old')).acquire(), party.members()") == (True, ["new", "old"])
+        assert sorted(party.share("abcdef") + old("party.share('abcdef')")) == list("abcdef")
+
+
+@pytest.mark.parametrize("ttl_s", [None, 60])
+def test_each_client_waits_at_the_barrier_of_the_other(client: Client, old: Old, ttl_s: float | None) -> None:
+    with client.barrier(NAME, ttl_s):
+        assert old("db.barrier(NAME).wait(0)") is False
+    assert old("db.barrier(NAME).wait(0)") is True
+    old(f"(barrier := db.barrier(NAME, {ttl_s})).hold()")
+    assert not client.barrier(NAME).wait(0)
+    old("barrier.release()")
+    assert client.barrier(NAME).wait(0)
+
+
+def test_both_clients_pass_a_double_barrier_together(client: Client, old: Old) -> None:
+    barrier = client.double_barrier(NAME, 2, 60)
+    old.begin(f"(barrier := db.double_barrier(NAME, 2, 60)).enter({HANG_S})")
+    assert barrier.enter(HANG_S) and old.result() is True
+    assert not barrier.leave(0)
+    assert old(f"barrier.leave({HANG_S})") is True
+
+
+def test_each_item_of_a_queue_goes_to_one_client_whichever_put_it(client: Client, old: Old) -> None:
+    queue = client.queue(NAME)
+    old("[db.queue(NAME).put([n, NAME]) for n in (1, 2)]")
+    queue.put_all([[3, NAME], [4, b"\xff"]])
+    with queue.take(0) as task:
+        assert task.value == [1, NAME]
+        assert old("(task := db.queue(NAME).take(0, 60).__enter__()).value") == [2, NAME]
+    assert queue.get(0) == [3, NAME]
+    assert old("task.__exit__(None, None, None), db.queue(NAME).get(0)") == (None, [4, b"\xff"])
+    assert queue.size() == 0
+
+
+def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
+    counter = client.counter(NAME)
+    assert [counter.incr(), old("db.counter(NAME).incr(10)"), counter.incr()] == [1, 11, 12]
