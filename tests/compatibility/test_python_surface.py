@@ -1,0 +1,70 @@
+"""Each name, parameter and field that a release offered to Python programs is still offered.
+
+surface/python.txt records them, and python_surface.py explains its lines.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb.client import aio_operations, aio_runtime, recipes
+from tests.compatibility import python_surface
+from tests.compatibility.recorded import assert_kept, assert_recorded
+from tests.support import processes, releases
+
+
+@pytest.mark.parametrize("release", releases.RELEASES)
+def test_the_list_has_all_that_a_release_offered(release: str) -> None:
+    command = [sys.executable, python_surface.__file__]
+    done = subprocess.run(command, env=releases.environment(release), capture_output=True, text=True, timeout=120)
+    lines = done.stdout.splitlines()
+    assert "aio.Task.guard" in lines, done.stderr
+    assert ("Client.snapshot()" in lines) == (release != "5.0.0"), "these are the lines of that release"
+    assert_recorded("python", lines)
+
+
+def test_the_list_has_all_that_is_offered_today() -> None:
+    assert_recorded("python", python_surface.surface())
+
+
+def test_all_of_the_list_is_offered_today() -> None:
+    assert_kept("python", python_surface.surface())
+
+
+def swapped(self: Any, limit: int | None = None, from_: int | None = None, *, at: Any = None, timeout_s: Any = None):
+    """`log`, with its parameters in another order."""
+
+
+BREAKS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
+    "from ddb.aio import Lease": lambda patch: patch.delattr(ddb.aio, "Lease"),
+    "from ddb.client import * gives connect": lambda patch: patch.setattr(ddb.client, "__all__", ["Client"]),
+    "aio.Client.snapshot()": lambda patch: patch.delattr(aio_operations.Operations, "snapshot"),
+    "aio.Client.log(from_, limit)": lambda patch: patch.setattr(aio_operations.Operations, "log", swapped),
+    "aio.Client.__aiter__": lambda patch: patch.delattr(aio_runtime.Dictionary, "__aiter__"),
+    "Client.lock(wait_s=)": lambda patch: patch.setattr(recipes.Options, "__annotations__", {"value": Any}),
+    "Client.lock(ttl_s=10.0)": lambda patch: patch.setattr(ddb.Client.lock, "__defaults__", (5.0,)),
+    "Client.lock(name)": lambda patch: patch.setattr(ddb.Client.lock, "__defaults__", None),
+    "Task.guard": lambda patch: patch.delattr(ddb.Task, "guard"),
+    "Timeout.code == 'timeout'": lambda patch: patch.setattr(ddb.Timeout, "code", "late"),
+}
+"""A line of the list, and a change that takes it away."""
+
+
+@pytest.mark.parametrize("line", BREAKS)
+def test_a_change_that_breaks_programs_is_noticed(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
+    BREAKS[line](monkeypatch)
+    with pytest.raises(AssertionError) as caught:
+        assert_kept("python", python_surface.surface())
+    assert line in [said.strip() for said in str(caught.value).splitlines()]
+
+
+def test_the_documentation_names_the_public_modules() -> None:
+    text = (processes.REPOSITORY / "docs/client.md").read_text(encoding="utf-8")
+    assert tuple(re.findall(r"^\| `(ddb[\w.]*)` \|", text, re.MULTILINE)) == python_surface.MODULES
