@@ -61,7 +61,7 @@ def _slow(member: Member) -> Member:
 FAULTS: dict[str, tuple[Callable[[Member], Member], str]] = {
     "metrics": (lambda n1: replace(n1, refusal="Ask an administrator."), "leave it out. Ask an administrator."),
     "digests": (lambda n1: _with(n1, digest="00"), "The data of n1 and of n2, n3 differ"),
-    "versions": (lambda n1: _with(n1, version="5.1.0"), "n1 5.1.0, n2"),
+    "versions": (lambda n1: _with(n1, version="99.0.0"), "n1 99.0.0, n2"),
     "clocks": (lambda n1: replace(n1, ahead_s=3600.0), "The clock of n1 is 3600 s ahead"),
     "fsync": (_slow, "The disk of n1 is slow: 12 of 100"),
     "space": (lambda n1: _measuring(n1, ddb_disk_free_bytes=2.0**20), "The disk of n1 has only 1 MiB left"),
