@@ -39,8 +39,8 @@ class Fault:
 
 
 def draw_faults(rng: random.Random, until_s: float, kinds: tuple[str, ...] | None) -> list[Fault]:
-    """The schedule of one run, in the order of time. Without `kinds`, some of all kinds are drawn."""
-    chosen = [kind for kind in KINDS if kinds is None or kind in kinds]
+    """The schedule of one run, in the order of time. Without `kinds`, some of `KINDS` are drawn."""
+    chosen = list(KINDS) if kinds is None else [kind for kind in ALL_KINDS if kind in kinds]
     if kinds is None:
         share = rng.choice([0.15, 0.3, 0.6, 1.0])
         chosen = [kind for kind in chosen if rng.random() < share]
@@ -58,7 +58,7 @@ def draw_faults(rng: random.Random, until_s: float, kinds: tuple[str, ...] | Non
 
 def strike(fault: Fault, cluster: Cluster) -> Undo:
     """Let `fault` happen. Returns a function that ends it, if it can be undone."""
-    return KINDS[fault.kind](fault, cluster)
+    return ALL_KINDS[fault.kind](fault, cluster)
 
 
 # --- the network
@@ -87,6 +87,26 @@ def _one_way(fault: Fault, cluster: Cluster) -> Undo:
     return _block(cluster, links if variant < 2 else [(dst, src) for src, dst in links])
 
 
+def _mute(fault: Fault, cluster: Cluster) -> Undo:
+    """One node hears the others, but can't send."""
+    victim, *others = cluster.nodes_from(fault.where)
+    return _block(cluster, [(victim, other) for other in others])
+
+
+def _deafen(fault: Fault, cluster: Cluster) -> Undo:
+    """One node can send, but hears nobody."""
+    victim, *others = cluster.nodes_from(fault.where)
+    return _block(cluster, [(other, victim) for other in others])
+
+
+def _ring(fault: Fault, cluster: Cluster) -> Undo:
+    """Each node reaches only its two neighbours."""
+    order = cluster.nodes_from(fault.where)
+    count = len(order)
+    apart = [(order[n], order[(n + distance) % count]) for n in range(count) for distance in range(2, count - 1)]
+    return _block(cluster, apart)
+
+
 def _split(fault: Fault, cluster: Cluster) -> Undo:
     """A minority and a majority can't reach each other."""
     order = cluster.nodes_from(fault.where)
@@ -104,8 +124,11 @@ def _bridge(fault: Fault, cluster: Cluster) -> Undo:
 def _slow_links(fault: Fault, cluster: Cluster) -> Undo:
     """All links of one node are slow."""
     victim, *others = cluster.nodes_from(fault.where)
-    links = _between([victim], others)
-    cluster.network.slow.update(dict.fromkeys(links, 0.01 + fault.how * 0.5))
+    return _slow(cluster, _between([victim], others), 0.01 + fault.how * 0.5)
+
+
+def _slow(cluster: Cluster, links: Links, delay_s: float) -> Undo:
+    cluster.network.slow.update(dict.fromkeys(links, delay_s))
 
     def undo() -> None:
         for link in links:
@@ -244,6 +267,22 @@ def _flip(fault: Fault, cluster: Cluster) -> None:
         cluster.count(f"bit flipped in {'the log' if path.suffix == '.log' else 'the snapshot'}")
 
 
+def _lost_tail(fault: Fault, cluster: Cluster) -> None:
+    """A disk loses the end of the log, which it had called durable. A node can't tell that from a torn write, so
+    this shows what breaks on a disk that lies."""
+    name = cluster.victim(fault.where)
+    disk = cluster.hosts[name].disk
+    if not cluster.may_lose_data(name):
+        return
+    cluster.kill(name, power=True, restart_s=fault.for_s)
+    last = max((path for path in disk.names if path.suffix == ".log" and disk.content(path)), default=None)
+    if last is not None:
+        content = disk.content(last).rstrip(b"\0\n")
+        disk.put(last, content[: max(1, len(content) - 1 - int(fault.how * 400))])
+        cluster.corrupted.add(name)
+        cluster.count("durable tail lost")
+
+
 def _wipe(fault: Fault, cluster: Cluster) -> None:
     """A machine comes back with an empty disk."""
     name = cluster.victim(fault.where)
@@ -286,6 +325,11 @@ def _registry_wiped(fault: Fault, cluster: Cluster) -> None:
         cluster.count("registry wiped")
 
 
+def _registry_slow(fault: Fault, cluster: Cluster) -> Undo:
+    """All links of the registry are slow."""
+    return _slow(cluster, _between(["registry"], cluster.nodes_from(fault.where)), 0.1 + fault.how)
+
+
 def _join(fault: Fault, cluster: Cluster) -> None:
     """Another node starts."""
     cluster.join()
@@ -322,4 +366,13 @@ _FUNCTIONS: Final[tuple[Callable[[Fault, Cluster], Undo], ...]] = (
     _registry_down, _registry_wiped, _join, _temporary_node, _remove, _transfer, _checkpoint,
 )  # fmt: skip
 KINDS: Final = {function.__name__[1:].replace("_", "-"): function for function in _FUNCTIONS}
-"""Every kind of fault, by the name that `--faults` takes."""
+"""The kinds of faults that a seed draws from, by the name that `--faults` takes."""
+ALL_KINDS: Final = {
+    **KINDS,
+    "mute": _mute,
+    "deafen": _deafen,
+    "ring": _ring,
+    "lost-tail": _lost_tail,
+    "registry-slow": _registry_slow,
+}
+"""Also those that strike only if `--faults` names them."""

@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from ddb.sim.faults import KINDS
+from ddb.sim.faults import ALL_KINDS
 from ddb.sim.run import Options, Result, minimize, run
 
 LINES_SHOWN: Final = 20
@@ -59,21 +59,25 @@ class Tally:
         yield f"events: {', '.join(events) or 'none'}"
 
     def to_json(self) -> dict[str, Any]:
-        """For programs."""
+        """For programs. `met`, `rule` and `what` are the names that 4.0.0 gave to the fields before them."""
+        events = dict(sorted(self.events.items()))
         return {
             "runs": self.runs,
             "steps": self.steps,
             "simulated_s": round(self.simulated_s, 3),
             "took_s": round(self.took_s, 3),
             "operations": self.operations,
-            "events": dict(sorted(self.events.items())),
+            "events": events,
+            "met": events,
             "violations": [
                 {
                     "seed": result.options.seed,
                     "step": result.steps,
                     "invariant": result.violation.invariant,
+                    "rule": result.violation.invariant,
                     "host": result.violation.host,
                     "evidence": result.violation.evidence,
+                    "what": result.violation.evidence,
                     "command": result.options.command(result.steps),
                 }
                 for result in self.failures
@@ -166,8 +170,8 @@ def fault_kinds(text: str | None) -> tuple[str, ...] | None:
         return None
     kinds = tuple(kind.strip() for kind in text.split(",")) if text != "none" else ()
     for kind in kinds:
-        if kind not in KINDS:
-            raise ValueError(f"There is no fault {kind!r}. Choose from {', '.join(KINDS)}, or none.")
+        if kind not in ALL_KINDS:
+            raise ValueError(f"There is no fault {kind!r}. Choose from {', '.join(ALL_KINDS)}, or none.")
     return kinds
 
 
@@ -176,6 +180,6 @@ def positions(text: str | None) -> tuple[int, ...] | None:
     if text is None:
         return None
     try:
-        return tuple(int(number) for number in text.split(",")) if text != "none" else ()
+        return tuple(int(number) for number in text.split(",") if number) if text != "none" else ()
     except ValueError:
         raise ValueError("--keep takes whole numbers with commas in between, or none.") from None

@@ -44,7 +44,8 @@ LINEARIZABLE: Final = "the history of the clients is linearizable (Herlihy and W
 @dataclass(frozen=True, slots=True)
 class Options:
     """What to simulate. None means: drawn from the seed. `keep` selects faults of the schedule by their positions;
-    None keeps all of them. The run ends at the step `until`, if that is given."""
+    None keeps all of them. The run ends at the step `until`, and the faults end after so many `steps`, if these
+    are given."""
 
     seed: int = 0
     nodes: int | None = None
@@ -52,6 +53,7 @@ class Options:
     faults: tuple[str, ...] | None = None
     keep: tuple[int, ...] | None = None
     until: int | None = None
+    steps: int | None = None
 
     def command(self, step: int) -> str:
         """The command that shows the run up to `step`."""
@@ -59,6 +61,7 @@ class Options:
             "seed": self.seed,
             "nodes": self.nodes,
             "election": self.election,
+            "steps": self.steps,
             "faults": None if self.faults is None else ",".join(self.faults) or "none",
             "keep": None if self.keep is None else ",".join(map(str, self.keep)) or "none",
         }
@@ -96,6 +99,7 @@ class Simulation:
         self._write = write
         self._clients_rng = random.Random(rng.getrandbits(64))
         self._undo: list[Callable[[], None]] = []  # ends a fault that is not over yet
+        self._is_healing = False  # the rest of the schedule is left out
         self.clock = Clock()
         self.cluster = Cluster(
             self.clock, self.plan, random.Random(rng.getrandbits(64)), self._count, self._trace if write else None
@@ -155,9 +159,13 @@ class Simulation:
             if keep is None or number in keep:
                 self.clock.at(fault.at_s, None, self._strike, fault)
         self.clock.at(0.5, None, self.cluster.start_clients, self._clients_rng)
-        self._wait(FAULTS_S, lambda: False)
+        steps = self.options.steps
+        self._wait(FAULTS_S, lambda: steps is not None and self.clock.steps >= steps)
+        self._is_healing = True
 
     def _strike(self, fault: Fault) -> None:
+        if self._is_healing:
+            return
         self.events[f"fault: {fault.kind}"] += 1
         self._trace(f"--- {fault}")
         undo = strike(fault, self.cluster)
