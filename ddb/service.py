@@ -33,7 +33,7 @@ from ddb.net.replies import Responder, Tally
 from ddb.net.request_order import Begin, Kind, RequestOrder
 from ddb.operations import metrics, node_status
 from ddb.operations.administration import NOT_SECURED, Administration
-from ddb.reads import Then
+from ddb.reads import NOTHING, Then
 from ddb.security.authentication import Authentication
 from ddb.security.credentials import hash_token
 from ddb.state.commands import WRITES, prepare, prepare_read, whole
@@ -281,10 +281,14 @@ class NodeService:
         return {"authority": certificate.authority}
 
     def _ready(self, request: Request, responder: Responder) -> None:
-        """Whether linearizable reads can be served here."""
+        """Whether linearizable reads can be served here. The proof is a count of no keys. A stranger must not learn its
+        revision."""
         responder.deadline = min(responder.deadline, self._node.now() + READY_S)
-        replica = self._node.replica
-        replica.reads.confirm(responder, lambda: b'{"ok":true}')
+        reads = self._node.replica.reads
+        if self._is_secured and self._authentication.is_stranger(responder):
+            reads.confirm(responder, lambda: b'{"ok":true}')
+        else:
+            reads.linearizable(NOTHING, responder)
 
     def _status(self, request: Request, responder: Responder, user: int = 0) -> None:
         responder.reply(wire.encode({"ok": True, **node_status.status_for(self._node, user)}))

@@ -92,6 +92,17 @@ class Authentication:
 
         self._find(request["token"], responder, known)
 
+    def is_stranger(self, responder: Responder) -> bool:
+        """Whether the client of `responder` lacks the credentials that it would need for `status`."""
+        connection, users = responder.connection, self._node.replica.machine.users
+        if connection.is_local or not self._node.is_closed:
+            return False
+        if not connection.is_encrypted:
+            return True
+        if type(responder) is HttpResponder:
+            return responder.token is None or users.with_token(hash_token(responder.token)) is None
+        return connection.user not in users.by_id
+
     def _identify(self, responder: Responder, then: Callable[[User | None], None]) -> None:
         """Call `then` with the user who has sent the request of `responder`, or with None if it is nobody, and that is
         allowed. Raises Unauthorized."""
