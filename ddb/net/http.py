@@ -40,6 +40,7 @@ _REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e]+) HTTP
 _HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
 _HEAD_END = re.compile(rb"\n\r?\n")
 _HOST = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
+_ABSOLUTE = re.compile(r"https?://([^/?#]+)(.*)", re.IGNORECASE)
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;[^\x00-\x08\x0a-\x1f\x7f]*)?")
 
 
@@ -190,7 +191,7 @@ class HttpParser:
         return data
 
     def _chunked(self) -> Steps[bytes]:
-        """A body in chunks (RFC 9112 §7.1), without trailers."""
+        """A body in chunks (RFC 9112 §7.1)."""
         while True:
             matched = _CHUNK_SIZE.fullmatch((yield from self._line()))
             if matched is None:
@@ -198,14 +199,25 @@ class HttpParser:
             size = int(matched[1], 16)
             if len(self._chunks) + size > self._body_bytes_max:
                 raise too_large(None, self._body_bytes_max)
-            chunk = yield from self._take(size + 2)
-            if not chunk.endswith(b"\r\n"):
-                raise HttpError(400, "After the bytes of a chunk CR LF must follow, and no trailers after the last.")
             if not size:
+                yield from self._skip_trailers()
                 body = bytes(self._chunks)
                 self._chunks.clear()
                 return body
+            chunk = yield from self._take(size + 2)
+            if not chunk.endswith(b"\r\n"):
+                raise HttpError(400, "After the bytes of a chunk CR LF must follow.")
             self._chunks += memoryview(chunk)[:-2]
+
+    def _skip_trailers(self) -> Steps[None]:
+        """Read the fields behind the last chunk. They mean nothing here (RFC 9112 §7.1.2)."""
+        size = 0
+        while line := (yield from self._line()):
+            size += len(line)
+            if size > HEAD_BYTES_MAX:
+                raise HttpError(431, f"The trailers are over {HEAD_BYTES_MAX} bytes; send fewer.")
+            if _HEADER.fullmatch(line) is None:
+                raise HttpError(400, "A trailer is not of the form NAME: VALUE.")
 
     def _line(self) -> Steps[bytes]:
         """The next line between chunks, without its CR LF."""
@@ -233,9 +245,11 @@ def parse_head(head: bytes) -> Request:
     headers = _parse_headers(lines)
     if minor and "host" not in headers:
         raise HttpError(400, "HTTP/1.1 requires a Host header.")
+    if absolute := _ABSOLUTE.fullmatch(target):  # its host counts instead of the header (RFC 9112 §3.2.2)
+        headers["host"], target = absolute[1], absolute[2]
     path, query = _split_target(target)
     tokens = {token.strip() for token in headers.get("connection", "").lower().split(",")}
-    keep_alive = minor > 0 and "close" not in tokens
+    keep_alive = "close" not in tokens and (minor > 0 or "keep-alive" in tokens)
     return Request(method, target, path, query, headers, b"", keep_alive, minor)
 
 
@@ -284,8 +298,7 @@ def _is_own(host: str, host_names: Collection[str]) -> bool:
 
 
 def _split_target(target: str) -> tuple[str, dict[str, str]]:
-    """Path and query of a request target in origin or asterisk form (RFC 9112 §3.2). The absolute form is for
-    proxies."""
+    """Path and query of a request target in origin or asterisk form (RFC 9112 §3.2)."""
     path, _, query = target.partition("?")
     if "#" in target or not (path.startswith("/") or path == "*"):
         raise HttpError(400, "The request target must begin with a slash, and have no fragment; encode # as %23.")
@@ -312,5 +325,7 @@ def render(response: Response, request: Request | None) -> bytes:
     lines += [f"{name}: {value}" for name, value in response.headers]
     if request is None or not request.keep_alive or body is None:
         lines.append("Connection: close")
+    elif request.minor == 0:
+        lines.append("Connection: keep-alive")
     head = "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
     return head if not body or status in (204, 304) or (request and request.method == "HEAD") else head + body

@@ -14,6 +14,7 @@ native protocol. The service knows nothing of HTTP.
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
@@ -125,24 +126,28 @@ def metrics(request: Request) -> NativeRequest:
 
 def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = ()) -> NativeRequest | Response:
     """What the handler for `request` makes of it. Web pages of `allow_hosts` may write. Raises a DdbError."""
-    if request.method == "OPTIONS":  # load balancers ask so whether this server is up
-        return Response(204)
     path = "/kv/" if request.path == "/kv" and "key" in request.query else request.path
     fits = [route for route in routes if path == route or (route[1:].endswith("/") and path.startswith(route))]
+    methods = routes[max(fits, key=len)] if fits else {}
+    if request.method == "OPTIONS":  # load balancers ask so whether this server is up, at any path
+        return Response(204, headers=(("Allow", _allowed(methods)),))
     if not fits:
         raise NotFound(404, f"Nothing is at {path[:200]}. There is {', '.join(sorted(routes))}: see docs/protocol.md.")
-    methods = routes[max(fits, key=len)]
     method = "GET" if request.method == "HEAD" else request.method
     handler = methods.get(method)
     if handler is None:
-        allowed = sorted({*methods, *(("HEAD",) if "GET" in methods else ())})
-        error = HttpError(405, f"{request.method} is not possible at {path[:200]}; use {', '.join(allowed)}.")
-        return Response(405, failure(error), headers=(("Allow", ", ".join(allowed)),))
+        error = HttpError(405, f"{request.method} is not possible at {path[:200]}; use {_allowed(methods)}.")
+        return Response(405, failure(error), headers=(("Allow", _allowed(methods)),))
     if method != "GET":
         _refuse_foreign_origin(request, allow_hosts)
     elif request.method == "HEAD" and path in ("/watch", "/trace"):
         return Response(200, b"", EVENTS_TYPE)
     return handler(request)
+
+
+def _allowed(methods: Collection[str]) -> str:
+    """The header `Allow` of a path that has handlers for `methods`."""
+    return ", ".join(sorted({*methods, *(("HEAD",) if "GET" in methods else ())}))
 
 
 def _refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> None:
@@ -187,10 +192,13 @@ def _failed(status: int, body: bytes) -> Response:
 
 
 def get(request: Request) -> NativeRequest:
-    """The value of a key. 304 if the client has it already."""
+    """The value of a key. 304 if the client has it already, 412 if `If-Match` asks for another revision."""
 
     def show(reply: bytes) -> Response:
         content = decode_trusted(reply)
+        wanted = request.headers.get("if-match")
+        if wanted and not (content["found"] and (wanted == "*" or content["rev"] in _revisions(wanted))):
+            return refusal(HttpError(412, "The key has another revision than If-Match asks for; read it again."))
         if not content["found"]:
             return refusal(_no_key(key))
         value = content["value"]
@@ -199,7 +207,8 @@ def get(request: Request) -> NativeRequest:
         tag = f'"{"0" if is_text and as_json else ""}{content["rev"]}"'
         version = ("X-Ddb-Version", str(content["version"]))
         headers = (("ETag", tag), ("Cache-Control", "no-cache"), ("Vary", "Accept"), version)
-        if tag in request.headers.get("if-none-match", ""):
+        cached = request.headers.get("if-none-match", "")
+        if cached == "*" or tag in cached:
             return Response(304, headers=headers)
         if as_json:
             return Response(200, encode(value), JSON_TYPE, headers)
@@ -261,13 +270,15 @@ def _write(
 
     conditions: list[dict[str, Any]] = []
     if (tag := request.headers.get("if-match")) is not None:
-        if tag != "*" and not _ETAG.fullmatch(tag):
+        revisions = _revisions(tag)
+        if tag != "*" and len(revisions) != 1:
             raise HttpError(412, 'No key has this ETag. It is a revision in double quotes: If-Match: "7".')
-        conditions.append({"exists": True} if tag == "*" else {"rev": int(tag[1:-1])})
+        conditions.append({"exists": True} if tag == "*" else {"rev": revisions[0]})
     if (tag := request.headers.get("if-none-match")) is not None:
-        if tag != "*":
-            raise BadRequest("If-None-Match is * for a write; it writes the key only if there is none.")
-        conditions.append({"exists": False})
+        revisions = _revisions(tag)
+        if tag != "*" and not revisions:
+            raise BadRequest('If-None-Match is * for a write, or revisions in double quotes: If-None-Match: "7".')
+        conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
         content["if"] = conditions
     return NativeRequest(request, {**content, **_query(request, *OF_ALL, "client", "seq", "lease")}, show)
@@ -300,6 +311,11 @@ def _key(request: Request) -> str:
         raise BadRequest("The path is not percent-encoded UTF-8.") from None
 
 
+def _revisions(tags: str) -> list[int]:
+    """The revisions in a list of ETags. Weak and foreign ones match no key."""
+    return [int(tag[1:-1]) for tag in map(str.strip, tags.split(",")) if _ETAG.fullmatch(tag)]
+
+
 def _no_key(key: str) -> NotFound:
     return NotFound(404, f"No key {key!r} is here.")
 
@@ -309,12 +325,14 @@ def _query(request: Request, *names: str) -> dict[str, Any]:
 
 
 def _number(text: str, name: str) -> Any:
-    number = None
-    with contextlib.suppress(BadRequest):
-        number = decode_value(text.encode())
-    if type(number) not in (int, float):
-        raise BadRequest(f"`{name}` must be a number.")
-    return number
+    """The number in `text`. It may be written in more ways than JSON allows, like `007` or `.5`."""
+    if text.isascii() and "_" not in text:
+        with contextlib.suppress(ValueError):
+            return int(text)
+        with contextlib.suppress(ValueError):
+            if math.isfinite(number := float(text)):
+                return number
+    raise BadRequest(f"`{name}` must be a number.")
 
 
 def _flag(text: str, name: str) -> bool:
