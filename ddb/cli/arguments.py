@@ -13,7 +13,7 @@ import keyword
 import os
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -34,22 +34,30 @@ class Argument:
     program's command line).
 
     The command finds it in `args` under its name, like `args.if_rev`, or as `args.choice`. `kind` checks and converts a
-    text.
+    text. A flag also `sets` these other arguments.
     """
 
-    def __init__(self, usage: str, help: str, kind: Callable[[str], Any] = str, default: Any = None) -> None:
+    def __init__(
+        self,
+        usage: str,
+        help: str,
+        kind: Callable[[str], Any] = str,
+        default: Any = None,
+        sets: Mapping[str, Any] | None = None,
+    ) -> None:
         words = re.findall(r"[^\s,[\]]+", usage)
         self.usage = usage
         self.help = help
         self.flags = tuple(word for word in words if word.startswith("-") and word != "--")
         self.value = next((word for word in words if word not in (*self.flags, "--", "…")), "")
-        self.choices = tuple(self.value.split("|")) if "|" in self.value else ()
+        self.choices = tuple(self.value.split("|")) if self.value.islower() else ()
         name = self.flags[-1] if self.flags else "choice" if self.choices else self.value
         name = name.strip("-").replace("-", "_").lower()
         self.name = f"{name}_" if keyword.iskeyword(name) else name
         self.is_optional = "[" in usage
         self.is_many = "…" in words
         self.default = [] if self.is_many else default if self.value else False
+        self.sets = sets or {}
         self._kind = kind
 
     def convert(self, text: str) -> Any:
@@ -70,8 +78,9 @@ Run = Callable[[Any, argparse.Namespace], int]
 class Command:
     """A command. `run` gets an open client and the arguments, and returns an exit code.
 
-    `online` tells whether it talks to a cluster, and `json` whether it can print JSON. `timeout_s` is its `--timeout`
-    unless the user gives one. `exit_codes` describes its own exit codes. With `discover`, it finds the other nodes.
+    `online` tells whether it talks to a cluster, and `json` whether it can print JSON. If so, `formats` are what
+    `--output` may ask for. `timeout_s` is its `--timeout` unless the user gives one. `exit_codes` describes its own
+    exit codes. With `discover`, it finds the other nodes.
     """
 
     run: Run
@@ -79,6 +88,7 @@ class Command:
     examples: Sequence[str]
     online: bool = True
     json: bool = True
+    formats: Sequence[str] = ("json",)
     timeout_s: float = TIMEOUT_S
     exit_codes: str = ""
     discover: bool = False
@@ -107,8 +117,12 @@ class Command:
             Argument("--credentials FILE", "who you are, for a secured cluster ($DDB_CREDENTIALS)"),
             Argument("--timeout S", timeout, seconds(0.001, 1e6)),
         ]
+        printing = [
+            Argument(f"-o, --output {'|'.join(self.formats)}", "print the result in this format"),
+            Argument("--json", "print JSON, for programs", sets={"output": None}),
+        ]
         own = [one for one in self.arguments if one.flags]
-        return own + given * self.online + [Argument("--json", "print JSON, for programs")] * self.json
+        return own + given * self.online + printing * self.json
 
     @property
     def positionals(self) -> list[Argument]:
@@ -127,7 +141,10 @@ GROUPS: Final = (
     {"locks": ("lock", "elect", "lease")},
     {"export_data": ("export",), "import_data": ("import",), "mirror": ("mirror",)},
     {"backups": ("backup", "restore", "recover")},
-    {"cluster": ("up", "status", "transfer", "remove", "upgrade", "log"), "doctor": ("doctor",)},
+    {
+        "cluster": ("up", "status", "members", "ping", "transfer", "promote", "remove", "upgrade", "snapshot", "log"),
+        "doctor": ("doctor",),
+    },
     {"invite": ("invite",), "users": ("user", "secure")},
     {"benchmark": ("bench",), "testing": ("verify", "sim")},
     {"shell": ("shell",), "completion": ("completion",)},
@@ -196,7 +213,16 @@ revision: Final = whole(0, (1 << 63) - 1)
 positive: Final = whole(1, (1 << 63) - 1)
 
 PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (all)", utf8)
+START: Final = Argument("--start KEY", "start at this key", utf8)
+END: Final = Argument("--end KEY", "stop before this key", utf8)
 QUIET: Final = Argument("-q, --quiet", "print only errors")
+
+
+def key_range(args: argparse.Namespace) -> dict[str, str]:
+    """The fields of a request for the keys that PREFIX, START and END name. Raises UsageError."""
+    if args.prefix is not None and (args.start is not None or args.end is not None):
+        raise UsageError("Give a PREFIX, or --start and --end, not both.")
+    return {name: getattr(args, name) for name in ("prefix", "start", "end") if getattr(args, name) is not None}
 
 
 # ----------------------------------------------------------------- parsing
@@ -207,10 +233,25 @@ def split(argv: Sequence[str]) -> tuple[str, list[str]]:
     skip = False
     for place, word in enumerate(argv):
         if skip or word.startswith("-"):
-            skip = not skip and word in ("--server", "--timeout", "--credentials")
+            skip = not skip and word in ("--server", "--timeout", "--credentials", "-o", "--output")
         else:
-            return word, [*argv[:place], *argv[place + 1 :]]
+            before = _without_server(argv[:place]) if word in ("up", "sim") else argv[:place]
+            return word, [*before, *argv[place + 1 :]]
     return "", list(argv)
+
+
+def _without_server(options: Sequence[str]) -> list[str]:
+    """`options` without --server and --timeout, for a command that makes its own cluster. So the alias
+    `ddb --server HOST:PORT` works for it, too."""
+    kept, left = [], deque(options)
+    while left:
+        word = left.popleft()
+        flag, equals, _ = word.partition("=")
+        if flag not in ("--server", "--timeout"):
+            kept.append(word)
+        elif left and not equals:
+            left.popleft()  # its value
+    return kept
 
 
 def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
@@ -229,15 +270,18 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         if not re.match(r"--?[A-Za-z]", word):
             given.append(word)
             continue
-        flag, equals, text = word.partition("=")
+        flag, equals, text = _parts(command, word)
         option = command.option(flag)
+        if option is None and " " in word:  # no flag has a blank
+            given.append(word)
+            continue
         if option is None:
             also = suggestion(flag, (flag for one in command.options for flag in one.flags))
             raise UsageError(f"`ddb {command.name}` has no option {flag}. {also or _DASHES.format(command.name, word)}")
         if not option.value:
             if equals:
                 raise UsageError(f"{flag} takes no value. Leave out {equals}{text}.")
-            setattr(args, option.name, True)
+            vars(args).update({option.name: True, **option.sets})
         elif equals or (left and not (option.is_optional and left[0].startswith("-"))):
             value = option.convert(text if equals else left.popleft())
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
@@ -246,7 +290,17 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         else:
             raise UsageError(f"{flag} needs a value: {option.usage}")
     _place(command, given, args)
+    if command.json and args.output is not None:
+        args.json = args.output == "json"
     return args
+
+
+def _parts(command: Command, word: str) -> tuple[str, str, str]:
+    """The flag in `word`, an equals sign if its value follows, and the value. A short flag needs no sign: `-ojson`."""
+    short = command.option(word[:2])
+    if short is not None and word[2:] in short.choices:
+        return word[:2], "=", word[2:]
+    return word.partition("=")
 
 
 _DASHES: Final = "See `ddb {} --help`. If {} is a key or a value, write -- before it."

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.cli.arguments import Argument, command
-from ddb.cli.console import ERROR, INTERRUPTED, OK, complain, say, say_json, show_table
+from ddb.cli.console import INTERRUPTED, OK, say, say_json, show_table
 from ddb.cli.progress import Progress
 from ddb.client.aio_connections import dial
 from ddb.client.client import Client, connect
@@ -38,7 +38,7 @@ FILL_BYTES: Final = 1 << 20  # in one batch
 FILL_KEYS: Final = 100
 LOOK_S: Final = 0.1
 REPLY_BYTES_MAX: Final = 32 << 20
-QUANTILES: Final = {"p50_ms": 0.5, "p95_ms": 0.95, "p99_ms": 0.99, "max_ms": 1.0}
+QUANTILES: Final = {"p50_ms": 0.5, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
 
 # What a durable write took beyond a ping, at most, in ms; what to call it; what to say of it.
 VERDICTS: Final = (
@@ -77,6 +77,7 @@ class Figures:
     Argument("--value-size BYTES", "the size of each value (256)", whole(0, 1 << 20), 256),
     Argument("--keys N", "how many keys to use (1000)", whole(1, 100_000), 1000),
     examples=("ddb bench", "ddb bench --clients 16 --seconds 5"),
+    formats=("table", "json"),
     exit_codes="1 if operations failed",
 )
 def bench(client: Client, args: argparse.Namespace) -> int:
@@ -91,29 +92,35 @@ def bench(client: Client, args: argparse.Namespace) -> int:
     addresses = [view.address for view in views if view.status]
     prefix = f"bench/{secrets.token_hex(4)}/"
     load = Load(prefix, args, leader.address, addresses)
+    failure = None
     with Interrupts() as interrupts, Progress(sys.stderr) as progress, connect(addresses, discover=False) as cleaner:
         try:
             with interrupts.deferred():
                 load.run(lambda: interrupts.requested, progress.show)
+        except DdbError as error:
+            failure = error  # what was measured so far is still shown
         finally:
             progress.show("removing the keys")
             cleaner.delete_prefix(prefix, timeout_s=args.timeout)
     disk = load.disk_ms()
     word, why = next((word, why) for most, word, why in VERDICTS if (disk or 0) < most)
     figures = [one.to_json() for one in load.figures]
+    if failure is None and (failed := sum((one.errors for one in load.figures), Counter[str]())):
+        failure = DdbError(f"Some operations failed: {', '.join(f'{n} {code}' for code, n in failed.items())}.")
     if args.json:
         verdict = None if disk is None else {"ms": round(disk, 3), "verdict": word}
-        say_json({"leader": leader.name, "nodes": len(addresses), "figures": figures, "disk": verdict})
+        outcome = {"ok": True} if failure is None else {"ok": False, "message": failure.message}
+        say_json({**outcome, "leader": leader.name, "nodes": len(addresses), "figures": figures, "disk": verdict})
     else:
-        names = ("clients", "ops_per_s", *QUANTILES)
+        names = ("clients", "ops_per_s", "p50_ms", "p95_ms", "p99_ms", "max_ms")
         rows = [[one["name"], *("-" if one[name] is None else one[name] for name in names)] for one in figures]
         show_table(["LOAD", "CLIENTS", "OPS/S", "P50 MS", "P95 MS", "P99 MS", "MAX MS"], rows)
         if disk is not None:
             disks = "the disk" if len(addresses) == 1 else "a majority's disks"
             say(f"\nDisks: {disks} took {disk:.2f} ms of each write: {word} ({why}).")
-    if failed := sum((one.errors for one in load.figures), Counter[str]()):
-        complain(f"Some operations failed: {', '.join(f'{count} {code}' for code, count in failed.items())}.")
-    return INTERRUPTED if interrupts.requested else ERROR if failed else OK
+    if failure is not None and not interrupts.requested:
+        raise failure
+    return INTERRUPTED if interrupts.requested else OK
 
 
 class Load:
@@ -190,7 +197,8 @@ class Load:
             if credentials is not None:
                 writer.write(wire.frame(credentials.introduction))
                 await reader.readexactly(int(await reader.readline()) + 1)
-            while (sent_s := time.perf_counter()) < end_s and not is_over():
+            while not is_over():
+                sent_s = time.perf_counter()
                 key = b"%b%d" % (start, draw() * keys) if needs_key else b""
                 writer.write(wire.frame(before + key + behind))
                 if not (head := await reader.readline()):
@@ -200,6 +208,8 @@ class Load:
                     figures.latencies_s.append(time.perf_counter() - sent_s)
                 else:
                     figures.errors[json.loads(reply)["error"]] += 1
+                if time.perf_counter() >= end_s:  # only now, so that even a busy machine measures something
+                    break
         except (ValueError, KeyError, TypeError):
             raise DdbError(f"The answer of {address} is not ddb's protocol. Is it a ddb server?") from None
         finally:

@@ -31,6 +31,7 @@ from ddb.cli.console import (
     say_pages,
     show_table,
 )
+from ddb.cli.formats import ALL_FORMATS, sheet_for
 from ddb.client.client import Client
 from ddb.client.results import Event, to_wire
 from ddb.errors import Compacted, DdbError
@@ -49,6 +50,7 @@ VARIABLE_BYTES_MAX: Final = 100_000  # Linux takes no longer one than 128 KiB
     Argument("--limit N", "stop after N changes (never)", positive),
     Argument("--exec COMMAND", "run COMMAND for each change"),
     examples=("ddb watch user/", "ddb watch --key city --from 12 --json", "ddb watch jobs/ --exec 'python3 handle.py'"),
+    formats=ALL_FORMATS,
     exit_codes="1 if a command failed",
     discover=True,
 )
@@ -63,6 +65,7 @@ def watch(client: Client, args: argparse.Namespace) -> int:
         raise UsageError("Give a PREFIX or --key, not both.")
     program = None if args.exec is None else _words(args.exec)
     client.call({"op": "ping"})  # a watch would try for longer to reach anybody
+    sheet = sheet_for(args, ("rev", "event", "key", "value", "version"), "value")
     told, failed = 0, False
     prefix = None if args.key is not None else args.prefix or ""
     with client.watch(args.key, prefix=prefix, from_rev=args.from_) as events:
@@ -72,6 +75,8 @@ def watch(client: Client, args: argparse.Namespace) -> int:
                 failed = not _run(program, message) or failed
             elif args.json:
                 say_json(message)
+            elif sheet:
+                sheet.show([message])
             else:
                 value = [one_line(message["value"])] if event.kind == "put" else []
                 say("\t".join([str(event.rev), event.kind, one_key(event.key), *value]))
@@ -139,6 +144,7 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
     Argument("--limit N", "show about N changes at most (100)", positive),
     Argument("--reverse", "show the last change first"),
     examples=("ddb history city", "ddb history --prefix user/ --reverse --limit 10"),
+    formats=ALL_FORMATS,
 )
 def history(client: Client, args: argparse.Namespace) -> int:
     """Show past changes.
@@ -151,7 +157,12 @@ def history(client: Client, args: argparse.Namespace) -> int:
     given = {name: value for name, value in fields.items() if value is not None}
     pages = history_pages(client, given, args.limit or 100)
     if args.json:
-        say_pages(pages, "changes")
+        say_pages(args, pages, "changes")
+        return OK
+    if sheet := sheet_for(args, ("rev", "at", "term", "client", "event", "key", "value", "version"), "value"):
+        time_shown = _clock if args.output == "table" else int
+        for page in pages:
+            sheet.show([{**change, "at": time_shown(change["at"])} for change in page["changes"]])
         return OK
     rows: list[list[Any]] = []
     for page in pages:
@@ -210,6 +221,7 @@ def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float
     Argument("R2", "the newer revision", revision),
     PREFIX,
     examples=("ddb diff 12 40", "ddb diff 12 40 user/"),
+    formats=ALL_FORMATS,
 )
 def diff(client: Client, args: argparse.Namespace) -> int:
     """Show which keys differ between two revisions.
@@ -229,15 +241,25 @@ def diff(client: Client, args: argparse.Namespace) -> int:
         old = _before(client, key, args.r1, first)
         new = {"new": last["value"]} if last["event"] == "put" else {}
         if wire.encode([*old.values()]) != wire.encode([*new.values()]):
-            found.append({"key": key, **old, **new})
-    if args.json:
+            kind = "changed" if old and new else "removed" if old else "added"
+            found.append({"change": kind, "key": key, **old, **new})
+    if args.output == "json":
+        for change in found:
+            say_json(change)
+    elif args.json:
         say_json({"ok": True, "changes": found})
-        return OK
-    for change in found:
+    elif sheet := sheet_for(args, ("change", "key", "old", "new"), "key"):
+        sheet.show(found)
+    else:
+        _say_differences(found)
+    return OK
+
+
+def _say_differences(changes: Sequence[dict[str, Any]]) -> None:
+    for change in changes:
         for sign, name in (("-", "old"), ("+", "new")):
             if name in change:
                 say(f"{sign} {one_key(change['key'])}\t{one_line(change[name])}")
-    return OK
 
 
 def _before(client: Client, key: str, rev: int, first: dict[str, Any]) -> dict[str, Any]:

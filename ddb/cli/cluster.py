@@ -1,35 +1,48 @@
-"""The commands about the cluster: status, transfer, remove, upgrade, log and up."""
+"""The commands about the cluster: its state, its members, its log, and `up`."""
 
 from __future__ import annotations
 
 import argparse
 import sys
+import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from ddb import wire
 from ddb.cli.arguments import Argument, command, positive, some
 from ddb.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
+from ddb.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 from ddb.client.client import Client
-from ddb.config import whole
+from ddb.config import seconds, whole
 from ddb.errors import Unreachable
 from ddb.operations import cluster_status
 from ddb.operations.cluster_status import View
 
+_TABLES: Final = ("table", "json", "csv")
+_NAME: Final = Argument("NAME", "the member's name or id")
 
-@command(examples=("ddb status",), exit_codes="5 if there is no leader")
+
+@command(examples=("ddb status",), formats=_TABLES, exit_codes="5 if there is no leader")
 def status(client: Client, args: argparse.Namespace) -> int:
     """Show the state of every member, and what is wrong."""
     views = ask_members(client, args)
     trouble, warnings = cluster_status.trouble(views), cluster_status.warnings(views)
-    if args.json:
-        is_led = not trouble and any(view.status is not None for view in views)
-        say_json({"ok": is_led, "members": [_shown(view) for view in views], "warnings": warnings})
-    if all(view.status is None for view in views):
+    answered = [view for view in views if view.status is not None]
+    if args.output == "json":
+        for view in views:
+            say_json(_shown(view))
+    elif args.json:
+        first = cluster_status.leader_of(views) or (answered or views)[0]
+        summary = {"ok": bool(answered) and not trouble, "members": _listed(views), "warnings": warnings}
+        say_json({**_shown(first), **summary})
+    elif args.output:
+        _show_logs(args, views)
+    elif answered:
+        say("\n".join(cluster_status.status_lines(views, cluster_status.wants_colour(sys.stdout))))
+    if not answered:
         reasons = [view.error.message.removeprefix("No server answered: ").rstrip(".") for view in views if view.error]
         raise Unreachable(f"No server answered: {'; '.join(dict.fromkeys(reasons))}.")
-    if not args.json:
-        say("\n".join(cluster_status.status_lines(views, cluster_status.wants_colour(sys.stdout))))
     for warning in [*warnings, *filter(None, [trouble])]:
         complain(warning)
     return UNREACHABLE if trouble else OK
@@ -52,17 +65,80 @@ def _shown(view: View) -> dict[str, Any]:
     return {**gone, "error": view.error.code, "message": view.error.message}
 
 
+def _listed(views: Sequence[View]) -> list[dict[str, Any]]:
+    """All members for programs. Each has a `name` and an `id`, also if it does not answer."""
+    ids = {m["address"]: m["id"] for view in views for m in (view.status or {}).get("members") or ()}
+    return [{"name": view.name, "id": ids.get(view.address), **_shown(view)} for view in views]
+
+
+def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
+    """Print a row for each member, with the indexes of its log."""
+    leader = cluster_status.leader_of(views)
+    rows = []
+    for view in views:
+        row: dict[str, Any] = {"name": view.name, "role": "unreachable", "address": view.address}
+        if view.status is not None:
+            row.update(view.status["log"], role=view.status["role"], term=view.status["term"])
+            if leader and leader.status:
+                row["lag"] = max(0, leader.status["log"]["commit"] - row["applied"])
+        rows.append(row)
+    columns = ("name", "role", "term", "address", "last", "commit", "applied")
+    Sheet(args.output, (*columns, "lag") if args.output == "table" else columns, "name").show(rows)
+
+
+@command(examples=("ddb members",), formats=_TABLES)
+def members(client: Client, args: argparse.Namespace) -> int:
+    """List the members as the leader sees them."""
+    reply = client.call({"op": "members"})
+    by_name = sorted(reply["members"], key=lambda member: str(member["name"]))
+    known = [{name: value for name, value in member.items() if value is not None} for member in by_name]
+    if args.json:
+        say_json(reply)
+    elif args.output == "csv":
+        Sheet("csv", ("name", "role", "address", "alive", "match", "last_heard", "id"), "name").show(known)
+    else:
+        for member in known:
+            if "alive" in member:  # only the leader knows
+                member["alive"] = "yes" if member["alive"] else "no"
+                member["heard"] = f"{member['last_heard']:.1f} s ago"
+        Sheet("table", ("name", "role", "address", "alive", "match", "heard", "id"), "name").show(known)
+    return OK
+
+
+@command(examples=("ddb ping --server 127.0.0.1:8051",), formats=ALL_FORMATS)
+def ping(client: Client, args: argparse.Namespace) -> int:
+    """See whether a node answers, and how fast."""
+    began_s = time.perf_counter()
+    reply = client.call({"op": "ping"})
+    took_ms = (time.perf_counter() - began_s) * 1000
+    node = reply["node"]
+    return show_row(args, reply, f"{node} answered in {took_ms:.1f} ms", "ms", node=node, ms=round(took_ms, 3))
+
+
 @command(
     Argument("[NAME]", "the voter that shall lead (the most up-to-date one)", some),
     examples=("ddb transfer", "ddb transfer n2"),
+    formats=ALL_FORMATS,
 )
 def transfer(client: Client, args: argparse.Namespace) -> int:
     """Make another voter the leader."""
     reply = client.call({"op": "transfer", **({"to": args.name} if args.name else {})})
-    return show(args, reply, f"the leader is {reply['name']} at {reply['leader']}")
+    name, address = reply["name"], reply["leader"]
+    return show_row(args, reply, f"the leader is {name} at {address}", "name", name=name, address=address)
 
 
-@command(Argument("NAME", "the member's name or id"), Argument("--yes", "don't ask"), examples=("ddb remove n3",))
+@command(_NAME, examples=("ddb promote n4",), formats=ALL_FORMATS)
+def promote(client: Client, args: argparse.Namespace) -> int:
+    """Make a learner a voter.
+
+    The leader does this by itself as soon as the cluster survives more failures with it.
+    """
+    reply = client.call({"op": "member_promote", "name": args.name})
+    rev = reply["rev"]
+    return show_row(args, reply, f"{args.name} is a voter since revision {rev}", "rev", name=args.name, rev=rev)
+
+
+@command(_NAME, Argument("--yes", "don't ask"), examples=("ddb remove n3",), formats=ALL_FORMATS)
 def remove(client: Client, args: argparse.Namespace) -> int:
     """Remove a member for good.
 
@@ -82,7 +158,7 @@ def remove(client: Client, args: argparse.Namespace) -> int:
             return ERROR
     reply = client.call({"op": "member_remove", "name": args.name})
     gone = f"{args.name} is no member any more, since revision {reply['rev']}"
-    return show(args, reply, f"{gone}\nThe cluster {outlook}.")
+    return show_row(args, reply, f"{gone}\nThe cluster {outlook}.", "rev", name=args.name, rev=reply["rev"])
 
 
 @command(examples=("ddb upgrade",))
@@ -96,10 +172,22 @@ def upgrade(client: Client, args: argparse.Namespace) -> int:
     return show(args, reply, "the cluster uses all that its version brings")
 
 
+@command(examples=("ddb snapshot",), formats=ALL_FORMATS)
+def snapshot(client: Client, args: argparse.Namespace) -> int:
+    """Have the asked node bring its snapshot up to date.
+
+    Nodes do this by themselves now and then. To save the data in a file, use `ddb backup`.
+    """
+    reply = client.call({"op": "snapshot"})
+    rev = reply["rev"]
+    return show_row(args, reply, f"revision {rev} is in the snapshot on disk", "rev", rev=rev)
+
+
 @command(
     Argument("--from N", "start at index N (the last entries)", positive),
     Argument("--limit N", "show at most N entries (100)", positive, 100),
     examples=("ddb log --from 10 --limit 5",),
+    formats=ALL_FORMATS,
 )
 def log(client: Client, args: argparse.Namespace) -> int:
     """Show the replicated log of the asked node.
@@ -110,8 +198,11 @@ def log(client: Client, args: argparse.Namespace) -> int:
     reply = client.call({"op": "log", "limit": args.limit, **start})
     if args.json:
         say_json(reply)
-    for entry in [] if args.json else reply["entries"]:
-        say(f"{entry['index']:>8} @{entry['term']}  {entry_shown(entry)}")
+    elif sheet := sheet_for(args, ("index", "term", "at", "entry"), "entry"):
+        sheet.show([{**entry, "entry": entry_shown(entry)} for entry in reply["entries"]])
+    else:
+        for entry in reply["entries"]:
+            say(f"{entry['index']:>8} @{entry['term']}  {entry_shown(entry)}")
     return OK
 
 
@@ -128,10 +219,12 @@ def entry_shown(entry: dict[str, Any]) -> str:
     Argument("--data-dir, --dir DIR", "the directory for data and logs (ddb-data)", Path, Path("ddb-data")),
     Argument("--host HOST", "the address on which all listen (127.0.0.1)", default="127.0.0.1"),
     Argument(
-        "--port P", "the port of the first node; the registry gets P-1, the other nodes P+1, P+2, … (8050; 0: any)",
+        "--port P", "the port of the first node; the others get P+1, P+2, … (8050; 0: any)",
         whole(0, 65535), 8050,
     ),
+    Argument("--registry-port P", "the port of the registry (one below --port; 0: any)", whole(0, 65535)),
     Argument("--election bully|raft", "how a new cluster elects its leader (bully)"),
+    Argument("--ready-timeout S", "how long to wait until the cluster is ready (30)", seconds(0.001, 1e6), 30.0),
     Argument("--secure", "make a secured cluster, with certificates and users"),
     examples=("ddb up", "ddb up --nodes 5 --data-dir /tmp/five"),
     online=False,
@@ -145,5 +238,14 @@ def up(_: None, args: argparse.Namespace) -> int:
         say(line)
         sys.stdout.flush()
 
-    settings = local_cluster.Settings(args.dir, args.nodes, args.host, args.port, args.election, secure=args.secure)
+    settings = local_cluster.Settings(
+        args.dir,
+        args.nodes,
+        args.host,
+        args.port,
+        args.election,
+        secure=args.secure,
+        registry_port=args.registry_port,
+        ready_timeout_s=args.ready_timeout,
+    )
     return local_cluster.run(settings, say_now, cluster_status.wants_colour(sys.stdout))

@@ -16,9 +16,21 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ddb.cli.arguments import COMMANDS, Argument, Command, command, default_server, find, servers_in, split
+from ddb.cli.arguments import (
+    COMMANDS,
+    DEFAULT_SERVER,
+    Argument,
+    Command,
+    command,
+    default_server,
+    find,
+    servers_in,
+    some,
+    split,
+)
 from ddb.cli.console import OK, say
 from ddb.client.client import Client, connect
+from ddb.config import seconds
 from ddb.errors import DdbError
 from ddb.state.commands import prefix_end
 
@@ -45,9 +57,14 @@ compdef _ddb ddb""",
 
 
 @command(
-    Argument("bash|zsh", "the shell"),
-    Argument("[LINE]", "for the script itself: what has been typed so far"),
-    examples=("ddb completion bash",),
+    Argument("bash|zsh|keys", "the shell; or keys, to list what the beginning of a key can become"),
+    Argument("[LINE]", "for keys, that beginning; for the script itself, what has been typed so far"),
+    Argument("--server HOST:PORT", f"the nodes to ask for keys ($DDB_SERVER, or {DEFAULT_SERVER})", some),
+    Argument("--credentials FILE", "who you are, for a secured cluster ($DDB_CREDENTIALS)"),
+    Argument(
+        "--timeout S", f"offer no more keys after S seconds ({COMPLETION_S:g})", seconds(0.001, 1e6), COMPLETION_S
+    ),
+    examples=("ddb completion bash", "ddb completion keys user/"),
     online=False,
     json=False,
 )
@@ -56,22 +73,38 @@ def completion(_: None, args: argparse.Namespace) -> int:
 
     Put eval "$(ddb completion bash)" into ~/.bashrc, or the same with zsh into ~/.zshrc, after compinit.
     """
-    for line in [SCRIPTS[args.choice]] if args.line is None else _for_shell(args.line, args.choice == "bash"):
-        say(line)
+    if args.choice == "keys":
+        _say_keys(args)
+    elif args.line is None:
+        say(SCRIPTS[args.choice])
+    else:
+        for line in _for_shell(args):
+            say(line)
     return OK
 
 
-def _for_shell(line: str, is_bash: bool) -> Iterator[str]:
-    """What the last word of `line` can become, quoted for a shell."""
-    (_, *given), begun, start = last_word(line)
-    typed = line[start:]
+def _say_keys(args: argparse.Namespace) -> None:
+    """Print the next level of keys. An error would disturb the line that the user types, so none is shown."""
+    with _connected(args.server, args.credentials) as client, contextlib.suppress(DdbError):
+        for level in levels(client, args.line or "", args.timeout):
+            if "\n" not in level:
+                say(level)
+
+
+def _connected(server: str | None, credentials: str | None) -> Client:
+    return connect(server or servers_in(credentials) or default_server(), credentials=credentials, discover=False)
+
+
+def _for_shell(args: argparse.Namespace) -> Iterator[str]:
+    """What the last word of the line can become, quoted for a shell."""
+    (_, *given), begun, start = last_word(args.line)
+    typed = args.line[start:]
     is_quoted = typed[:1] in ("'", '"')
-    server = next((value for flag, value in itertools.pairwise(given) if flag == "--server"), None)
+    is_bash = args.choice == "bash"
     parted = max(typed.rfind(":"), typed.rfind("=")) + 1 if is_bash else 0  # bash leaves alone what stands before these
-    credentials = next((value for flag, value in itertools.pairwise(given) if flag == "--credentials"), None)
-    server = server or servers_in(credentials) or default_server()
-    with connect(server, credentials=credentials, discover=False) as client:
-        for text, is_whole in offers(client, given, begun):
+    values = dict(itertools.pairwise(given))
+    with _connected(values.get("--server", args.server), values.get("--credentials", args.credentials)) as client:
+        for text, is_whole in offers(client, given, begun, args.timeout):
             if not re.search(r"""[\n'"$`\\!]""" if is_quoted else r"\n", text):  # the shell runs $(…) within quotes
                 quoted = typed[0] + text if is_quoted else re.sub(r"([^\w@%+=:,./-])", r"\\\1", text)
                 yield quoted[parted:] + " " * is_whole
@@ -92,7 +125,7 @@ def last_word(line: str) -> tuple[list[str], str, int]:
     raise AssertionError("one of them closes the last quote")
 
 
-def offers(client: Client, given: Sequence[str], begun: str) -> list[tuple[str, bool]]:
+def offers(client: Client, given: Sequence[str], begun: str, timeout_s: float = COMPLETION_S) -> list[tuple[str, bool]]:
     """The words that begin with `begun` and may follow those `given`. With each goes whether it is whole, so that
     another word may follow.
     """
@@ -112,9 +145,9 @@ def offers(client: Client, given: Sequence[str], begun: str) -> list[tuple[str, 
         return []
     with contextlib.suppress(DdbError):
         if asking.value in ("KEY", "PREFIX"):
-            return [(key, False) for key in levels(client, begun)]
+            return [(key, False) for key in levels(client, begun, timeout_s)]
         if asking.value == "NAME":
-            names = sorted(member.name for member in client.members(timeout_s=COMPLETION_S))
+            names = sorted(member.name for member in client.members(timeout_s=timeout_s))
             return [(member, True) for member in names if member.startswith(begun)]
     return [(choice, True) for choice in asking.choices if choice.startswith(begun)]
 
@@ -130,11 +163,11 @@ def _positional(one: Command, words: Sequence[str]) -> Argument | None:
     return left[0] if left else None
 
 
-def levels(client: Client, prefix: str) -> Iterator[str]:
+def levels(client: Client, prefix: str, timeout_s: float = COMPLETION_S) -> Iterator[str]:
     """The next level of each key with `prefix`, in order. If there are more than CANDIDATES_MAX, the last one follows,
     so that the shell completes only what all have in common. Raises DdbError.
     """
-    deadline_s = time.monotonic() + COMPLETION_S
+    deadline_s = time.monotonic() + timeout_s
     start, end = prefix, prefix_end(prefix)
     for number in range(CANDIDATES_MAX + 1):
         page = client.scan(

@@ -116,10 +116,14 @@ def say_json(value: Any) -> None:
     say(wire.encode(value).decode())
 
 
-def say_pages(pages: Iterable[dict[str, Any]], name: str) -> None:
-    """Print the `pages` of a reply as one reply, with the list `name` of all. It is printed as it comes, because it may
-    be too long for the memory.
+def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: str) -> None:
+    """Print the `pages` of a reply: a line for each with `--output json`, and otherwise one reply with the list `name`
+    of all. It is printed as it comes, because it may be too long for the memory.
     """
+    if args.output == "json":
+        for page in pages:
+            say_json(page)
+        return
     before = ""
     for page in pages:
         if not before:
@@ -179,16 +183,16 @@ def one_line(value: Any) -> str:
             wire.decode_value(value.encode())
         except DdbError:
             return value
-    return _as_json(value)
+    return printable_json(value)
 
 
 def one_key(key: str) -> str:
     """Format a key on one line, so that `keys` reads it back: as it is, or as a JSON string if it has a line break or
     the like, or begins with a double quote."""
-    return key if key and key.isprintable() and key[0] != '"' else _as_json(key)
+    return key if key and key.isprintable() and key[0] != '"' else printable_json(key)
 
 
-def _as_json(value: Any) -> str:
+def printable_json(value: Any) -> str:
     """`value` as JSON without any character that a terminal might obey."""
     text = wire.encode(value).decode()
     return text if text.isprintable() else "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
@@ -217,7 +221,16 @@ def value(argument: str, kind: str) -> Any:
     """Return the value of an argument of the type `kind`. Raises UsageError, or OSError if a file can't be read."""
     if kind == "bytes":
         return {"$b64": base64.b64encode(_content(argument)).decode()}
+    if kind == "base64":
+        return {"$b64": base64.b64encode(_from_base64(text(argument))).decode()}
     return parse_json(text(argument), "The value") if kind == "json" else text(argument)
+
+
+def _from_base64(encoded: str) -> bytes:
+    try:
+        return base64.b64decode("".join(encoded.split()), validate=True)
+    except ValueError:
+        raise UsageError("The value is not base64.") from None
 
 
 def key(argument: str) -> str:

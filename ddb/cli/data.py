@@ -9,48 +9,54 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.cli import console
-from ddb.cli.arguments import PREFIX, Argument, command, integer, positive, revision, utf8
-from ddb.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json, show
+from ddb.cli.arguments import END, PREFIX, START, Argument, command, integer, key_range, positive, revision, utf8
+from ddb.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
+from ddb.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
 from ddb.cli.progress import Progress
 from ddb.client.client import Client, next_page
 from ddb.client.results import from_wire
+from ddb.config import seconds
 from ddb.errors import BadRequest, TooLarge
 
 PAGE_ITEMS: Final = 1000  # asked for at once
 _KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one in each line, as scan shows them"
-_IF_REV: Final = Argument("--if-rev N", "only if the key's revision is N (0: there is no such key)", revision)
-_STALE: Final = Argument("--stale", "read what the asked node has, which may be a little old")
+_ITEM: Final = ("key", "value", "rev", "created", "version")
+_TYPE: Final = (
+    Argument("-t, --type text|json|bytes|base64", "what the value is (text)", default="text"),
+    Argument("--bytes", "the same as --type bytes", sets={"type": "bytes"}),
+)
+_CONDITIONS: Final = (
+    Argument("--if-absent", "only if there is no such key"),
+    Argument("--if-exists", "only if there is such a key"),
+    Argument("--if-value V", "only if the value is V, which is of the type that --type names"),
+    Argument("--if-rev N", "only if the key's revision is N (0: there is no such key)", revision),
+    Argument("--if-version N", "only if the key's version is N (1: it was written once)", revision),
+)
+_READING: Final = (
+    Argument("--stale", "read what the asked node has, which may be a little old"),
+    Argument("--max-lag S", "with --stale: fail if it may be older than S seconds", seconds(0.001, 1e6)),
+)
 
 
 @command(
     Argument("KEY", "the key; - reads it from standard input, @FILE from a file"),
     Argument("VALUE", "the value; - and @FILE as for the key. Write @@ for a leading @"),
-    Argument("-t, --type text|json|bytes", "what the value is (text)", default="text"),
+    *_TYPE,
     Argument("--lease ID", "delete the key when this lease ends", positive),
-    Argument("--if-absent", "only if there is no such key"),
-    Argument("--if-exists", "only if there is such a key"),
-    Argument("--if-value V", "only if the value is V, which is of the same type"),
-    _IF_REV,
+    *_CONDITIONS,
     examples=(
         "ddb put city Oslo",
         "ddb put logo @logo.png -t bytes",
         "ddb put user/7 '{\"age\":41}' -t json --if-absent",
     ),
+    formats=ALL_FORMATS,
     exit_codes="4 if a condition does not hold",
 )
 def put(client: Client, args: argparse.Namespace) -> int:
     """Set a key to a value."""
-    if [args.key, args.value, args.if_value].count("-") > 1:
-        raise UsageError("Only one argument can be -, standard input. Use @FILE for the others.")
-    request = {"op": "put", "key": console.key(args.key), "value": console.value(args.value, args.type), "if": []}
-    if args.if_rev is not None:
-        request["if"].append({"rev": args.if_rev})
-    if args.if_value is not None:
-        request["if"].append({"value": console.value(args.if_value, args.type)})
-    if args.if_exists:
-        request["if"].append({"exists": True})
-    if args.if_absent:
-        request["if"].append({"exists": False})
+    _expect_one_input(args.key, args.value, args.if_value)
+    key = console.key(args.key)
+    request = {"op": "put", "key": key, "value": console.value(args.value, args.type), "if": _conditions(args)}
     if args.lease is not None:
         request["lease"] = args.lease
     try:
@@ -58,7 +64,32 @@ def put(client: Client, args: argparse.Namespace) -> int:
     except TooLarge as error:
         inflated = " Bytes grow by a third, because they travel as base64." if args.type == "bytes" else ""
         raise TooLarge(f"{error.message}{inflated}") from None
-    return show(args, reply, f"revision {reply['rev']}") if _applied(reply, args, request["key"]) else CONDITION_NOT_MET
+    if not _applied(reply, args, key):
+        return CONDITION_NOT_MET
+    rev = reply["rev"]
+    return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
+
+
+def _expect_one_input(*arguments: str | None) -> None:
+    """Raise UsageError if several `arguments` read standard input."""
+    if arguments.count("-") > 1:
+        raise UsageError("Only one argument can be -, standard input. Use @FILE for the others.")
+
+
+def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
+    """The `if` of a put or a delete."""
+    conditions: list[dict[str, Any]] = []
+    if args.if_rev is not None:
+        conditions.append({"rev": args.if_rev})
+    if args.if_version is not None:
+        conditions.append({"version": args.if_version})
+    if args.if_value is not None:
+        conditions.append({"value": console.value(args.if_value, args.type)})
+    if args.if_exists:
+        conditions.append({"exists": True})
+    if args.if_absent:
+        conditions.append({"exists": False})
+    return conditions
 
 
 def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
@@ -76,14 +107,16 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
 @command(
     Argument("KEY …", _KEYS),
     Argument("--rev R", "show the key as it was at revision R", positive),
-    _STALE,
-    examples=("ddb get city", "ddb get logo > logo.png", "ddb get city --rev 12"),
+    *_READING,
+    examples=("ddb get city", "ddb get logo > logo.png", "ddb get city --rev 12", "ddb get city motto -o table"),
+    formats=ALL_FORMATS,
     exit_codes="3 if a key does not exist",
 )
 def get(client: Client, args: argparse.Namespace) -> int:
     """Show the value of one or more keys."""
     keys = console.keys(args.key)
     past = {} if args.rev is None else {"rev": args.rev}
+    sheet = sheet_for(args, _ITEM, "value")
     code, rows = OK, []
     for key in keys:
         reply = client.call({"op": "get", "key": key, **_reading(args), **past})
@@ -94,6 +127,10 @@ def get(client: Client, args: argparse.Namespace) -> int:
             complain(
                 f"There is no key {key!r}." if args.rev is None else f"There was no key {key!r} at revision {args.rev}."
             )
+        elif args.output == "raw" and len(keys) == 1:
+            console.write(raw_bytes(reply["value"]))
+        elif sheet:
+            sheet.show([reply])
         elif len(keys) == 1:
             _say_value(reply["value"])
         else:
@@ -117,29 +154,38 @@ def _say_value(value: Any) -> None:
     Argument("[KEY …]", _KEYS),
     Argument("--prefix PREFIX", "delete all keys with this prefix, instead of KEY", utf8),
     Argument("--all", "delete all keys of the cluster, instead of KEY"),
-    _IF_REV,
+    *_TYPE,
+    *_CONDITIONS,
     examples=("ddb del city --if-rev 12", "ddb del --prefix tmp/", "ddb scan tmp/ --keys-only | ddb del -"),
-    exit_codes="3 if a key does not exist, 4 if the condition does not hold",
+    formats=ALL_FORMATS,
+    exit_codes="3 if a key does not exist, 4 if a condition does not hold",
 )
 def del_(client: Client, args: argparse.Namespace) -> int:
     """Delete keys."""
+    if args.if_value == "-":
+        _expect_one_input(*args.key, args.if_value)
+    conditions = _conditions(args)
     is_range = args.all or args.prefix is not None
-    if is_range == bool(args.key) or (args.all and args.prefix is not None) or (is_range and args.if_rev is not None):
+    if is_range == bool(args.key) or (args.all and args.prefix is not None) or (is_range and conditions):
         raise UsageError("Give keys to delete, or --prefix PREFIX alone, or --all alone.")
     if args.prefix == "":
         raise UsageError("The prefix is empty, so this would delete all keys. If you want that, use --all.")
     if is_range:
         return _delete_prefix(client, args)
+    sheet = sheet_for(args, ("key", "rev", "deleted"), "rev")
     code = OK
     for key in console.keys(args.key):
-        condition = {} if args.if_rev is None else {"if": [{"rev": args.if_rev}]}
-        reply = client.call({"op": "delete", "key": key, **condition})
+        reply = client.call({"op": "delete", "key": key, **({"if": conditions} if conditions else {})})
         if not _applied(reply, args, key):
             code = CONDITION_NOT_MET
-        elif reply["deleted"] or args.json:
-            show(args, reply, f"deleted at revision {reply['rev']}")
-        else:
+        elif args.json:
+            say_json(reply)
+        elif not reply["deleted"]:
             complain(f"There was no key {key!r}.")
+        elif sheet:
+            sheet.show([{**reply, "key": key}])
+        else:
+            say(f"deleted at revision {reply['rev']}")
         code = code or (OK if reply.get("deleted") else NOT_FOUND)
     return code
 
@@ -152,18 +198,20 @@ def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
             deleted, more, repeated = deleted + reply["deleted"], reply["more"], repeated or "repeated" in reply
             progress.show(f"{deleted:,} keys deleted")
     reply.update({"deleted": deleted, **({"repeated": True} if repeated else {})})
-    return show(args, reply, f"{'at least ' if repeated else ''}{deleted} keys deleted")
+    said = f"{'at least ' if repeated else ''}{deleted} keys deleted"
+    return show_row(args, reply, said, "deleted", rev=reply["rev"], deleted=deleted)
 
 
 @command(
     PREFIX,
-    Argument("--start KEY", "start at this key", utf8),
-    Argument("--end KEY", "stop before this key", utf8),
+    START,
+    END,
     Argument("--limit N", "show at most N keys (all)", positive),
     Argument("--reverse", "show the last key first"),
     Argument("--keys-only", "leave out the values"),
-    _STALE,
-    examples=("ddb scan user/ --limit 10", "ddb scan --start b --end d --reverse"),
+    *_READING,
+    examples=("ddb scan user/ --limit 10", "ddb scan --start b --end d --reverse", "ddb scan -o csv > all.csv"),
+    formats=ALL_FORMATS,
 )
 def scan(client: Client, args: argparse.Namespace) -> int:
     """List keys and values, sorted by key.
@@ -172,9 +220,16 @@ def scan(client: Client, args: argparse.Namespace) -> int:
     for JSON, is shown in double quotes, and so is such a key.
     """
     if args.json:
-        console.say_pages(_pages(client, args), "items")
+        console.say_pages(args, _pages(client, args), "items")
         return OK
+    if args.keys_only:
+        sheet = sheet_for(args, [name for name in _ITEM if name != "value"], "key")
+    else:
+        sheet = sheet_for(args, _ITEM, "value")
     for page in _pages(client, args):
+        if sheet:
+            sheet.show(page["items"])
+            continue
         keys = [console.one_key(item["key"]) for item in page["items"]]
         values = ([] if args.keys_only else [one_line(item["value"])] for item in page["items"])
         console.show_rows([[key, *value] for key, value in zip(keys, values, strict=True)])
@@ -185,11 +240,8 @@ def scan(client: Client, args: argparse.Namespace) -> int:
 
 def _pages(client: Client, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """The replies to a scan, until the range or `--limit` is exhausted."""
-    if args.prefix is not None and (args.start is not None or args.end is not None):
-        raise UsageError("Give a PREFIX, or --start and --end, not both.")
     wanted = args.limit
-    range_ = {name: getattr(args, name) for name in ("prefix", "start", "end") if getattr(args, name) is not None}
-    request = {"op": "scan", **range_, **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
+    request = {"op": "scan", **key_range(args), **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
     while True:
         page = client.call(request if wanted is None else {**request, "limit": min(wanted, PAGE_ITEMS)})
         yield page
@@ -200,21 +252,24 @@ def _pages(client: Client, args: argparse.Namespace) -> Iterator[dict[str, Any]]
 
 
 def _reading(args: argparse.Namespace) -> dict[str, Any]:
-    return {"read": "stale"} if args.stale else {}
+    """The fields of a request that say how fresh the reply must be."""
+    if not args.stale:
+        return {}
+    return {"read": "stale"} if args.max_lag is None else {"read": "stale", "max_lag": args.max_lag}
 
 
-@command(PREFIX, _STALE, examples=("ddb count user/",))
+@command(PREFIX, START, END, *_READING, examples=("ddb count user/",), formats=ALL_FORMATS)
 def count(client: Client, args: argparse.Namespace) -> int:
     """Count keys."""
-    prefix = {} if args.prefix is None else {"prefix": args.prefix}
-    reply = client.call({"op": "count", **prefix, **_reading(args)})
-    return show(args, reply, reply["count"])
+    reply = client.call({"op": "count", **key_range(args), **_reading(args)})
+    return show_row(args, reply, reply["count"], "count", count=reply["count"], rev=reply.get("rev"))
 
 
 @command(
     Argument("KEY", "the key", utf8),
     Argument("[BY]", "how much to add (1)", integer, default=1),
     examples=("ddb incr visits", "ddb incr visits 5"),
+    formats=ALL_FORMATS,
 )
 def incr(client: Client, args: argparse.Namespace) -> int:
     """Add to a number, and show the sum."""
@@ -225,7 +280,7 @@ def incr(client: Client, args: argparse.Namespace) -> int:
         if isinstance(client.call({"op": "get", "key": key}).get("value"), str):
             raise BadRequest(f"{error.message} It is a text. To store a number: ddb put {key} 5 -t json") from None
         raise
-    return show(args, reply, reply["value"])
+    return show_row(args, reply, reply["value"], "value", key=key, value=reply["value"], rev=reply["rev"])
 
 
 @command(
@@ -238,6 +293,7 @@ def incr(client: Client, args: argparse.Namespace) -> int:
         """ddb txn '{"if":[{"key":"a","exists":true}],"then":[{"op":"delete","key":"a"}]}'""",
         "ddb txn move.json",
     ),
+    formats=ALL_FORMATS,
     exit_codes="4 if the conditions do not hold",
 )
 def txn(client: Client, args: argparse.Namespace) -> int:
@@ -253,7 +309,12 @@ def txn(client: Client, args: argparse.Namespace) -> int:
     if not isinstance(request, dict) or not {"if", "then", "else"} & set(request):
         raise UsageError('A transaction is a JSON object like {"if":[…],"then":[…],"else":[…]}.')
     reply = client.call({**request, "op": "txn"})
-    show(args, reply, f"{'succeeded' if reply['succeeded'] else 'condition not met'} at revision {reply['rev']}")
-    for result in () if args.json else reply["results"]:
-        say_json(result)
+    if args.json:
+        say_json(reply)
+    elif sheet := sheet_for(args, ("rev", "result"), "result"):
+        sheet.show([{"rev": reply["rev"], "result": result} for result in reply["results"]])
+    else:
+        say(f"{'succeeded' if reply['succeeded'] else 'condition not met'} at revision {reply['rev']}")
+        for result in reply["results"]:
+            say_json(result)
     return OK if reply["succeeded"] else CONDITION_NOT_MET

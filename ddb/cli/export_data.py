@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from ddb import wire
-from ddb.cli.arguments import QUIET, TIMEOUT_S, Argument, command, utf8
+from ddb.cli.arguments import END, QUIET, START, TIMEOUT_S, Argument, command, key_range, utf8
 from ddb.cli.changes import ask_about_the_past, history_pages
 from ddb.cli.console import OK, UsageError, complain, new_file
 from ddb.cli.progress import Progress, Show, insist
@@ -40,7 +40,10 @@ MARK: Final = "ddb"  # the field that a line has which is about the export itsel
 @command(
     Argument("FILE", "the file to write; - is standard output"),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8),
+    START,
+    END,
     Argument("--force", "replace FILE if it exists"),
+    Argument("--restart", "begin anew instead of resuming"),
     QUIET,
     examples=("ddb export all.jsonl", "ddb export - --prefix user/ | gzip > user.gz"),
     json=False,
@@ -55,14 +58,14 @@ def export(client: Client, args: argparse.Namespace) -> int:
     exported as plain keys, but locks and whatever else programs hold are left out.
     """
     with Progress(sys.stderr) as progress:
-        work = Exporter(client, args.prefix, args.timeout, progress.show)
-        said = work.to_stream(sys.stdout.buffer) if args.file == "-" else _to_file(work, new_file(args))
+        work = Exporter(client, key_range(args), args.timeout, progress.show)
+        said = work.to_stream(sys.stdout.buffer) if args.file == "-" else _to_file(work, new_file(args), args.restart)
     if not args.quiet or not work.is_consistent:
         complain(said)
     return OK
 
 
-def _to_file(work: Exporter, target: Path) -> str:
+def _to_file(work: Exporter, target: Path, restart: bool) -> str:
     """Write FILE.part, and rename it when it is complete."""
     part = target.with_name(f"{target.name}.part")
     with part.open("a+b") as out:
@@ -70,8 +73,10 @@ def _to_file(work: Exporter, target: Path) -> str:
             fcntl.flock(out, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise UsageError(f"Another export is writing {part} now.") from None
-        if work.resume(out):
-            complain(f"Resuming {part} after {work.sums.keys:,} keys. To start again, delete it first.")
+        if restart:
+            out.truncate(0)
+        elif work.resume(out):
+            complain(f"Resuming {part} after {work.sums.keys:,} keys. To begin anew, add --restart.")
         said = work.to_stream(out)
         os.fsync(out.fileno())
     part.replace(target)
@@ -80,13 +85,14 @@ def _to_file(work: Exporter, target: Path) -> str:
 
 
 class Exporter:
-    """An export of all keys, or of those with `prefix`. Each page may take `patience_s`."""
+    """An export of the `keys` that the fields of a scan name: `prefix`, or `start` and `end`. Each page may take
+    `patience_s`."""
 
-    def __init__(self, client: Client, prefix: str | None, patience_s: float, show: Show) -> None:
+    def __init__(self, client: Client, keys: dict[str, str], patience_s: float, show: Show) -> None:
         self.sums = Sums()
         self.is_consistent = True
         self._client = client
-        self._range = {} if prefix is None else {"prefix": prefix}
+        self._range = keys
         self._patience_s = patience_s
         self._show = show
         self._cluster = str(client.status().get("cluster"))
@@ -139,19 +145,24 @@ class Exporter:
         """Write the changes after the first page, up to `to_rev`. Returns whether the nodes still have them."""
         if to_rev == self._from_rev:
             return True
-        fields = {**self._range, "from": self._from_rev + 1, "to": to_rev}
+        fields = {"prefix": self._range.get("prefix", ""), "from": self._from_rev + 1, "to": to_rev}
         try:
             for page in history_pages(self._client, fields, timeout_s=self._patience_s):
-                if page["changes"] and not self.sums.in_changes:
+                changes = [change for change in page["changes"] if self._has(change["key"])]
+                if changes and not self.sums.in_changes:
                     self._write(out, [_line({MARK: "changes", "to": to_rev})], about_keys=False)
                     self.sums.in_changes = True
-                changes = [change for change in page["changes"] if not is_held(change["key"])]
                 lines = [put(c["key"], c["value"]) if "value" in c else deleted(c["key"]) for c in changes]
                 self._write(out, lines)
                 self._show(f"{self.sums.keys:,} keys, {self.sums.changes:,} changes made meanwhile")
         except (Compacted, BadRequest):  # BadRequest: a node that has no history
             return False
         return True
+
+    def _has(self, key: str) -> bool:
+        """Whether the changes of `key` belong to the export. The history knows prefixes, but no other ranges."""
+        end = self._range.get("end")
+        return self._range.get("start", "") <= key and (end is None or key < end) and not is_held(key)
 
     def resume(self, file: BinaryIO) -> bool:
         """Go on with an interrupted export in `file`, without what is incomplete there. Empties `file` and returns
@@ -166,8 +177,9 @@ class Exporter:
         if (about.get(MARK), about.get("cluster"), about.get("range")) != ("export", self._cluster, self._range):
             file.truncate(0)
             return False
+        prefix = self._range.get("prefix", "")
         try:
-            ask_about_the_past(self._client, {"op": "history", **self._range, "from": about["from"] + 1, "limit": 1})
+            ask_about_the_past(self._client, {"op": "history", "prefix": prefix, "from": about["from"] + 1, "limit": 1})
         except (Compacted, BadRequest):
             complain("The interrupted export is too old to resume, so this one begins anew.")
             file.truncate(0)

@@ -50,6 +50,7 @@ class Place(NamedTuple):
     Argument("FILE", "the file to read; - is standard input"),
     Argument("--into TEXT", "put TEXT before every key", utf8, ""),
     Argument("--state PATH", "keep the progress in this file (FILE.import)", Path),
+    Argument("--restart", "begin anew instead of resuming"),
     QUIET,
     examples=("ddb import all.jsonl", "gunzip < user.gz | ddb import - --into old/"),
     json=False,
@@ -68,7 +69,7 @@ def import_(client: Client, args: argparse.Namespace) -> int:
         stream = sys.stdin.buffer if args.file == "-" else stack.enter_context(open(args.file, "rb"))
         progress = stack.enter_context(Progress(sys.stderr))
         source = Source(stream, args.file, args.into)
-        work = stack.enter_context(Importer(client, source, state, args.timeout, progress.show))
+        work = stack.enter_context(Importer(client, source, state, args.timeout, progress.show, args.restart))
         work.run()
     if not args.quiet:
         complain(f"{work.written:,} keys written in {time.monotonic() - work.began_s:.1f} s.")
@@ -126,9 +127,13 @@ class Source:
 
 
 class Importer:
-    """An import of `source`. The file `state`, if any, keeps the progress. Each batch may take `patience_s`."""
+    """An import of `source`. The file `state`, if any, keeps the progress. Each batch may take `patience_s`. With
+    `restart`, it begins at the first line whatever was done before.
+    """
 
-    def __init__(self, client: Client, source: Source, state: Path | None, patience_s: float, show: Show) -> None:
+    def __init__(
+        self, client: Client, source: Source, state: Path | None, patience_s: float, show: Show, restart: bool = False
+    ) -> None:
         self.written = 0
         self.began_s = time.monotonic()
         self._client = client
@@ -136,6 +141,7 @@ class Importer:
         self._state = state
         self._patience_s = patience_s
         self._show = show
+        self._restart = restart
         self._of = {"cluster": str(client.status().get("cluster")), "into": source.into}
         self._done = Place()
         self._saved_s = 0.0
@@ -216,10 +222,12 @@ class Importer:
             session = int(kept["session"])
         except (FileNotFoundError, ValueError, KeyError, TypeError):
             return None
+        if self._restart:
+            return session
         try:
             self._source.skip(place)
         except UsageError as error:
-            raise UsageError(f"{error.message} To begin anew, delete {self._state}.") from None
+            raise UsageError(f"{error.message} To begin anew, add --restart.") from None
         self._done = place
         if place.lines:
             complain(f"Resuming after line {place.lines:,}.")

@@ -34,9 +34,9 @@ from ddb.cli.console import (
     say,
     say_json,
     say_pages,
-    show,
     show_table,
 )
+from ddb.cli.formats import ALL_FORMATS, sheet_for, show_row
 from ddb.client.client import Client
 from ddb.client.recipes import Election, Lock
 from ddb.client.results import to_wire
@@ -68,6 +68,7 @@ _HOLDING: Final = (
     Argument("LOCK", "the lock's name", utf8),
     *_HOLDING,
     examples=("ddb lock backup -- ./backup.sh /data", "ddb lock backup --wait 0 -- make deploy"),
+    formats=ALL_FORMATS,
     exit_codes="that of COMMAND; 1 if the lock may have been lost, 4 if it did not become free in time",
     discover=True,
 )
@@ -87,6 +88,7 @@ def lock(client: Client, args: argparse.Namespace) -> int:
     Argument("--limit N", "with --observe: stop after showing N leaders", positive),
     *_HOLDING,
     examples=("ddb elect scheduler --value host7 -- ./scheduler", "ddb elect scheduler --observe"),
+    formats=ALL_FORMATS,
     exit_codes="that of COMMAND; 1 if the leadership may have been lost, 4 if it was not won in time",
     discover=True,
 )
@@ -132,7 +134,8 @@ def _wait(lock: Lock, args: argparse.Namespace) -> int:
     """Hold the lock until Ctrl-C."""
     verb = "leading" if isinstance(lock, Election) else "held"
     reply = {"ok": True, "name": lock.name, "token": lock.token, "key": lock.key}
-    show(args, reply, f"{verb}, token {lock.token}; press Ctrl-C to stop")
+    said = f"{verb}, token {lock.token}; press Ctrl-C to stop"
+    show_row(args, reply, said, "token", name=lock.name, token=lock.token)
     sys.stdout.flush()
     try:
         while not lock.lost:
@@ -195,10 +198,13 @@ def _run(words: Sequence[str], lock: Lock) -> int:
 
 def _observe(election: Election, args: argparse.Namespace) -> int:
     """Show who leads, now and after each change."""
+    sheet = sheet_for(args, ("token", "value"), "value")
     for told, leader in enumerate(election.observe(), 1):
         value = None if leader is None else to_wire(leader.value)
         if args.json:
             say_json({"token": None if leader is None else leader.token, "value": value})
+        elif sheet:
+            sheet.show([{} if leader is None else {"token": leader.token, "value": value}])
         else:
             say("nobody leads" if leader is None else f"{one_line(value)} leads, token {leader.token}")
         sys.stdout.flush()
@@ -213,7 +219,9 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
 @command(
     Argument("grant|keepalive|revoke|list", "what to do"),
     Argument("[NUMBER]", "for grant, how many seconds the lease lives; otherwise its ID"),
+    Argument("--once", "for keepalive: renew the lease once, and end"),
     examples=("ddb lease grant 60", "ddb lease keepalive 17", "ddb lease revoke 17", "ddb lease list"),
+    formats=ALL_FORMATS,
     discover=True,
 )
 def lease(client: Client, args: argparse.Namespace) -> int:
@@ -231,26 +239,25 @@ def lease(client: Client, args: argparse.Namespace) -> int:
         if action == "grant":
             ttl_s = seconds(0.001, TTL_MS_MAX / 1000)(args.number)
             reply = client.call({"op": "lease_grant", "ttl": int(ttl_s) if ttl_s == int(ttl_s) else ttl_s})
-            return show(args, reply, reply["lease"])
+            return show_row(args, reply, reply["lease"], "lease", lease=reply["lease"], ttl=reply["ttl"])
         if action == "list":
-            if args.json:
-                say_pages(_list(client), "leases")
-                return OK
-            leases = [one for page in _list(client) for one in page["leases"]]
-            rows = [[one["lease"], one["ttl"], one["keys"], one.get("remaining", "-")] for one in leases]
-            show_table(["LEASE", "TTL", "KEYS", "SECONDS LEFT"], rows)
-            return OK
+            return _show_leases(client, args)
         id = positive(args.number)
     except argparse.ArgumentTypeError as error:
         raise UsageError(f"{error}.") from None
     if action == "keepalive":
         return _keep_alive(client, args, id)
     reply = client.call({"op": "lease_revoke", "lease": id})
-    return show(args, reply, f"revoked at revision {reply['rev']}, {reply.get('deleted', 0)} keys deleted")
+    rev, deleted = reply["rev"], reply.get("deleted", 0)
+    said = f"revoked at revision {rev}, {deleted} keys deleted"
+    return show_row(args, reply, said, "rev", lease=id, deleted=deleted, rev=rev)
 
 
 def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
-    """Renew a lease until Ctrl-C. Raises BadRequest if it has ended."""
+    """Renew a lease once, or until Ctrl-C. Raises BadRequest if it has ended."""
+    if args.once:
+        reply = client.call({"op": "lease_keepalive", "lease": id})
+        return show_row(args, reply, f"lease {id} lives for {reply['ttl']:g} s", "ttl", lease=id, ttl=reply["ttl"])
     ttl_s, last_s = 0.0, time.monotonic()
     with Interrupts(), contextlib.suppress(KeyboardInterrupt):
         while True:
@@ -258,13 +265,27 @@ def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
                 reply = client.call({"op": "lease_keepalive", "lease": id})
                 last_s = time.monotonic()
                 if not ttl_s:
-                    show(args, reply, f"keeping lease {id} alive, {reply['ttl']:g} s at a time; press Ctrl-C to stop")
+                    said = f"keeping lease {id} alive, {reply['ttl']:g} s at a time; press Ctrl-C to stop"
+                    show_row(args, reply, said, "ttl", lease=id, ttl=reply["ttl"])
                     sys.stdout.flush()
                 ttl_s = float(reply["ttl"])
             except DdbError as error:
                 if isinstance(error, BadRequest) or not ttl_s or time.monotonic() - last_s > ttl_s:
                     raise
             time.sleep(ttl_s / 3)
+    return OK
+
+
+def _show_leases(client: Client, args: argparse.Namespace) -> int:
+    if args.json:
+        say_pages(args, _list(client), "leases")
+    elif sheet := sheet_for(args, ("lease", "ttl", "keys", "remaining"), "lease"):
+        for page in _list(client):
+            sheet.show(page["leases"])
+    else:
+        leases = [one for page in _list(client) for one in page["leases"]]
+        rows = [[one["lease"], one["ttl"], one["keys"], one.get("remaining", "-")] for one in leases]
+        show_table(["LEASE", "TTL", "KEYS", "SECONDS LEFT"], rows)
     return OK
 
 

@@ -51,10 +51,10 @@ UNREACHABLE_S: Final = 1.0
 REASON_S: Final = 0.5  # of the time-out, to find out why there was no answer
 
 ELSEWHERE: Final = {
-    "set": "put", "delete": "del", "rm": "del", "ls": "scan", "list": "scan", "keys": "scan", "members": "status",
-    "ping": "status", "info": "status", "start": "up", "subscribe": "watch",
-    "member": "status", "endpoint": "status", "exists": "get", "expire": "lease", "ttl": "lease", "setex": "lease",
-    "setnx": "put", "multi": "txn", "monitor": "watch", "version": "--version", "snapshot": "backup",
+    "set": "put", "delete": "del", "rm": "del", "ls": "scan", "list": "scan", "keys": "scan",
+    "info": "status", "start": "up", "subscribe": "watch",
+    "member": "members", "endpoint": "status", "exists": "get", "expire": "lease", "ttl": "lease", "setex": "lease",
+    "setnx": "put", "multi": "txn", "monitor": "watch", "version": "--version",
 }  # fmt: skip
 """What other programs call our commands."""
 

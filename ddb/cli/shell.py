@@ -8,19 +8,24 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import re
 import shlex
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from ddb.cli import main
-from ddb.cli.arguments import command
+from ddb.cli.arguments import COMMANDS, command, find, split
 from ddb.cli.completion import last_word, offers
 from ddb.cli.console import INTERRUPTED, OK, UsageError, complain, say
+from ddb.cli.formats import ALL_FORMATS
+from ddb.cli.shell_words import Unfinished, words_of
 from ddb.client.client import Client
-from ddb.config import USAGE
+from ddb.config import USAGE, seconds
 from ddb.errors import DdbError
+from ddb.operations.cluster_status import dimmed, wants_colour
 
 try:
     import readline
@@ -28,6 +33,16 @@ except ImportError:  # a Python that was built without it
     readline = None  # type: ignore[assignment]
 
 HISTORY_LINES: Final = 10_000
+
+OWN_HELP: Final = r"""
+The shell's own commands:
+
+  \timing           show after each command how long it took, or stop that
+  \watch S COMMAND  run COMMAND every S seconds, until Ctrl-C
+  \o [FORMAT]       print results as table, json, csv or raw from now on, or as at first
+  exit, \q          leave the shell, like Ctrl-D"""
+_OWN: Final = re.compile(r"\s*(\\watch\s+\S+|\\(?:timing|watch|o|q|\?)(?!\S)|)")
+"""The beginning of a line that is meant for the shell itself. It may be empty."""
 
 Execute = Callable[[Sequence[str]], int]
 """Runs the words of one command, prints its result, and returns its exit code."""
@@ -54,11 +69,14 @@ class Shell:
         self._execute = execute
         self._begun = ""  # the lines so far of a command that isn't finished
         self._candidates: list[str] = []
+        self._is_timing = False
+        self._format: str | None = None
 
     def run(self) -> int:
         """Run commands until the end of the input. Returns the exit code of the last failed command, or 0 on a
         terminal."""
         code, number, begun_at = OK, 0, 0  # lines, and where the last command began
+        reason = ""  # why that command is not finished
         self._greet()
         with self._history():
             while self.interactive or code != INTERRUPTED:
@@ -69,15 +87,17 @@ class Shell:
                     if line.lstrip().startswith("#"):
                         continue
                     try:
-                        words, self._begun = shlex.split(line), ""
-                    except ValueError as error:  # a quote is open, or a backslash stands at the end
-                        self._begun = line[:-1] if "escaped" in str(error) else f"{line}\n"
+                        own, words = _read(line)
+                    except Unfinished as unfinished:
+                        reason = unfinished.reason
+                        self._begun = line[:-1] if reason == "backslash" else f"{line}\n"
                         continue
-                    if words in (["exit"], ["quit"]):
+                    self._begun = ""
+                    if [*own, *words] in (["exit"], ["quit"], [r"\q"]):
                         break
-                    if words:
+                    if own or words:
                         self._keep(line)
-                        code = self._execute(words[words[0] == "ddb" :]) or code  # as people copy it from the docs
+                        code = self._run(own, words) or code
                 except EOFError:
                     break
                 except KeyboardInterrupt:
@@ -89,9 +109,59 @@ class Shell:
             say("")
             return OK
         if self._begun:
-            complain(f"A quote in line {begun_at} is not closed, so nothing from there on was run.")
+            mark = "bracket" if reason == "bracket" else "quote"
+            complain(f"A {mark} in line {begun_at} is not closed, so nothing from there on was run.")
             return USAGE
         return code
+
+    def _run(self, own: Sequence[str], words: Sequence[str]) -> int:
+        """Run the shell's `own` command with `words`, or else these. Returns the exit code."""
+        match [*own, *words]:
+            case ["help" | "?" | r"\?"]:
+                say(f"{main.overview()}\n{OWN_HELP}")
+            case ["help" | "?" | r"\?", "timing" | "o" | "q" | "exit"]:
+                say(OWN_HELP.lstrip())
+            case ["?" | r"\?", *about]:
+                return self._execute(["help", *about])
+            case _ if not own:
+                return self._timed(words)
+            case [r"\timing"]:
+                self._is_timing = not self._is_timing
+                say(f"timing is {'on' if self._is_timing else 'off'}")
+            case [r"\o"]:
+                self._format = None
+            case [r"\o", form] if form in ALL_FORMATS:
+                self._format = form
+            case [r"\watch", pause, _, *_]:
+                return self._repeat(pause, words)
+            case _:
+                complain(f"{own[0]} can't be used like this. `help` shows how.")
+                return USAGE
+        return OK
+
+    def _timed(self, words: Sequence[str]) -> int:
+        """Run a command in the shell's format, if it has that."""
+        name, _ = split(words)
+        has_format = name in COMMANDS and find(name).json and self._format in find(name).formats
+        began_s = time.perf_counter()
+        code = self._execute([f"--output={self._format}", *words] if has_format else words)
+        if self._is_timing:
+            say(dimmed(f"took {(time.perf_counter() - began_s) * 1000:.1f} ms", wants_colour(sys.stdout)))
+        return code
+
+    def _repeat(self, pause: str, words: Sequence[str]) -> int:
+        """Run a command every `pause` seconds. Only Ctrl-C ends that."""
+        try:
+            pause_s = seconds(0.05, 86400)(pause)
+        except argparse.ArgumentTypeError as error:
+            complain(rf"\watch: {error}.")
+            return USAGE
+        while True:
+            heading = f"{time.strftime('%H:%M:%S')}, every {pause_s:g} s; Ctrl-C ends it: {' '.join(words)}"
+            say(dimmed(heading, wants_colour(sys.stdout)))
+            self._timed(words)
+            sys.stdout.flush()
+            time.sleep(pause_s)
 
     def _greet(self) -> None:
         """Show the cluster and how to get help."""
@@ -124,7 +194,11 @@ class Shell:
         place.
         """
         whole = self._begun + line[: begin + length]
+        if re.fullmatch(r"\\\w*", whole):
+            return [f"{name} " for name in (r"\o", r"\timing", r"\watch") if name.startswith(whole)]
         given, typed, start = last_word(whole)
+        if whole.startswith(r"\watch"):
+            given = given[2:]
         skip = len(self._begun) + begin - start  # of a word that began before readline sees its beginning
         mark = '"' if whole[start : start + 1] == '"' else "'"
         found = offers(self._client, given, typed)
@@ -165,6 +239,12 @@ class Shell:
             readline.add_history(line)
 
 
+def _read(line: str) -> tuple[list[str], list[str]]:
+    """The words of `line`: those for the shell itself, and the others. Raises Unfinished."""
+    _, own, rest = _OWN.split(line, 1)
+    return own.split(), words_of(rest)
+
+
 def quoted(text: str, mark: str) -> str:
     """Quote `text` with `mark`, if it needs that to be one word."""
     if mark == '"' and shlex.quote(text) != text:
@@ -188,6 +268,8 @@ def shell(client: Client, args: argparse.Namespace) -> int:
     """Run commands interactively, with completion and history.
 
     Type commands without `ddb`, and quote as in any shell: put user/7 '{"age": 41}' -t json
+    In a transaction and with -t json, JSON needs no quotes, and may take several lines. `help` lists the shell's own
+    commands.
 
     A line that begins with # is a comment. Tab completes commands, options and keys. Ctrl-C cancels the line or the
     command, Ctrl-D leaves the shell. It keeps your lines in ~/.local/state/ddb/history, except those that begin with a

@@ -34,6 +34,7 @@ _ELECTION = Argument("--election bully|raft", "how the cluster elects its leader
     _ELECTION,
     Argument("--secure", "with --faults: make a secured cluster"),
     examples=("ddb verify", "ddb verify --faults"),
+    formats=("table", "json"),
     timeout_s=1.0,
     exit_codes="1 if an answer was wrong",
 )
@@ -77,6 +78,7 @@ def _can_be_written(path: Path) -> bool:
     Argument("--jobs N", "how many processes run them (1)", whole(1, 256), 1),
     Argument("--nodes N", "nodes, from 3 to 7 (drawn from the seed)", whole(3, 7)),
     Argument("--election bully|raft", "how to elect the leader (drawn from the seed)"),
+    Argument("--steps N", "end the faults after N steps (after 30 simulated seconds)", whole(1, 1 << 40)),
     Argument("--faults LIST", "which kinds of faults to use, or none (drawn from the seed)"),
     Argument("--keep LIST", "use only these faults of the schedule, numbered from 0 (all)"),
     Argument("--trace", "print everything that happens"),
@@ -95,7 +97,7 @@ def sim(_: None, args: argparse.Namespace) -> int:
     except ValueError as error:
         raise UsageError(str(error)) from None
     seed = secrets.randbelow(1 << 32) if args.seed is None else args.seed
-    asked = run.Options(seed, args.nodes, args.election, faults, kept, args.until)
+    asked = run.Options(seed, args.nodes, args.election, faults, kept, args.until, args.steps)
     heard = (lambda line: None) if args.json else say  # programs want the JSON alone
     with Progress(sys.stderr) as progress:
         if args.seeds > 1:

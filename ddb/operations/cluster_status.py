@@ -213,13 +213,13 @@ def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool =
     """`rows` as lines with aligned columns, those of numbers to the right. The first row may be a `heading`."""
     lines = [""] * len(rows)
     for column in zip(*rows, strict=True):
-        width = min(max(map(_width, column)), CELL_COLUMNS_MAX)
+        width = min(max(map(width_of, column)), CELL_COLUMNS_MAX)
         to_right = all(_NUMBER.fullmatch(_ESCAPES.sub("", cell)) for cell in column[heading:])
         for n, cell in enumerate(column):
-            blank = " " * (width - _width(cell))
+            blank = " " * (width - width_of(cell))
             lines[n] += (blank + cell if to_right else cell + blank) + "  "
     lines = [line.rstrip() for line in lines]
-    return [paint(lines[0], _DIM, colour), *lines[1:]] if heading else lines
+    return [dimmed(lines[0], colour), *lines[1:]] if heading else lines
 
 
 def paint(text: str, style: str, colour: bool) -> str:
@@ -227,12 +227,17 @@ def paint(text: str, style: str, colour: bool) -> str:
     return f"{style}{text}{_PLAIN}" if colour and style else text
 
 
+def dimmed(text: str, colour: bool) -> str:
+    """`text` in the style of headings if `colour` is set."""
+    return paint(text, _DIM, colour)
+
+
 def wants_colour(stream: TextIO) -> bool:
     """Whether `stream` is a terminal, and NO_COLOR is not set (no-color.org)."""
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def _width(cell: str) -> int:
+def width_of(cell: str) -> int:
     """The width on a terminal. East Asian wide characters take two columns, and combining ones none."""
     text = _ESCAPES.sub("", cell)
     if text.isascii():

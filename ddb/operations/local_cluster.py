@@ -19,7 +19,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TextIO
@@ -39,7 +39,6 @@ from ddb.tracing import faults
 NODES: Final = 3
 FAULTS: Final = "faults"  # what visitors of the live page wish to break
 LOOK_S: Final = 0.1
-READY_S: Final = 30.0  # until there is a leader that all nodes know
 STOP_TIMEOUT_S: Final = 10.0
 _LISTENING = re.compile(rb"listening on (\S+:\d+)")
 _NODE_NAME = re.compile(r"n([1-9][0-9]?)")
@@ -64,7 +63,7 @@ Say = Callable[[str], None]
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The options of `ddb up`. `nodes` None means as many as the directory holds, else three. Port 0 means any free
-    one.
+    one. `registry_port` None means the one below `port`.
 
     The servers of a `throwaway` cluster are killed in the end, because nobody needs their data any more.
     """
@@ -76,6 +75,8 @@ class Settings:
     election: str | None = None
     throwaway: bool = False
     secure: bool = False
+    registry_port: int | None = None
+    ready_timeout_s: float = 30.0  # until there is a leader that all nodes know
 
     @property
     def credentials(self) -> str:
@@ -215,22 +216,25 @@ def _node_count(settings: Settings) -> int:
 
 def _ports(settings: Settings, count: int) -> list[int]:
     """The registry's port, then the nodes'. Raises StartupError if one can't be used, and names free ones."""
-    first = settings.port
-    if first == 0:
-        return [0] * (count + 1)
-    problem = _problem(settings.host, first, count)
-    if problem:
-        free = next((p for p in range(8050, 65000, 100) if not _problem(settings.host, p, count)), None)
-        raise StartupError(f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose others."))
-    return [first - 1, *range(first, first + count)]
-
-
-def _problem(host: str, first: int, count: int) -> str:
-    """Why the ports of a registry at `first` - 1 and of nodes from `first` on can't be used, or an empty text. Raises
-    BadRequest if there are not so many, or if no port of `host` can be used."""
+    first, registry = settings.port, settings.registry_port
     if first + count > 65536:
         raise BadRequest(f"There are not {count} ports from {first} on. Choose another --port.")
-    for port in range(first - 1, first + count):
+    nodes = list(range(first, first + count)) if first else [0] * count
+    if registry is None:
+        registry = max(0, first - 1)
+    elif registry and registry in nodes:
+        raise BadRequest(f"A node gets the port {registry}. Choose another --registry-port.")
+    elif problem := _problem(settings.host, [registry]):
+        raise StartupError(f"{problem}. Choose another --registry-port.")
+    if problem := _problem(settings.host, [registry, *nodes]):
+        free = next((p for p in range(8050, 65000, 100) if not _problem(settings.host, range(p - 1, p + count))), None)
+        raise StartupError(f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose others."))
+    return [registry, *nodes]
+
+
+def _problem(host: str, ports: Iterable[int]) -> str:
+    """Why one of `ports` can't be used, or an empty text. Raises BadRequest if no port of `host` can be used."""
+    for port in filter(None, ports):
         try:
             with socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET):
                 pass
@@ -255,7 +259,7 @@ def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> N
     secure = ["--secure"] if settings.credentials else []
     flags = [*place, str(directory / "registry"), "--port", str(ports[0]), *secure]
     registry = _spawn("registry", flags, settings, children)
-    deadline = time.monotonic() + READY_S
+    deadline = time.monotonic() + settings.ready_timeout_s
     _await_address(registry, deadline)
     election = ["--election", settings.election] if settings.election else []
     for position, port in enumerate(ports[1:], 1):
@@ -305,7 +309,7 @@ def _await_address(child: Child, deadline: float) -> None:
 
 def _await_ready(settings: Settings, nodes: list[Child]) -> None:
     """Wait until all nodes are members, and there are as many voters as that allows."""
-    deadline = time.monotonic() + READY_S
+    deadline = time.monotonic() + settings.ready_timeout_s
     while True:
         views = cluster_status.ask_all([node.address for node in nodes])
         survives = cluster_status.survives(cluster_status.leader_of(views))
@@ -317,7 +321,8 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
         if time.monotonic() > deadline:
             table = "\n".join([*cluster_status.status_lines(views), *cluster_status.warnings(views)])
             raise StartupError(
-                f"The cluster was not ready within {READY_S:g} s; the logs are {settings.directory}/*.out.\n{table}"
+                f"The cluster was not ready within {settings.ready_timeout_s:g} s; the logs are "
+                f"{settings.directory}/*.out.\n{table}"
             )
         time.sleep(LOOK_S / 2)
 
