@@ -19,7 +19,7 @@ from ddb.errors import DdbError
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
 from tests.support.histories import Database
-from tests.support.processes import REPOSITORY, environment
+from tests.support.processes import REPOSITORY, ddb, environment
 
 
 class FakeCluster:
@@ -71,8 +71,7 @@ def command(cluster: Cluster, *arguments: str) -> list[str]:
 def test_a_real_cluster_is_measured_and_left_as_it_was(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.put("mine", 1)
-        arguments = command(cluster, "--seconds", "0.5", "--clients", "4", "--keys", "250")
-        said = subprocess.run(arguments, capture_output=True, text=True, timeout=60, cwd=REPOSITORY, env=environment())
+        said = ddb(cluster.addresses, "bench", "--seconds", "0.5", "--clients", "4", "--keys", "250", "-o", "table")
         assert said.returncode == 0, said.stderr
         assert [line.split()[0] for line in said.stdout.splitlines()[1:5]] == ["ping", "put", "put", "get"]
         assert " majority's disks took " in said.stdout.splitlines()[-1]
@@ -80,10 +79,8 @@ def test_a_real_cluster_is_measured_and_left_as_it_was(cluster: Cluster) -> None
 
 
 def test_json_tells_programs_the_same(cluster: Cluster) -> None:
-    arguments = command(cluster, "--seconds", "0.5", "--clients", "2", "--json")
-    said = subprocess.run(arguments, capture_output=True, text=True, timeout=60, cwd=REPOSITORY, env=environment())
-    report = json.loads(said.stdout)
-    assert report["nodes"] == 3 and report["disk"]["ms"] > 0
+    report = json.loads(ddb(cluster.addresses, "bench", "--seconds", "0.5", "--clients", "2", "--json").stdout)
+    assert report["ok"] and report["nodes"] == 3 and report["disk"]["ms"] > 0
     assert [(f["name"], f["clients"]) for f in report["figures"]] == [
         ("ping", 1), ("put", 1), ("put", 2), ("get", 2), ("stale get", 2),
     ]  # fmt: skip
@@ -135,7 +132,9 @@ def test_what_goes_wrong_is_a_sentence_and_the_keys_are_removed(
 ) -> None:
     with FakeCluster(get=reply) as cluster:
         assert cluster.bench("--timeout", "0.5") == code
-        assert re.match(f"ddb: .*{said}", capsys.readouterr().err)
+        out, err = capsys.readouterr()
+        assert re.match(f"ddb: .*{said}", err)
+        assert not json.loads(out)["ok"] and re.search(said, json.loads(out)["message"])
         assert cluster.keys() == []
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import fcntl
 import hashlib
 import io
@@ -18,6 +17,7 @@ import pytest
 
 from ddb import wire
 from ddb.cli import export_data
+from ddb.cli.arguments import find, parse
 from ddb.cli.import_data import Importer, Source
 from ddb.client.client import Client, connect
 from ddb.errors import BadRequest, Compacted, SessionExpired
@@ -244,9 +244,8 @@ def test_another_file_under_the_same_name_is_noticed(target: Client, tmp_path: P
     file.write_bytes(export_data.put("b", 2) + export_data.put("c", 3))
     ran = ddb(target, "import", str(file))
     assert ran.returncode == 2
-    assert ran.stderr.endswith(f"To begin anew, delete {file}.import.\n".encode())
-    Path(f"{file}.import").unlink()
-    assert ddb(target, "import", str(file)).returncode == 0
+    assert ran.stderr.endswith(b"To begin anew, add --restart.\n")
+    assert ddb(target, "import", str(file), "--restart").returncode == 0
     assert rows(target) == {"a": 1, "b": 2, "c": 3}
 
 
@@ -305,7 +304,8 @@ def test_a_file_that_is_there_is_not_overwritten(source: Client, tmp_path: Path)
     assert ddb(source, "export", str(tmp_path)).returncode == 2
 
 
-@pytest.mark.parametrize("kept", [0, 40, 0.3, 0.7, 1.0])
+@pytest.mark.proof
+@pytest.mark.parametrize("kept", [40, 0.3, *size([], [0, 0.7, 1.0])])
 def test_an_export_that_was_killed_goes_on_where_it_was(source: Client, tmp_path: Path, kept: float) -> None:
     for n in range(0, 5000, 500):
         source.batch([{"op": "put", "key": f"k{m:05}", "value": m} for m in range(n, n + 500)])
@@ -319,6 +319,30 @@ def test_an_export_that_was_killed_goes_on_where_it_was(source: Client, tmp_path
     assert (b"Resuming" in ran.stderr) == (size > 100)
     assert last_line(file)["sha256"] == last_line(whole)["sha256"]
     assert last_line(file)["keys"] == 5000
+
+
+def test_an_export_begins_anew_if_it_is_told_to(source: Client, tmp_path: Path) -> None:
+    source.put("a", 1)
+    head, *_ = ddb(source, "export", "-").stdout.splitlines(keepends=True)
+    (tmp_path / "out.part").write_bytes(head + export_data.put("a", "wrong"))
+    assert ddb(source, "export", str(tmp_path / "out"), "--restart").returncode == 0
+    assert (tmp_path / "out").read_bytes().splitlines(keepends=True)[1:-1] == [export_data.put("a", 1)]
+
+
+def test_an_export_of_a_range_has_only_the_keys_and_the_changes_in_it(
+    source: Client, target: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write(value: object) -> None:
+        source.batch([{"op": "put", "key": key, "value": value} for key in ("a", "b", 'b"\\', "🌊", "🌊🌊")])
+
+    write(1)
+    assert ddb(target, "import", "-", stdin=ddb(source, "export", "-", "--start", "🌊").stdout).returncode == 0
+    assert ddb(source, "export", "-", "--prefix", "a", "--end", "b").returncode == 2
+    monkeypatch.setattr(export_data, "PAGE_ITEMS", 1)
+    out = io.BytesIO()
+    export_data.Exporter(source, {"start": "b", "end": "🌊"}, 10.0, lambda text: write(2)).to_stream(out)
+    assert ddb(target, "import", "-", stdin=out.getvalue()).returncode == 0
+    assert rows(target) == {"b": 2, 'b"\\': 2, "🌊": 1, "🌊🌊": 1}
 
 
 def test_two_exports_do_not_write_the_same_file(source: Client, tmp_path: Path) -> None:
@@ -357,7 +381,7 @@ def test_an_export_made_under_load_is_the_state_of_one_moment(
         source.put(f"new{pages}", pages)
 
     out = io.BytesIO()
-    said = export_data.Exporter(source, None, 10.0, disturb).to_stream(out)
+    said = export_data.Exporter(source, {}, 10.0, disturb).to_stream(out)
     assert "changes made meanwhile" in said and "as of revision" in said
     assert pages > 4
     ran = ddb(target, "import", "-", stdin=out.getvalue())
@@ -380,7 +404,7 @@ def test_what_can_t_be_of_one_moment_says_between_which_it_lies(
 
     monkeypatch.setattr(source, "call", forgetful)
     out = io.BytesIO()
-    said = export_data.Exporter(source, None, 10.0, lambda text: source.put("k0", text) and None).to_stream(out)
+    said = export_data.Exporter(source, {}, 10.0, lambda text: source.put("k0", text) and None).to_stream(out)
     assert "not the state of one moment: each key is as it was at some revision from" in said
     assert json.loads(out.getvalue().splitlines()[-1])["consistent"] is False
 
@@ -402,7 +426,7 @@ def test_an_export_that_is_too_old_to_resume_begins_anew(
         return call(request, **more)
 
     monkeypatch.setattr(source, "call", forgetful)
-    args = argparse.Namespace(file=str(tmp_path / "all"), prefix=None, force=False, quiet=True, timeout=10.0)
+    args = parse(find("export"), [str(tmp_path / "all"), "--quiet", "--timeout", "10"])
     assert export_data.export(source, args) == 0
     lines = (tmp_path / "all").read_bytes().splitlines()[1:-1]
     assert [export_data.read(line)["key"] for line in lines] == ["b", "c"]

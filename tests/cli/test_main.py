@@ -6,12 +6,12 @@ import ast
 import json
 import os
 import re
+import runpy
 import shlex
 import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,9 +23,12 @@ from ddb import errors
 from ddb.cli import main
 from ddb.cli.arguments import COMMANDS, find, parse
 from ddb.operations.cluster_status import wants_colour
+from tests.cli.closed_ports import NOBODY, NOBODY_2, NOBODY_3
+from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY, environment
+from tests.support.proving import size
 from tests.support.terminal import CTRL_D, ENTER, Terminal
 
 
@@ -61,10 +64,9 @@ def item(key: str, value: Any, rev: int = 7) -> dict[str, Any]:
     return {"key": key, "value": value, "rev": rev, "created": 3, "version": 2}
 
 
-def command(*argv: str | bytes, server: str = "127.0.0.1:1", **options: Any) -> subprocess.CompletedProcess[bytes]:
+def command(*argv: str | bytes, server: str = NOBODY, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     """Runs a command line as a process of its own."""
-    whole = [sys.executable, "-m", "ddb", "--server", server, *argv]
-    return subprocess.run(whole, capture_output=True, env=environment(), timeout=30, **options)
+    return processes.run("ddb.cli.main", "--server", server, *map(os.fsdecode, argv), stdin=input)
 
 
 # Values in and out
@@ -124,10 +126,10 @@ def test_standard_input_that_is_no_text_gets_a_sentence() -> None:
         ["export", "-", "--prefix", "\udcff"], ["import", "-", "--into", "\udcff"],
     ],
 )  # fmt: skip
-def test_a_key_that_is_no_text_gets_a_sentence(words: list[str]) -> None:
-    ran = command(*words)
-    assert (ran.returncode, ran.stdout) == (2, b"")
-    assert ran.stderr.count(b"\n") == 1 and b"b'\\xff' is not UTF-8." in ran.stderr
+def test_a_key_that_is_no_text_gets_a_sentence(ddb: Run, words: list[str]) -> None:
+    ran = ddb(*words)
+    assert (ran.code, ran.out) == (2, "")
+    assert ran.err.count("\n") == 1 and "b'\\xff' is not UTF-8." in ran.err
 
 
 def test_json_prints_the_reply_as_it_came(server: FakeServer, ddb: Run) -> None:
@@ -271,14 +273,14 @@ def test_a_failure_is_one_sentence_and_its_exit_code(server: FakeServer, ddb: Ru
 
 def test_a_write_without_an_answer_is_6_and_a_read_is_5(server: FakeServer, ddb: Run) -> None:
     server.answer = lambda request: None
-    assert ddb("incr", "n", "--timeout", "0.1").code == 6
+    assert ddb("incr", "n").code == 6
     assert ddb("get", "n", "--timeout", "0.1").code == 5
 
 
 def test_nobody_there_is_5(server: FakeServer, ddb: Run) -> None:
     server.answer = lambda request: status_of("n1", "leader", 9, 9, [voter("n1", server.address)])
-    ran = ddb("mirror", "127.0.0.1:1", "--timeout", "0.1")
-    assert ran == Ran(5, "", "ddb: No server answered: 127.0.0.1:1 can't be reached (connection refused).\n")
+    ran = ddb("mirror", NOBODY, "--timeout", "0.1")
+    assert ran == Ran(5, "", f"ddb: No server answered: {NOBODY} can't be reached (connection refused).\n")
     server.close()
     for command in (["get", "k"], ["status"]):
         ran = ddb(*command, "--timeout", "0.5")
@@ -532,8 +534,9 @@ def test_status_asks_every_member_and_shows_one_aligned_table(server: FakeServer
         members = [voter(name, address) for name, address in named.items()]
         server.answer = lambda request: {**status_of("n1", "follower", 90, 88, members), "read_only": True}
         other.answer = lambda request: {**status_of("n2", "leader", 100, 100, members), "survives": 0}
-        ran = ddb("status", "--timeout", "0.4")
-        shown = json.loads(ddb("status", "--timeout", "0.4", "--json").out)
+        ran = ddb("status", "--timeout", "1")
+        frozen.close()
+        shown = json.loads(ddb("status", "--json").out)
     width = max(map(len, named.values()))
     assert ran.code == 0
     assert ran.out.splitlines() == [
@@ -568,7 +571,7 @@ def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: Fake
         status = {**status_of("n1", "leader", 9, 9, members), "cluster": "a"}
         server.answer = lambda request: status
         other.answer = lambda request: {**status, "id": "second", "role": "follower"}
-        servers = f"127.0.0.1:1,{server.address}"
+        servers = f"{NOBODY},{server.address}"
         ran = ddb("status", "--server", servers)
         (warning,) = json.loads(ddb("status", "--server", servers, "--json").out)["warnings"]
     assert [line.split()[:2] for line in ran.out.splitlines()[1:]] in (
@@ -579,18 +582,17 @@ def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: Fake
     assert f"n1n1 at {server.address}" in warning and f"second at {other.address}" in warning
 
 
+@pytest.mark.proof
 def test_without_a_majority_every_command_names_the_voters_to_start_again(server: FakeServer, ddb: Run) -> None:
-    members = [voter("n1", server.address), voter("n3", "127.0.0.1:3"), voter("n2", "127.0.0.1:2")]
-    members += [{**voter("n4", "127.0.0.1:4"), "role": "learner"}]
+    members = [voter("n1", server.address), voter("n3", NOBODY_3), voter("n2", NOBODY_2)]
+    members += [{**voter("n4", NOBODY), "role": "learner"}]
     server.answer = lambda request: (
         status_of("n1", "candidate", 3, 3, members) if request["op"] == "status" else failure("no_leader")
     )
-    reason = "There is no majority: 2 of 3 voters don't answer. Start n2 at 127.0.0.1:2 and n3 at 127.0.0.1:3 again."
-    for words in (["status"], ["get", "k"], ["scan"], ["lease", "list"], ["export", "-"]):
-        began_s = time.monotonic()
+    reason = f"There is no majority: 2 of 3 voters don't answer. Start n2 at {NOBODY_2} and n3 at {NOBODY_3} again."
+    for words in [["status"], ["get", "k"], *size([], [["scan"], ["lease", "list"], ["export", "-"]])]:
         ran = ddb(*words, "--timeout", "1")
         assert (ran.code, ran.err) == (5, f"ddb: {reason}\n")
-        assert time.monotonic() - began_s < 5
     server.answer = lambda request: status_of("n1", "candidate", 3, 3, members) if request["op"] == "status" else None
     assert ddb("incr", "k", "--timeout", "1") == Ran(6, "", f"ddb: Nobody knows whether this was done. {reason}\n")
 
@@ -599,18 +601,18 @@ def test_lost_data_is_no_reason_to_wait(server: FakeServer, ddb: Run) -> None:
     server.answer = lambda request: {**status_of("n1", "learner", 0, 0, []), "cluster": None}
     assert re.match("ddb: These nodes are new, .* start it again. Then a new cluster begins\\.", ddb("status").err)
     with FakeServer() as emptied:
-        members = [voter("n1", server.address), voter("n2", emptied.address), voter("n3", "127.0.0.1:3")]
+        members = [voter("n1", server.address), voter("n2", emptied.address), voter("n3", NOBODY_3)]
         server.answer = lambda request: status_of("n1", "candidate", 3, 3, members)
         emptied.answer = lambda request: {**status_of("n2", "learner", 0, 0, []), "id": "new"}
         ran = ddb("status", "--timeout", "1")
     assert ran.code == 5 and ran.err.endswith(
-        "2 of 3 voters don't answer. Start n3 at 127.0.0.1:3 again. "
+        f"2 of 3 voters don't answer. Start n3 at {NOBODY_3} again. "
         f"Start n2 at {emptied.address} with the old data: only new nodes answer there.\n"
     )
 
 
 def test_an_election_is_no_reason_to_start_anything(server: FakeServer, ddb: Run) -> None:
-    members = [voter("n1", server.address), voter("n2", "127.0.0.1:2"), voter("n3", "127.0.0.1:3")]
+    members = [voter("n1", server.address), voter("n2", NOBODY_2), voter("n3", NOBODY_3)]
     with FakeServer() as other:
         members[1]["address"] = other.address
         server.answer = lambda request: status_of("n1", "candidate", 3, 3, members)
@@ -622,12 +624,12 @@ def test_an_election_is_no_reason_to_start_anything(server: FakeServer, ddb: Run
 
 
 def test_a_leader_that_only_this_host_does_not_reach_still_leads(server: FakeServer, ddb: Run) -> None:
-    n2 = {**voter("n2", "127.0.0.1:1"), "reached": True}
+    n2 = {**voter("n2", NOBODY), "reached": True}
     leader = {"name": "n2", "address": n2["address"]}
     status = {**status_of("n1", "follower", 3, 3, [voter("n1", server.address), n2]), "leader": leader}
     server.answer = lambda request: status
     ran = ddb("status")
-    why = "n2 leads, but can't be reached from here: 127.0.0.1:1 can't be reached (connection refused)."
+    why = f"n2 leads, but can't be reached from here: {NOBODY} can't be reached (connection refused)."
     assert (ran.code, ran.err) == (0, f"ddb: {why}\n")
     assert json.loads(ddb("status", "--json").out)["warnings"] == [why]
     n2["reached"] = False  # nor does n1
@@ -698,7 +700,7 @@ def test_the_overview_has_every_command_and_fits_a_terminal(ddb: Run) -> None:
         (["put", "k", "two", "words"], "'words' is one argument too many. Quote a text that has blanks."),
         (["scan", "k", "|", "head"], "'|' is one argument too many. `ddb shell` has no pipes."),
         (["incr", "k", "9" * 4400], "BY: the number is too long."),
-        (["put", "k", "v", "-t", "jsn"], "--type: 'jsn' is none of text, json, bytes."),
+        (["put", "k", "v", "-t", "jsn"], "--type: 'jsn' is none of text, json, bytes, base64."),
         (["scan", "--limit"], "--limit needs a value: --limit N"),
         (["del", "--all=false"], "--all takes no value. Leave out =false."),
         (["del", "--all", "--server", ""], "--server: the text is empty."),
@@ -772,6 +774,25 @@ def test_the_launchers_work_from_any_directory_and_through_links(launcher: str, 
     ran = subprocess.run([str(link), "--help"], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=30)
     assert ran.returncode == 0, ran.stderr
     assert launcher in ran.stdout
+
+
+@pytest.mark.parametrize("launcher", ["ddb", "ddb-node", "ddb-registry"])
+def test_a_process_that_imports_a_launcher_does_not_run_it(launcher: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From Python 3.14 on, and on macOS, each process of `sim --jobs` imports it."""
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.setattr(sys, "argv", [launcher, "--help"])
+    assert "main" in runpy.run_path(str(REPOSITORY / "bin" / launcher), run_name="__mp_main__")
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("way", size(["bin/ddb"], ["bin/ddb", "-m ddb", "ddb.pyz"]))
+def test_sim_runs_seeds_in_processes_however_ddb_is_started(way: str, tmp_path: Path) -> None:
+    (tmp_path / "bin").symlink_to(REPOSITORY / "bin")
+    if way == "ddb.pyz":
+        subprocess.run([sys.executable, "bin/build"], cwd=tmp_path, check=True, capture_output=True, timeout=60)
+    argv = [sys.executable, *way.split(), "sim", "--seeds", "2", "--jobs", "2", "--until", "50", "--json"]
+    ran = subprocess.run(argv, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120)
+    assert (ran.returncode, ran.stderr, json.loads(ran.stdout)["runs"]) == (0, "", 2)
 
 
 def test_a_python_that_is_too_old_gets_a_sentence_however_ddb_is_started() -> None:

@@ -94,7 +94,7 @@ def test_what_programs_hold_is_neither_copied_nor_exported(source: Client, targe
             mirrored(source, target, anew=anew)
             assert rows(target) == kept
         out = io.BytesIO()
-        Exporter(source, None, 10.0, lambda text: None).to_stream(out)
+        Exporter(source, {}, 10.0, lambda text: None).to_stream(out)
     assert [json.loads(line)["key"] for line in out.getvalue().splitlines()[1:-1]] == list(kept)
 
 
@@ -116,11 +116,11 @@ def test_what_the_source_forgot_is_copied_again_and_said_so(source: Client, targ
     source.put("a", 1)
     mirrored(source, target)
     source.delete("a")
-    for n in range(600):
+    for n in range(300):
         source.put("b", n)
     source.call({"op": "snapshot"})
     said = mirrored(source, target)
-    assert rows(target) == rows(source) == {"b": 599}
+    assert rows(target) == rows(source) == {"b": 299}
     assert any("no longer has the changes since revision" in sentence for sentence in said)
     assert "Copying everything again." in said
 

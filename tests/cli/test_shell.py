@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import shlex
 import subprocess
 import sys
@@ -16,14 +17,18 @@ from hypothesis import strategies as st
 
 from ddb.cli import main, shell
 from ddb.cli.completion import last_word
+from ddb.cli.shell_words import words_of
 from ddb.client.client import Client
-from tests.support.processes import environment
+from tests.cli.closed_ports import NOBODY
+from tests.support.processes import ddb, environment
+from tests.support.proving import size
 from tests.support.terminal import ENTER, TAB, TMUX, UP, Terminal
 
 KINDS = [
     pytest.param(False, id="pty"),
     pytest.param(True, id="tmux", marks=pytest.mark.skipif(not TMUX, reason="no tmux")),
 ]
+SOME_KINDS = size(KINDS[:1], KINDS)
 
 
 @pytest.fixture
@@ -40,9 +45,8 @@ def in_terminal(client: Client, directory: Path, tmux: bool) -> Terminal:
     return Terminal([sys.executable, "-m", "ddb", "shell"], directory, env, tmux)
 
 
-def script(client: Client, text: str, *options: str) -> subprocess.CompletedProcess[str]:
-    argv = [sys.executable, *options, "-m", "ddb", "--server", client.servers[0], "shell"]
-    return subprocess.run(argv, input=text, capture_output=True, text=True, env=environment(), timeout=30)
+def script(client: Client, text: str) -> subprocess.CompletedProcess[str]:
+    return ddb(client.servers[0], "shell", stdin=text.encode())
 
 
 # In a terminal
@@ -67,7 +71,8 @@ def test_commands_options_and_keys_are_completed(client: Client, tmp_path: Path,
         terminal.wait_for("revision")
 
 
-@pytest.mark.parametrize("tmux", KINDS)
+@pytest.mark.proof
+@pytest.mark.parametrize("tmux", SOME_KINDS)
 def test_a_command_goes_on_until_its_quotes_are_closed(client: Client, tmp_path: Path, tmux: bool) -> None:
     with in_terminal(client, tmp_path, tmux) as terminal:
         terminal.wait_for("ddb>")
@@ -79,7 +84,8 @@ def test_a_command_goes_on_until_its_quotes_are_closed(client: Client, tmp_path:
         assert item is not None and item.value == {"n": [1, 2]}
 
 
-@pytest.mark.parametrize("tmux", KINDS)
+@pytest.mark.proof
+@pytest.mark.parametrize("tmux", SOME_KINDS)
 def test_ctrl_c_cancels_a_line_and_a_command_but_not_the_shell(client: Client, tmp_path: Path, tmux: bool) -> None:
     with in_terminal(client, tmp_path, tmux) as terminal:
         terminal.wait_for("ddb>")
@@ -102,7 +108,8 @@ def test_ctrl_c_cancels_a_line_and_a_command_but_not_the_shell(client: Client, t
         terminal.leave("ddb>")
 
 
-@pytest.mark.parametrize("tmux", KINDS)
+@pytest.mark.proof
+@pytest.mark.parametrize("tmux", SOME_KINDS)
 def test_the_history_is_there_the_next_time_and_nobody_else_s(client: Client, tmp_path: Path, tmux: bool) -> None:
     with in_terminal(client, tmp_path, tmux) as terminal:
         terminal.wait_for("ddb>")
@@ -160,9 +167,69 @@ def test_no_command_of_a_script_reads_the_script(client: Client) -> None:
     assert ran.stdout.splitlines()[-2:] == ["-", "<city>"] and '{"key":"city","value":"<city>"}' in ran.stdout
 
 
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ('put k {"a": ["it\'s", "\\"}🌊"]} -t json', ["put", "k", '{"a": ["it\'s", "\\"}🌊"]}', "-t", "json"]),
+        ('put k -t json [\n"a",\n1]', ["put", "k", "-t", "json", '[\n"a",\n1]']),
+        ('ddb txn {"then":[]}', ["txn", '{"then":[]}']),
+        ('put k {"a": 1}', ["put", "k", '{"a": 1}']),
+        ("put 'a {\"b\"} c' '[1]' -t json", ["put", 'a {"b"} c', "[1]", "-t", "json"]),
+        (r"put {k}:1 [\"a\"] -t json", ["put", "{k}:1", '["a"]', "-t", "json"]),
+        ('put k {"a":1}', ["put", "k", "{a:1}"]),
+        ("scan {", ["scan", "{"]),
+    ],
+)
+def test_json_needs_no_quotes_where_the_line_can_mean_nothing_else(line: str, words: list[str]) -> None:
+    assert words_of(line) == words
+
+
+def test_json_takes_as_many_lines_as_it_needs(client: Client) -> None:
+    ran = script(client, 'txn {\n"then": [{"op": "put", "key": "j", "value": "#\\\\"}\n]}\ntxn {"then":\n')
+    assert ran.stdout.startswith("succeeded") and script(client, "get j").stdout == "#\\\n"
+    assert ran.stderr == "ddb: A bracket in line 4 is not closed, so nothing from there on was run.\n"
+
+
+def test_the_shell_keeps_a_format_until_another_one_is_chosen(client: Client) -> None:
+    lines = (
+        r"\o raw",
+        "get city",
+        "count --json",
+        "export - -q --prefix x",
+        r"\o xml",
+        r"\o",
+        "get city",
+        r"\q",
+        "count",
+    )
+    ran = script(client, "\n".join(lines))
+    assert ran.stdout.startswith('<city>{"ok":true,"count":5,') and ran.stdout.endswith("}\n<city>\n")
+    assert ran.stderr == "ddb: \\o can't be used like this. `help` shows how.\n"
+
+
+def test_timing_is_switched_on_and_off(client: Client) -> None:
+    said = script(client, "\\timing\ncount\n\\timing\ncount\n").stdout
+    assert re.fullmatch(r"timing is on\n5\ntook \d+\.\d ms\ntiming is off\n5\n", said)
+
+
+def test_a_command_is_repeated_until_ctrl_c(monkeypatch: pytest.MonkeyPatch) -> None:
+    done: list[object] = []
+
+    def sleep(seconds: float) -> None:
+        done.append(seconds)
+        if len(done) == 4:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(shell.time, "sleep", sleep)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("\\watch soon count\n\\watch 2\n\\watch 2.5 count 'a b'\n"))
+    assert shell.Shell(cast(Any, None), lambda words: done.append(words) or 0).run() == 130
+    assert done == [["count", "a b"], 2.5] * 2
+
+
 def test_help_is_that_of_the_program(client: Client) -> None:
     said = script(client, "help\nhelp put\nhelp nonsense\n")
     assert said.stdout.startswith(main.overview()) and "ddb put city Oslo" in said.stdout
+    assert script(client, "?\n\\? put\n").stdout == said.stdout and r"\timing" in script(client, "help timing").stdout
     assert said.stderr == "ddb: There is no command 'nonsense'. `ddb --help` lists all.\n"
 
 
@@ -177,8 +244,8 @@ def test_a_mistake_is_a_sentence_and_the_shell_goes_on(client: Client) -> None:
 
 
 def test_another_server_may_be_named_for_one_command(client: Client) -> None:
-    ran = script(client, "get city --server 127.0.0.1:1\nget city\n")
-    assert ran.stdout == "<city>\n" and "127.0.0.1:1 can't be reached" in ran.stderr
+    ran = script(client, f"get city --server {NOBODY} --timeout 0.2\nget city\n")
+    assert ran.stdout == "<city>\n" and f"{NOBODY} can't be reached" in ran.stderr
 
 
 def test_without_readline_all_else_works(client: Client, tmp_path: Path) -> None:
@@ -199,7 +266,7 @@ def test_without_readline_all_else_works(client: Client, tmp_path: Path) -> None
 
 
 def test_the_shell_starts_where_nobody_answers(tmp_path: Path) -> None:
-    argv = [sys.executable, "-m", "ddb", "--server", "127.0.0.1:1", "shell"]
+    argv = [sys.executable, "-m", "ddb", "--server", NOBODY, "--timeout", "0.2", "shell"]
     env = environment(XDG_STATE_HOME=str(tmp_path), HOME=str(tmp_path))
     with Terminal(argv, tmp_path, env, False) as terminal:
         terminal.wait_for("No server answers yet")
@@ -224,6 +291,8 @@ def test_what_is_offered_fits_what_was_typed(client: Client) -> None:
     assert offered("help pu") == ["put "]
     assert offered("lease ke") == ["keepalive "]
     assert offered("transfer ") == ["n1 "]
+    assert offered(r"\t") == [r"\timing "]
+    assert offered(r"\watch 2 get ci") == ["city"]
 
 
 def test_the_history_file_is_where_xdg_says(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ import pytest
 from ddb.cli import console, main
 from tests.support.fake_server import FakeServer
 from tests.support.processes import environment
+from tests.support.proving import size
 
 FULL = Path("/dev/full")
 CLOSED = "ddb: Standard input or output is closed.\n"
@@ -41,14 +42,30 @@ def server() -> Iterator[FakeServer]:
         yield one
 
 
-@pytest.fixture(params=["", "1"], ids=["buffered", "unbuffered"])
-def ran(server: FakeServer, request: pytest.FixtureRequest) -> Any:
+pytestmark = pytest.mark.proof
+
+both_bufferings = pytest.mark.parametrize("unbuffered", ["", "1"], ids=["buffered", "unbuffered"])
+
+
+def lines(first: str, *more: str) -> pytest.MarkDecorator:
+    """Runs a test with the `first` command line, and in the long form with all."""
+    return pytest.mark.parametrize("line", size([first], [first, *more]))
+
+
+@pytest.fixture(params=size([""], ["", "1"]))
+def unbuffered(request: pytest.FixtureRequest) -> str:
+    """The value of PYTHONUNBUFFERED."""
+    return str(request.param)
+
+
+@pytest.fixture
+def ran(server: FakeServer, unbuffered: str) -> Any:
     """Runs a command line behind which the shell closes or redirects streams."""
 
     def run(line: str, redirections: str = "", **options: Any) -> tuple[int, str, str]:
         python, address = shlex.quote(sys.executable), server.address
         script = f"{python} -m ddb --server {address} {line} {redirections}"
-        env = environment(PYTHONUNBUFFERED=request.param)
+        env = environment(PYTHONUNBUFFERED=unbuffered)
         settings = {"capture_output": True, "text": True, "timeout": 30, "stdin": subprocess.DEVNULL, **options}
         done = subprocess.run(["sh", "-c", script], env=env, **settings)
         return done.returncode, done.stdout, done.stderr
@@ -60,12 +77,14 @@ needs_full = pytest.mark.skipif(not FULL.exists(), reason="no /dev/full")
 
 
 @needs_full
-@pytest.mark.parametrize("line", ["get a", "scan", "scan --json", "put a b", "incr a", "count"])
+@both_bufferings
+@lines("get a", "scan", "scan --json", "scan -o csv", "put a b", "incr a", "count")
 def test_what_a_full_disk_does_not_take_is_told_in_a_sentence(ran: Any, line: str) -> None:
     assert ran(line, ">/dev/full") == (1, "", "ddb: No space left on device.\n")
 
 
-@pytest.mark.parametrize("line", ["get a", "scan", "scan --json"])
+@both_bufferings
+@lines("scan", "get a", "scan --json")
 def test_a_disk_that_takes_only_a_part_is_told(ran: Any, tmp_path: Path, line: str) -> None:
     limit = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (50, 50))
     assert ran(line, f"> {tmp_path}/out", preexec_fn=limit) == (1, "", "ddb: File too large.\n")
@@ -78,18 +97,18 @@ def test_a_script_on_a_full_disk_fails(ran: Any) -> None:
 
 
 @needs_full
-@pytest.mark.parametrize(("line", "code"), [("get nothing", 3), ("put", 2), ("get a", 0)])
+@pytest.mark.parametrize(("line", "code"), [("get nothing", 3), *size([], [("put", 2), ("get a", 0)])])
 @pytest.mark.parametrize("redirection", ["2>/dev/full", "2>&-"])
 def test_where_nobody_can_be_told_why_the_exit_code_tells_it(ran: Any, line: str, code: int, redirection: str) -> None:
     assert ran(line, redirection)[0] == code
 
 
-@pytest.mark.parametrize("line", ["get a", "scan", "put a b"])
+@lines("get a", "scan", "put a b")
 def test_a_closed_output_is_a_sentence(ran: Any, line: str) -> None:
     assert ran(line, ">&-") == (1, "", CLOSED)
 
 
-@pytest.mark.parametrize("line", ["put a -", "get -", "txn -", "import -", "shell"])
+@lines("put a -", "get -", "txn -", "import -", "shell")
 def test_a_closed_input_is_no_empty_one(ran: Any, server: FakeServer, line: str) -> None:
     assert ran(line, "<&-") == (1, "", CLOSED)
     assert not {request["op"] for request in server.requests} - {"session_open", "session_close", "status"}
@@ -118,7 +137,7 @@ def test_a_reader_that_went_away_before_anything_was_said_is_no_error_of_the_com
     assert (done.returncode, done.stderr) == (141, b"")
 
 
-@pytest.mark.parametrize("encoding", ["ascii", "utf-16", "latin-1:strict"])
+@pytest.mark.parametrize("encoding", ["utf-16", *size([], ["ascii", "latin-1:strict"])])
 def test_a_script_is_utf_8_whatever_the_locale_says(server: FakeServer, encoding: str) -> None:
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "shell"]
     env = environment(PYTHONIOENCODING=encoding, LC_ALL="C")

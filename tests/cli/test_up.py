@@ -19,8 +19,8 @@ import pytest
 
 from ddb import connect
 from ddb.operations.local_cluster import Child, Settings
-from tests.support.harness import ask, wait
-from tests.support.processes import environment
+from tests.support.harness import ask, hold_port, wait
+from tests.support.processes import environment, run
 
 READY = "Ctrl-C stops all of it."
 _numbers = itertools.count()
@@ -141,9 +141,17 @@ def test_the_same_directory_again_has_the_same_data_also_without_that_of_a_remov
     assert item is not None and item.value == "Oslo"
 
 
-def test_a_cluster_can_be_run_with_more_nodes_than_before_but_not_with_fewer(up: Callable[..., Up]) -> None:
+def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when_it_is_killed_outright(
+    up: Callable[..., Up],
+) -> None:
     up("--nodes", "1").stop()
-    assert len(up("--nodes", "2").addresses) == 2
+    running = up("--nodes", "2")
+    children = running.children()
+    assert len(running.addresses) == 2 and sorted(children) == ["n1", "n2", "registry"]
+    running.process.kill()
+    running.process.wait()
+    for name, pid in children.items():
+        wait(lambda pid=pid: gone(pid), 15, f"{name} ends")  # type: ignore[misc]
 
 
 def test_a_start_that_is_interrupted_is_taken_up_with_as_many_nodes(up: Callable[..., Up]) -> None:
@@ -190,15 +198,6 @@ def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[.
     assert running.stop() == 0
 
 
-def test_the_children_end_even_when_it_is_killed_outright(up: Callable[..., Up]) -> None:
-    running = up("--nodes", "2")
-    children = running.children()
-    running.process.kill()
-    running.process.wait()
-    for name, pid in children.items():
-        wait(lambda pid=pid: gone(pid), 15, f"{name} ends")  # type: ignore[misc]
-
-
 def test_a_busy_port_is_one_sentence_with_ports_that_are_free(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
@@ -214,8 +213,24 @@ def test_a_busy_port_is_one_sentence_with_ports_that_are_free(tmp_path: Path) ->
         socket.create_server(("127.0.0.1", free)).close()
 
 
-def test_a_second_one_in_the_same_directory_says_where_the_cluster_is(up: Callable[..., Up]) -> None:
-    first = up("--nodes", "1")
+def test_a_registry_port_that_can_not_be_used_is_one_sentence(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        port = busy.getsockname()[1]
+        ran = run("ddb.cli.main", "up", "--port", 0, "--registry-port", port)
+        assert ran.stderr.decode() == f"ddb: Another program uses 127.0.0.1:{port}. Choose another --registry-port.\n"
+        ran = run("ddb.cli.main", "up", "--port", port - 1, "--registry-port", port)
+        assert ran.stderr.decode() == f"ddb: A node gets the port {port}. Choose another --registry-port.\n"
+
+
+def test_it_gives_up_if_the_cluster_is_not_ready_in_time() -> None:
+    ran = run("ddb.cli.main", "up", "--port", 0, "--ready-timeout", 0.001)
+    assert ran.returncode == 1 and ran.stderr.startswith(b"ddb: registry did not start")
+
+
+def test_the_registry_gets_its_port_and_a_second_one_says_where_the_cluster_is(up: Callable[..., Up]) -> None:
+    port = hold_port(up, "127.0.0.1")
+    first = up("--nodes", "1", "--registry-port", str(port))
+    assert [node["address"] for node in ask(f"127.0.0.1:{port}", op="nodes")["nodes"]] == first.addresses
     second = up(ready=False)
     assert second.process.wait(30) == 1
     where = ",".join(first.addresses)
@@ -249,10 +264,9 @@ def test_one_that_a_script_started_in_the_background_is_interrupted_all_the_same
 )
 def test_a_place_that_can_not_be_used_is_one_sentence(tmp_path: Path, options: list[str], said: str) -> None:
     (tmp_path / "file").write_text("")
-    command = [sys.executable, "-m", "ddb", "up", *options]
-    ran = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=30)
-    assert (ran.returncode, ran.stdout) == (2, "")
-    assert re.fullmatch(f"ddb: {said}\n", ran.stderr)
+    ran = run("ddb.cli.main", "up", *options, cwd=tmp_path)
+    assert (ran.returncode, ran.stdout) == (2, b"")
+    assert re.fullmatch(f"ddb: {said}\n", ran.stderr.decode())
 
 
 def test_a_cluster_that_other_machines_reach_is_secured(tmp_path: Path) -> None:
