@@ -1,0 +1,142 @@
+"""Asks the real servers of any release what they offer: operations, routes, parameters, headers and reply fields."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+from ddb.security.credentials import hash_token
+from tests.compatibility.command_probe import fields
+from tests.support.harness import hold_port, wait
+from tests.support.talk import Response, Talk, http
+
+Request = dict[str, Any]
+
+UNKNOWN = ("There is no operation", "is not available in this version", "`op` must be one of")
+PARAMETERS = (
+    "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to",
+    "read", "max_lag", "timeout", "forward", "client", "seq", "lease",
+)  # fmt: skip
+COMMON_ROUTES = ("GET /", "GET /status", "GET /healthz", "GET /readyz", "GET /metrics", "POST /rpc", "OPTIONS /rpc")
+NODE_ROUTES = (
+    "PUT /kv/a", "GET /kv/a", "HEAD /kv/a", "GET /kv", "GET /history", "GET /members", "GET /watch", "GET /trace",
+    "DELETE /kv/gone", "DELETE /kv?prefix=gone", "PUT /kv?key=a", *COMMON_ROUTES,
+)  # fmt: skip
+
+
+def node_requests(session: int, lease: int, rev: int) -> list[Request]:
+    """At least one request for each operation. The last one removes the member n2."""
+    reads: list[Request] = [{"op": "get", "key": "a"}, {"op": "scan"}, {"op": "count"}]
+    return [
+        {"op": "put", "key": "a", "value": 1, "id": 1, "client": session, "seq": 1},
+        {"op": "put", "key": "z", "value": 1, "lease": lease, "if": {"exists": False}},
+        {"op": "put", "key": "a", "value": 1, "if": {"exists": False}},
+        {"op": "delete", "key": "a", "if": {"exists": False}},
+        {"op": "delete", "key": "gone"},
+        {"op": "delete_range", "prefix": "gone"},
+        {"op": "incr", "key": "a"},
+        {"op": "batch", "ops": [{"op": "put", "key": "y", "value": 1}]},
+        {"op": "txn", "then": [*reads, {"op": "incr", "key": "a"}, {"op": "delete", "key": "gone"}]},
+        *reads,
+        *({**read, "read": "stale"} for read in reads),
+        {"op": "history", "from": rev},
+        {"op": "watch", "prefix": "", "from": rev},
+        {"op": "session_open"},
+        {"op": "session_close", "client": session},
+        {"op": "lease_grant", "ttl": 60},
+        {"op": "lease_keepalive", "lease": lease},
+        {"op": "lease_list", "lease": lease},
+        {"op": "lease_revoke", "lease": lease},
+        {"op": "lease_revoke", "lease": lease},
+        *({"op": op} for op in ("ping", "ready", "status", "members", "snapshot", "metrics", "upgrade", "trace")),
+        {"op": "log", "from": 1, "limit": 10_000},
+        {"op": "user_add", "name": "ada", "hash": hash_token("ada"), "allow": {"a": "r"}},
+        {"op": "user_allow", "name": "ada", "allow": {"b": "r"}},
+        {"op": "user_list"},
+        {"op": "user_remove", "name": "ada"},
+        *({"op": op} for op in ("auth", "authority", "secure", "fault", "backup")),  # refused here, but known
+        {"op": "health", "name": "nobody"},  # its samples come only after a while
+        {"op": "transfer", "to": "n1"},
+        {"op": "member_promote", "name": "n1"},
+        {"op": "member_remove", "name": "n2"},
+    ]
+
+
+def registry_requests(unused: str) -> list[Request]:
+    """A request for each operation. Nobody listens at the address `unused`."""
+    return [
+        {"op": "register", "id": "probe", "name": "probe", "address": unused, "cluster": None},
+        {"op": "bootstrap", "id": "probe", "cluster": "proposed"},
+        {"op": "unregister", "id": "probe"},
+        *({"op": op} for op in ("nodes", "status", "ping", "ready", "metrics", "invite")),
+    ]
+
+
+def of_node(address: str) -> Iterator[str]:
+    """The surface of the leader n1 at `address`."""
+    with Talk(address) as talk:
+        session = talk.ask(op="session_open")["client"]
+        granted = talk.ask(op="lease_grant", ttl=60)
+    for request in node_requests(session, granted["lease"], granted["rev"]):
+        yield from _of_operation("node", address, request)
+    for route in NODE_ROUTES:
+        yield from _of_route("node", address, route)
+    for route in ("GET /kv", "GET /history", "GET /watch", "GET /kv/a", "PUT /kv/a", "DELETE /kv/gone"):
+        yield from _of_parameters(address, route)
+
+
+def of_registry(address: str) -> Iterator[str]:
+    """The surface of the registry at `address`."""
+    for request in registry_requests(f"127.0.0.1:{hold_port(of_registry, '127.0.0.1')}"):
+        yield from _of_operation("registry", address, request)
+    for route in ("GET /nodes", *COMMON_ROUTES):
+        yield from _of_route("registry", address, route)
+
+
+def _of_operation(server: str, address: str, request: Request) -> Iterator[str]:
+    name = f"{server} {request['op']}"
+    with Talk(address) as talk:
+        reply = wait(lambda: _settled(talk.ask(**request)), what=f"an answer to {request}")
+        if any(sentence in reply.get("message", "") for sentence in UNKNOWN):
+            return
+        yield name
+        yield from (f"{name} answers {path}" for path in fields(reply))
+        if request["op"] == "watch":
+            yield from (f"{name} sends {path}" for path in fields(talk.reply()))
+
+
+def _settled(reply: Request) -> Request | None:
+    """`reply`, unless it says to try again."""
+    return None if reply.get("error") in ("no_leader", "overloaded", "timeout") else reply
+
+
+def _of_route(server: str, address: str, route: str) -> Iterator[str]:
+    response = _response(address, route)
+    if response.status in (404, 405) and route != "DELETE /kv/gone":
+        return
+    name = f"{server} {route}"
+    yield f"{name} answers {response.status}"
+    yield from (f"{name} has the header {header}" for header in response.headers)
+    if response.body.startswith(b"{"):
+        yield from (f"{name} answers {path}" for path in fields(json.loads(response.body)))
+
+
+def _of_parameters(address: str, route: str) -> Iterator[str]:
+    """A route takes a parameter if that changes the answer. `m` is no number, and lies between the keys."""
+
+    def outcome(query: str) -> object:
+        response = _response(address, route + query)
+        listed = response.json if route in ("GET /kv", "GET /history") else {}
+        return response.status, listed.get("items"), listed.get("changes")
+
+    without = outcome("")
+    yield from (f"node {route} takes {name}" for name in PARAMETERS if outcome(f"?{name}=m") != without)
+
+
+def _response(address: str, route: str) -> Response:
+    method, target = route.split()
+    body = b'{"op":"ping"}' if method in ("PUT", "POST") else b""
+    with Talk(address) as talk:
+        is_stream = target.startswith(("/watch", "/trace"))
+        return talk.send(http(method, target, body)).response("HEAD" if is_stream else method)
