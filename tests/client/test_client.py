@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -19,6 +18,7 @@ import ddb
 from ddb import errors, wire
 from ddb.client.client import Client, next_page
 from ddb.client.results import Item, from_wire, to_wire
+from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 
@@ -36,7 +36,7 @@ def other() -> Iterator[FakeServer]:
 
 
 def client_of(*servers: FakeServer, **options: Any) -> Client:
-    options = {"timeout_s": 3.0, "discover": False, **options}
+    options = {"timeout_s": HANG_S, "discover": False, **options}
     return ddb.connect([s.address for s in servers], **options)
 
 
@@ -176,10 +176,10 @@ def test_an_unknown_operation_is_treated_like_a_write(server: FakeServer, other:
 
 def test_a_write_that_a_silent_server_took_ends_in_time_with_outcome_unknown(server: FakeServer) -> None:
     server.silent = True
-    began = time.monotonic()
-    with client_of(server) as db, pytest.raises(errors.OutcomeUnknown):
-        db.put("k", "v", timeout_s=0.2)
-    assert time.monotonic() - began < 2
+    with client_of(server, timeout_s=HOUR_S) as db:
+        db.ping()  # so that the write is the next thing to be sent
+        with pytest.raises(errors.OutcomeUnknown):
+            db.put("k", "v", timeout_s=0.2)
 
 
 def test_a_read_whose_answer_is_lost_is_asked_elsewhere(server: FakeServer, other: FakeServer) -> None:
@@ -204,14 +204,15 @@ def test_a_definite_failure_is_retried_until_it_passes(server: FakeServer, code:
     assert server.ops == ["put"] * 4
 
 
-def test_a_definite_failure_that_does_not_pass_is_raised_in_time(server: FakeServer) -> None:
+def test_a_definite_failure_that_does_not_pass_is_raised_in_time(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server.answer = lambda request: failure("no_leader")
-    began = time.monotonic()
-    with client_of(server) as db, pytest.raises(errors.NoLeader) as caught:
-        db.put("k", "v", timeout_s=0.3)
+    each_request_takes(100, server, monkeypatch)
+    with client_of(server, timeout_s=HOUR_S) as db, pytest.raises(errors.NoLeader) as caught:
+        db.put("k", "v", timeout_s=350)
     assert caught.value.definite and caught.value.message == "The fake server says no_leader."
-    assert time.monotonic() - began < 2
-    assert len(server.requests) > 2
+    assert len(server.requests) == 4
 
 
 @pytest.mark.parametrize("code", ["bad_request", "too_large", "read_only", "timeout", "internal", "session_expired"])
@@ -249,16 +250,14 @@ def test_a_write_is_sent_when_another_server_can_not_be_reached(server: FakeServ
 
 def test_nobody_there_is_unreachable_and_definite() -> None:
     address = free_address()
-    with ddb.connect(address) as db, pytest.raises(errors.Unreachable) as caught:
-        db.put("k", 1, timeout_s=0.2)
+    with ddb.connect(address, unreachable_s=0) as db, pytest.raises(errors.Unreachable) as caught:
+        db.put("k", 1)
     assert caught.value.definite and address in caught.value.message
 
 
 def test_when_nobody_can_be_reached_it_goes_on_no_longer_than_asked_to() -> None:
-    began = time.monotonic()
-    with ddb.connect(free_address(), unreachable_s=0.05, timeout_s=30) as db, pytest.raises(errors.Unreachable):
+    with ddb.connect(free_address(), unreachable_s=0.05, timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
         db.put("k", 1)
-    assert time.monotonic() - began < 10
 
 
 def test_a_host_name_that_can_not_be_one_is_unreachable() -> None:
@@ -268,8 +267,8 @@ def test_a_host_name_that_can_not_be_one_is_unreachable() -> None:
 
 def test_a_server_of_another_kind_is_named(server: FakeServer) -> None:
     server.answer = lambda request: b"220 mail.example ESMTP\r\n"
-    with client_of(server) as db, pytest.raises(errors.Unreachable, match="does not speak ddb's protocol"):
-        db.get("k", timeout_s=1.0)
+    with client_of(server, unreachable_s=0) as db, pytest.raises(errors.Unreachable, match="does not speak ddb's"):
+        db.get("k")
 
 
 @pytest.mark.parametrize("reply", [{}, {"found": True}, {"count": "many"}, {"items": 1}])
@@ -382,11 +381,15 @@ def test_a_key_of_bytes_is_refused_with_a_way_out(server: FakeServer) -> None:
         db.get(b"k")  # type: ignore[call-overload]
 
 
-def test_a_registry_without_nodes_is_asked_until_time_is_up(server: FakeServer) -> None:
+def test_a_registry_without_nodes_is_asked_until_time_is_up(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server.answer = lambda request: {"ok": True, "cluster": None, "nodes": []}
-    with ddb.connect(registry=server.address) as db, pytest.raises(errors.Unreachable, match="names no node"):
-        db.put("k", 1, timeout_s=0.2)
-    assert len(server.requests) > 1
+    each_request_takes(100, server, monkeypatch)
+    db = ddb.connect(registry=server.address, timeout_s=350)
+    with db, pytest.raises(errors.Unreachable, match="names no node"):
+        db.put("k", 1)
+    assert len(server.requests) == 4
 
 
 def test_the_environment_names_the_servers_if_nothing_else_does(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -432,10 +435,8 @@ def test_ctrl_c_ends_a_call_at_once_and_leaves_the_client_usable(server: FakeSer
             target=lambda: (wait(lambda: server.requests), os.kill(os.getpid(), signal.SIGINT)), daemon=True
         )
         interrupt.start()
-        began = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
-            db.put("k", 1, timeout_s=30)
-        assert time.monotonic() - began < 10
+            db.put("k", 1, timeout_s=HOUR_S)
         interrupt.join()
         server.silent = False
         server.answer = lambda request: {"ok": True, "rev": 5}
@@ -476,7 +477,8 @@ def test_threads_may_share_a_client(server: FakeServer) -> None:
     assert len(answers) == 200 and all(answers)
 
 
-def test_importing_the_package_loads_nothing() -> None:
-    code = "import sys, ddb; print(sorted(m for m in sys.modules if m.startswith('ddb')), 'socket' in sys.modules)"
+@pytest.mark.parametrize(("package", "loaded"), [("ddb", ["ddb"]), ("ddb.client", ["ddb", "ddb.client"])])
+def test_importing_the_package_loads_nothing(package: str, loaded: list[str]) -> None:
+    code = f"import sys, {package}; print(sorted(m for m in sys.modules if m.startswith('ddb') or m == 'socket'))"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert shown == "['ddb'] False\n"
+    assert shown == f"{loaded}\n"

@@ -11,7 +11,8 @@ import pytest
 from ddb import connect, errors
 from ddb.client.client import Client, next_page
 from ddb.client.results import Item
-from tests.support.harness import Cluster, ask
+from tests.support.harness import Cluster, ask, wait
+from tests.support.proving import size
 
 
 @pytest.fixture
@@ -94,13 +95,14 @@ def test_errors_come_as_their_class(db: Client) -> None:
         db.call({"op": "frobnicate"})
 
 
+@pytest.mark.proof
 def test_one_address_is_enough_to_outlive_every_leader(cluster: Callable[..., Cluster]) -> None:
     """Each node is killed in turn and comes back; the client, told of the first alone, loses nothing it was
     promised."""
     three = cluster(3)
     kept: dict[str, int] = {}
     with connect(three.nodes[0].address, timeout_s=15) as db:
-        for round_number in range(3):
+        for round_number in range(size(2, 3)):
             for n in range(20):
                 key = f"{round_number}/{n}"
                 kept[key] = db.put(key, n).rev
@@ -135,3 +137,26 @@ def test_the_registry_is_enough_to_find_the_cluster(cluster: Callable[..., Clust
         two.registry.kill()
         assert db.get("k") is not None
     assert len(ask(two.nodes[0].address, op="members")["members"]) == 2
+
+
+def test_members_are_promoted_and_removed_and_each_node_tells_its_own_log(cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3)
+    fourth = three.new_node()
+    fourth.start()
+    with connect(three.addresses, timeout_s=30) as db:
+
+        def roles() -> dict[str, str]:
+            return {member.address: member.role for member in db.members()}
+
+        wait(lambda: any(member.get("spare") for member in db.call({"op": "members"})["members"]), 30)
+        name = db.ping(at=fourth.address)["node"]
+        with pytest.raises(errors.BadRequest, match=f"{name!r} stays a spare"):
+            db.member_promote(name)
+        promoted = db.member_promote(three.nodes[0].name)  # it votes already
+        assert roles()[fourth.address] == "learner" and promoted > 0
+
+        rev = db.put("k", "v").rev
+        wait(lambda: db.snapshot(at=fourth.address) >= rev)
+        assert db.status(at=fourth.address)["snapshot"]["rev"] >= rev
+        assert [entry["index"] for entry in db.log(rev, 1, at=fourth.address)] == [rev]
+        assert db.member_remove(name) > promoted and fourth.address not in roles()

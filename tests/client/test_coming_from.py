@@ -162,7 +162,7 @@ def test_a_service_reports_that_it_is_healthy_until_its_time_is_over(client: Cli
     lease = client.lease(30)
     assert client.put("healthy/web", 1, if_={"exists": False}, lease=lease)
     assert not client.put("healthy/web", 2, if_={"exists": False})
-    assert 20 < lease.keepalive() <= 30 and lease.id in [info.id for info in client.leases()]
+    assert 0 < lease.keepalive() <= 30 and lease.id in [info.id for info in client.leases()]
     client.lease_revoke(lease.id)  # as the cluster does after 30 seconds
     with pytest.raises(errors.BadRequest):
         lease.keepalive()

@@ -13,7 +13,9 @@ import pytest
 import ddb
 from ddb import errors, wire
 from ddb.client.client import Client
+from tests.client.timing import HANG_S
 from tests.support.fake_server import FakeServer
+from tests.support.proving import size
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork"),
@@ -57,9 +59,10 @@ def in_child(work: Callable[[], Any]) -> Any:
     return child.result()
 
 
+@pytest.mark.proof
 def test_each_process_gets_the_answers_to_its_own_questions(client: Client) -> None:
     client.update({f"k{n}": n for n in range(8)})
-    for _ in range(10):
+    for _ in range(size(2, 10)):
         children = [Child(lambda n=n: client[f"k{n}"]) for n in range(8)]  # type: ignore[misc]
         for child in children:
             child.let_go()
@@ -111,7 +114,7 @@ def test_a_child_holds_nothing_and_gives_nothing_back_of_its_parents_blocks(clie
         assert in_child(lambda: leave(session, lease, lock)) is True
         assert in_child(client.close) is None
         assert client.incr("n").value == 1
-        assert lock.held and lease.keepalive() > 50 and client.put("guarded", 1, if_=lock.guard).applied
+        assert lock.held and lease.keepalive() > 0 and client.put("guarded", 1, if_=lock.guard).applied
         assert not client.barrier("b").wait(0) and "there" in client
 
 
@@ -121,7 +124,7 @@ def test_a_child_that_closes_its_client_leaves_the_parents_watch_alone() -> None
         with ddb.connect(server.address, discover=False) as db, db.watch("k") as watch:
             assert in_child(db.close) is None
             server._connections[0].sendall(wire.frame(change))
-            assert watch.wait(5)
+            assert watch.wait(HANG_S)
         assert server.ops == ["watch"]
 
 

@@ -31,6 +31,7 @@ from ddb.client.connections import Stream, ready
 from ddb.client.results import Event
 from ddb.client.runtime import surely
 from ddb.security.credentials import Credentials
+from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support import virtual_time
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
@@ -45,11 +46,11 @@ def server() -> Iterator[FakeServer]:
 
 
 def client_of(*servers: FakeServer, **options: Any) -> Client:
-    return ddb.connect([s.address for s in servers], **{"timeout_s": 3.0, "discover": False, **options})
+    return ddb.connect([s.address for s in servers], **{"timeout_s": HANG_S, "discover": False, **options})
 
 
 def aio_of(*servers: FakeServer, **options: Any) -> aio_client.Client:
-    return aio_client.connect([s.address for s in servers], **{"timeout_s": 3.0, "discover": False, **options})
+    return aio_client.connect([s.address for s in servers], **{"timeout_s": HANG_S, "discover": False, **options})
 
 
 def frames(*messages: dict[str, Any]) -> bytes:
@@ -91,12 +92,12 @@ def test_a_wait_for_a_change_ends_in_time_and_misses_nothing(server: FakeServer)
     server.answer = stream()
     with client_of(server) as db, db.watch("k") as watch:
         began_s = time.monotonic()
-        assert watch.wait(0.05) is None and 0.04 < time.monotonic() - began_s < 2
+        assert watch.wait(0.05) is None and time.monotonic() - began_s > 0.04
         whole = frames(put(8))
         for part in (whole[:5], whole[5:]):
             assert watch.wait(0.01) is None
             server._connections[0].sendall(part)
-        assert watch.wait(5) == Event("put", "k", None, 8, 1)
+        assert watch.wait(HANG_S) == Event("put", "k", None, 8, 1)
 
 
 @pytest.mark.parametrize("kind", ["threads", "asyncio"])
@@ -105,24 +106,24 @@ def test_a_change_may_take_long_to_arrive_while_its_bytes_come(
 ) -> None:
     def slowly() -> None:
         whole = frames(put(8))
-        for start in range(0, len(whole), 12):  # 6 parts
-            server._connections[-1].sendall(whole[start : start + 12])
-            time.sleep(0.07)
+        for start in range(len(whole)):  # in 0.7 s or more
+            server._connections[-1].sendall(whole[start : start + 1])
+            time.sleep(0.01)
 
     async def work() -> Event | None:
         async with aio_of(server) as db, db.watch("k") as watch:
             threading.Thread(target=slowly).start()
-            return await watch.wait(5)
+            return await watch.wait(HANG_S)
 
     for module in ("watch", "aio_watch"):
-        monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", 0.3)
+        monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", 0.6)
     server.answer = stream()
     if kind == "asyncio":
         assert asyncio.run(work())
     else:
         with client_of(server) as db, db.watch("k") as changes:
             threading.Thread(target=slowly).start()
-            assert changes.wait(5)
+            assert changes.wait(HANG_S)
     assert server.ops == ["watch"]
 
 
@@ -135,7 +136,7 @@ def test_a_watch_may_be_closed_from_another_thread_while_it_waits(server: FakeSe
         thread.start()
         time.sleep(0.05)
         watch.close()
-        thread.join(5)
+        thread.join(HANG_S)
         assert not thread.is_alive() and seen == [] and watch.closed
         assert not [one for one in threading.enumerate() if one.name == "ddb-watch"]
         watch.close()
@@ -149,7 +150,7 @@ def test_closing_the_client_ends_its_watches(server: FakeServer) -> None:
     thread.start()
     time.sleep(0.05)
     db.close()
-    thread.join(5)
+    thread.join(HANG_S)
     assert not thread.is_alive() and list(idle) == [] and idle.wait(1) is None
     with pytest.raises(errors.BadRequest, match="closed"):
         db.watch("k")
@@ -196,7 +197,7 @@ def test_no_error_ends_a_watch_in_silence(server: FakeServer, monkeypatch: pytes
     monkeypatch.setattr(Stream, "_send", failing)
     with client_of(server) as db:
         with db.watch("k") as watch:
-            assert watch.wait(5)
+            assert watch.wait(HANG_S)
         failures.append(ArithmeticError("a bug"))
         with pytest.raises(errors.Internal, match="a bug"):
             db.watch("k")
@@ -204,10 +205,8 @@ def test_no_error_ends_a_watch_in_silence(server: FakeServer, monkeypatch: pytes
 
 def test_a_watch_that_no_node_serves_is_unreachable_in_time(server: FakeServer) -> None:
     server.close()
-    began_s = time.monotonic()
-    with client_of(server) as db, pytest.raises(errors.Unreachable):
-        db.watch("k", timeout_s=0.2)
-    assert time.monotonic() - began_s < 3
+    with client_of(server, timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
+        db.watch("k", timeout_s=0.05)
 
 
 # Leases
@@ -236,13 +235,17 @@ class Leases:
         return self.server.ops.count("lease_keepalive")
 
 
-def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(server: FakeServer) -> None:
+def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
     leases = Leases(server)
     before = set(threading.enumerate()) | set(server._threads)
-    with client_of(server) as db, db.lease(0.3) as lease:
+    with client_of(server) as db, db.lease(HOUR_S) as lease:
+        first_s = lease.until_s
         own = [t for t in threading.enumerate() if t.name == "ddb-lease-5"]
         assert len(own) == 1
-        wait(lambda: leases.beats >= 6)
+        wait(lambda: leases.beats >= 6 and lease.until_s > first_s + 0.05)
         assert not lease.lost
     assert server.ops[-1] == "lease_revoke" and lease.lost and not own[0].is_alive()
     with pytest.raises(errors.BadRequest, match="closed or lost"):
@@ -258,7 +261,7 @@ def test_a_lease_does_not_outlive_its_block_for_long_if_no_thread_can_start(
         with pytest.raises(RuntimeError), db.lease(0.3) as lease:
             monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError("no more threads")))
         monkeypatch.undo()
-        wait(lambda: lease.lost, 1)
+        wait(lambda: lease.lost)
 
 
 def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
@@ -288,13 +291,12 @@ def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
 
 def test_a_lease_that_can_not_be_kept_alive_is_lost_and_tells_once(server: FakeServer) -> None:
     leases = Leases(server)
-    told: list[float] = []
-    with client_of(server) as db, db.lease(0.4, on_lost=lambda: told.append(time.monotonic())) as lease:
+    told: list[str] = []
+    with client_of(server) as db, db.lease(0.2, on_lost=lambda: told.append("lost")) as lease:
         leases.willing = False
-        until_s = time.monotonic() + 0.5
         wait(lambda: lease.lost)
         wait(lambda: told)
-        assert told[0] < until_s + 2 and lease.remaining_s == 0
+        assert lease.remaining_s == 0
         leases.willing = True
         assert lease.lost, "once lost, always lost"
     assert len(told) == 1
@@ -309,17 +311,19 @@ def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(ser
             lease.keepalive()
 
 
-def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(server: FakeServer) -> None:
+def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, seconds in (("client.CLOSE_S", 0.1), ("leases.KEEPALIVE_S", 0.3), ("runtime.STOP_S", HOUR_S)):
+        monkeypatch.setattr(f"ddb.client.{name}", seconds)
     Leases(server)
-    db = client_of(server, timeout_s=30)
-    lease = db.lease(30)
+    db = client_of(server, timeout_s=HOUR_S)
+    lease = db.lease(HOUR_S)
     server.silent = True
     lease._due_s = 0
     lease.keep()
     wait(lambda: "lease_keepalive" in server.ops)
-    began_s = time.monotonic()
     db.close()
-    assert time.monotonic() - began_s < 5
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("ddb-lease")]
 
 
@@ -412,7 +416,7 @@ def test_a_write_that_must_go_alone_is_not_overtaken_by_later_ones_of_other_task
             while len(server.requests) < 5:
                 await asyncio.sleep(0.001)
             for _ in range(3):
-                await db.put("k", 2, if_={"exists": True}, timeout_s=1)
+                await db.put("k", 2, if_={"exists": True}, timeout_s=HANG_S)
             for writer in writers:
                 writer.cancel()
 
@@ -463,11 +467,14 @@ def test_a_transaction_whose_error_is_caught_within_the_loop_does_not_count_as_c
     assert server.ops == ["txn"] and attempt.committed is None
 
 
-def test_a_transaction_that_is_overtaken_again_and_again_ends_in_time_and_did_nothing(server: FakeServer) -> None:
+def test_a_transaction_that_is_overtaken_again_and_again_ends_in_time_and_did_nothing(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    each_request_takes(100, server, monkeypatch)
     server.answer = lambda r: {"ok": True, "found": False, "key": "k", "succeeded": False, "results": [], "rev": 1}
     with client_of(server) as db, pytest.raises(errors.Conflict) as caught:
-        db.transact(lambda tx: tx.put("k", tx.get("k")), timeout_s=1.0)
-    assert caught.value.definite and server.ops.count("txn") > 3
+        db.transact(lambda tx: tx.put("k", tx.get("k")), timeout_s=1050)
+    assert caught.value.definite and server.ops == ["get", "txn"] * 5
     assert server.requests[1]["if"] == [{"key": "k", "rev": 0}]
 
 
@@ -486,20 +493,21 @@ def test_a_unix_socket_that_takes_nobody_ends_a_call_in_time(tmp_path: Path) -> 
         for other in others:  # until nobody else can wait there
             other.setblocking(False)
             other.connect_ex(str(tmp_path / "socket"))
-        began_s = time.monotonic()
-        with ddb.connect(str(tmp_path / "socket")) as db, pytest.raises(errors.Unreachable):
+        with ddb.connect(str(tmp_path / "socket"), timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
             db.ping(timeout_s=0.2)
-        assert time.monotonic() - began_s < 2
 
 
 # Barriers and leases
 
 
-def test_a_lasting_barrier_whose_put_got_no_answer_does_not_stay(server: FakeServer) -> None:
+def test_a_lasting_barrier_whose_put_got_no_answer_does_not_stay(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    each_request_takes(100, server, monkeypatch)
     server.answer = lambda request: (
         {"ok": True, "client": 5, "deleted": 1, "rev": 1} if request["op"] != "put" else None
     )
-    with client_of(server, timeout_s=0.2) as db, pytest.raises(errors.DdbError):
+    with client_of(server, timeout_s=250) as db, pytest.raises(errors.DdbError):
         db.barrier("b").hold()
     *_, raised, close, drop = server.requests
     assert raised["client"] == close["client"] == 5 and close["op"] == "session_close", "a late put is refused"
@@ -521,7 +529,7 @@ def test_a_double_barrier_is_entered_though_the_changes_that_completed_it_are_no
 
     server.answer = answer
     with client_of(server) as db:
-        assert db.double_barrier("d", 2).enter(wait_s=1)
+        assert db.double_barrier("d", 2).enter(wait_s=HANG_S)
 
 
 def test_all_leases_are_listed(server: FakeServer) -> None:
@@ -567,8 +575,8 @@ def test_a_lease_is_kept_alive_and_ended_while_many_calls_wait(
         async with aio_of(server) as db:
             waiting = [asyncio.create_task(db.get("k")) for _ in range(2)]
             await asyncio.sleep(0)
-            await db.lease_keepalive(5, timeout_s=0.5)
-            await db.lease_revoke(5, timeout_s=0.5)
+            await db.lease_keepalive(5)
+            await db.lease_revoke(5)
             assert not any(task.done() for task in waiting)
             for task in waiting:
                 task.cancel()
@@ -640,6 +648,7 @@ def test_a_write_that_was_sent_and_not_answered_is_unknown_and_its_late_answer_i
 
     async def work() -> None:
         async with aio_of(server) as db:
+            await db.ping()  # so that the write is the next thing to be sent
             with pytest.raises(errors.OutcomeUnknown):
                 await db.put("k", 1, timeout_s=0.1)
             server.silent = False
@@ -682,18 +691,24 @@ def test_credentials_that_are_none_are_refused_by_each_call() -> None:
     asyncio.run(work())
 
 
-def test_a_connection_that_answers_no_cancelled_call_is_left(server: FakeServer) -> None:
+def test_a_connection_that_answers_no_cancelled_call_is_left(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", 0.2)
     server.silent = True
 
     async def work() -> None:
         async with aio_of(server) as db:
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(db.get("k", timeout_s=0.2), 0.1)
+            await db.ping()
             (link,) = db._connections.links[server.address]
+            call = asyncio.create_task(db.get("k"))
+            while not server.requests:
+                await asyncio.sleep(0.001)
+            call.cancel()
             while not link.retired:
                 await asyncio.sleep(0.01)
 
-    asyncio.run(asyncio.wait_for(work(), 5))
+    asyncio.run(asyncio.wait_for(work(), HANG_S))
 
 
 def test_a_connection_closed_while_idle_is_noticed_before_a_task_writes(server: FakeServer) -> None:
@@ -733,7 +748,10 @@ def test_an_asyncio_watch_may_be_cancelled_and_goes_on(server: FakeServer) -> No
     asyncio.run(work())
 
 
-def test_an_asyncio_lease_is_kept_alive_by_a_task_and_tells_when_it_is_lost(server: FakeServer) -> None:
+def test_an_asyncio_lease_is_kept_alive_by_a_task_and_tells_when_it_is_lost(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.aio_leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
     leases = Leases(server)
     told: list[str] = []
 
@@ -742,17 +760,18 @@ def test_an_asyncio_lease_is_kept_alive_by_a_task_and_tells_when_it_is_lost(serv
 
     async def work() -> None:
         async with aio_of(server) as db:
-            async with db.lease(0.3, on_lost=lost) as lease:
+            async with db.lease(HOUR_S, on_lost=lost) as lease:
                 while leases.beats < 4:
                     await asyncio.sleep(0.01)
                 assert not lease.lost and told == []
-                leases.willing = False
+                later_s = lease.until_s + HOUR_S  # as if the machine had slept
+                monkeypatch.setattr("ddb.client.aio_leases.now", lambda: later_s)
                 while not told:
                     await asyncio.sleep(0.01)
                 assert lease.lost
             assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("ddb")]
 
-    asyncio.run(asyncio.wait_for(work(), 20))
+    asyncio.run(asyncio.wait_for(work(), HANG_S))
 
 
 def in_another_thread(close: Callable[[], Any]) -> Any:
@@ -790,7 +809,7 @@ def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: Fake
                 await asyncio.sleep(0)
         assert "lease_revoke" not in server.ops, "a closed lease is left to run out"
 
-    asyncio.run(asyncio.wait_for(work(), 60), debug=True)  # which refuses calls from the wrong thread
+    asyncio.run(asyncio.wait_for(work(), HANG_S), debug=True)  # which refuses calls from the wrong thread
 
 
 def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) -> None:

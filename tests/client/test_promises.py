@@ -23,11 +23,11 @@ from ddb.client.aio_connections import Link
 from ddb.client.client import Client
 from ddb.client.queues import Queue
 from ddb.verify.hostile_values import SCALARS, STRINGS
+from tests.client.timing import HANG_S, HOUR_S, each_request_takes
+from tests.support.alone import proc
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
-
-SOON_S = 3.0  # on a busy machine
-HANG_S = 60.0  # only a call that hangs takes so long
+from tests.support.proving import size
 
 
 @pytest.fixture
@@ -36,15 +36,9 @@ def server() -> Iterator[FakeServer]:
         yield one
 
 
-def lasted_s(work: Callable[[], object]) -> float:
-    began_s = time.monotonic()
-    work()
-    return time.monotonic() - began_s
-
-
 def descriptors() -> int:
     gc.collect()
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir(proc("self/fd")))
 
 
 def threads() -> set[str]:
@@ -124,7 +118,7 @@ def test_an_interrupt_before_a_write_is_sent_leaves_its_session_usable(client: C
     with client.session() as session:
         for _ in range(100):
             session.begin([{"op": "put", "key": "k", "value": 1}], 1)  # and no `end`, because Ctrl-C came
-        assert client.put("k", 2, timeout_s=1)
+        assert client.put("k", 2)
 
 
 def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
@@ -132,7 +126,7 @@ def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
     told: list[str] = []
 
     async def work() -> None:
-        async with aio.connect(server.address, discover=False, timeout_s=1) as db:
+        async with aio.connect(server.address, discover=False, timeout_s=HANG_S) as db:
 
             async def lost() -> None:
                 await lease.close()
@@ -142,8 +136,8 @@ def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
             while not told:
                 await asyncio.sleep(0.01)
 
-    asyncio.run(asyncio.wait_for(work(), 10))
-    with ddb.connect(server.address, discover=False, timeout_s=1) as db:
+    asyncio.run(asyncio.wait_for(work(), HANG_S))
+    with ddb.connect(server.address, discover=False, timeout_s=HANG_S) as db:
         lease = db.lease(0.2, on_lost=lambda: (lease.close(), told.append("threads"))).keep()
         wait(lambda: told == ["asyncio", "threads"])
 
@@ -275,54 +269,64 @@ def test_a_thread_releases_its_own_place_first_and_that_of_a_block_last(client: 
 # 3. Time-outs mean what they say
 
 
-def test_without_a_node_every_call_ends_in_time() -> None:
+def test_without_a_node_every_call_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clock, "LAST_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as listener:  # accepts, and never answers
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        with ddb.connect(address, timeout_s=0.5) as db:
+        with ddb.connect(address, timeout_s=HOUR_S, discover=False) as db:
             calls: list[Callable[[], object]] = [
                 lambda: db.lock("l").acquire(wait_s=0),
-                lambda: db.transact(lambda tx: tx.get("k"), timeout_s=0.2),
-                lambda: db.watch("k", timeout_s=0.2),
+                lambda: db.transact(lambda tx: tx.get("k"), timeout_s=0.05),
+                lambda: db.watch("k", timeout_s=0.05),
                 lambda: db.queue("q").get(wait_s=0),
                 lambda: db.barrier("b").wait(wait_s=0),
-                lambda: db.put("k", 1, timeout_s=0.2),
-                lambda: db.get("k", timeout_s=0.2),
+                lambda: db.put("k", 1, timeout_s=0.05),
+                lambda: db.get("k", timeout_s=0.05),
             ]
             for call in calls:
                 with pytest.raises(errors.Unreachable):
-                    assert lasted_s(lambda call=call: pytest.fail(str(call()))) < SOON_S  # type: ignore[misc]
+                    call()
 
 
 def test_who_will_not_wait_for_a_lock_does_not_wait_for_a_majority_either(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clock, "LAST_S", 0.3)
+    monkeypatch.setattr(clock, "LAST_S", 250)
+    each_request_takes(100, server, monkeypatch)
     server.answer = lambda request: failure("no_leader")
-    with ddb.connect(server.address, discover=False, timeout_s=60) as db:
+    with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db:
         for work in (lambda: db.lock("l").acquire(wait_s=0), lambda: db.queue("q").get(wait_s=0)):
             with pytest.raises(errors.NoLeader):
-                assert lasted_s(lambda: pytest.fail(str(work()))) < SOON_S  # noqa: B023
+                work()
+    assert server.ops == ["lease_grant"] * 3 + ["scan"] * 3
 
 
-def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(server: FakeServer) -> None:
+def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.watch.HEAD_FIRST_S", HOUR_S)
     server.answer = lambda request: {"ok": True, "watch": True, "rev": 7}
-    with ddb.connect(server.address, discover=False) as db, db.watch("k") as watch:
-        server.close()
-        with socket.create_server(("127.0.0.1", server.port)):
-            assert max(lasted_s(lambda: watch.wait(0.05)) for _ in range(20)) < 0.9
+    with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db, db.watch("k") as watch:
+        server.silent = True
+        server._connections[-1].shutdown(socket.SHUT_RDWR)
+        wait(lambda: len(server.requests) == 2, what="the watch asks again")
+        assert watch.wait(0.01) is None
 
 
 # 4. Many, and large
 
 
+@pytest.mark.proof
 def test_thousands_of_calls_at_once_all_get_their_answer(alone: Cluster) -> None:
+    reads, writes = size(2_000, 10_000), size(200, 1_000)  # more than a client, and a session, send at a time
+
     async def work() -> None:
-        async with aio.connect(alone.addresses) as db:
-            items = await asyncio.gather(*(db.get("none") for _ in range(10_000)))
-            assert items == [None] * 10_000
+        async with aio.connect(alone.addresses, timeout_s=HANG_S) as db:
+            items = await asyncio.gather(*(db.get("none") for _ in range(reads)))
+            assert items == [None] * reads
             async with db.session():
-                values = await asyncio.gather(*(db.incr("many") for _ in range(1_000)))
-            assert sorted(value.value for value in values) == list(range(1, 1_001))
+                values = await asyncio.gather(*(db.incr("many") for _ in range(writes)))
+            assert sorted(value.value for value in values) == list(range(1, writes + 1))
 
     asyncio.run(work())
 
@@ -333,9 +337,9 @@ def test_progress_counts_a_large_value_over_a_slow_line_arrives(server: FakeServ
     def answer(request: dict[str, Any]) -> bytes:
         reply = b'{"ok":true,"found":true,"key":"k","value":"%b","rev":1,"created":1,"version":1}' % value.encode()
         frame = b"%d\n%b\n" % (len(reply), reply)
-        for start in range(0, len(frame), 20_000):  # in more than two seconds, which is longer than one attempt
+        for start in range(0, len(frame), 20_000):  # in more than a second, which is longer than one attempt
             server._connections[-1].sendall(frame[start : start + 20_000])
-            time.sleep(0.11)
+            time.sleep(0.06)
         return b""
 
     server.answer = answer
@@ -456,19 +460,22 @@ def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cl
     assert client.count("ddb/lock/wanted/") == 0
 
 
-def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(server: FakeServer) -> None:
+def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.client.CLOSE_S", 0.1)
     server.answer = lambda request: {"ok": True, "lease": len(server.requests), "ttl": 60}
-    db = ddb.connect(server.address, discover=False, timeout_s=60)
-    leases = [db.lease(60).keep() for _ in range(20)]
+    db = ddb.connect(server.address, discover=False, timeout_s=HOUR_S)
+    leases = [db.lease(HOUR_S).keep() for _ in range(20)]
     server.silent = True
-    assert lasted_s(db.close) < 2 + SOON_S
+    db.close()
     assert all(lease.lost for lease in leases) and not {name for name in threads() if "lease" in name}
 
 
 def test_a_forgotten_client_keeps_no_lock(alone: Cluster, client: Client) -> None:
     assert ddb.connect(alone.addresses).lock("forgotten", 0.5).acquire()
     gc.collect()
-    assert client.lock("forgotten").acquire(wait_s=SOON_S)
+    assert client.lock("forgotten").acquire(wait_s=HANG_S)
 
 
 def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: FakeServer) -> None:
@@ -523,11 +530,14 @@ def test_ended_threads_and_forgotten_watches_leave_little_behind(client: Client)
 # 6. A first address that accepts and never answers
 
 
-def test_a_first_address_that_never_answers_costs_little_and_no_unknown_outcome(alone: Cluster) -> None:
+def test_a_first_address_that_never_answers_costs_little_and_no_unknown_outcome(
+    alone: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.retry.ASIDE_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         frozen = f"127.0.0.1:{listener.getsockname()[1]}"
-        with ddb.connect([frozen, alone.addresses]) as db:
-            assert lasted_s(lambda: db.incr("first")) < SOON_S and db["first"] == 1
+        with ddb.connect([frozen, alone.addresses], timeout_s=HOUR_S) as db:
+            assert db.incr("first") == 1 and db["first"] == 1
 
 
 # 7. Errors

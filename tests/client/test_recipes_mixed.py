@@ -24,7 +24,7 @@ from ddb.state import kv
 from ddb.verify.hostile_values import STRINGS
 from tests.state.test_kv import Database
 from tests.support import virtual_time
-from tests.support.proving import examples
+from tests.support.proving import examples, size
 
 SEEDS = st.integers(0, 10_000)
 
@@ -161,7 +161,7 @@ def play(cluster: Callable[[], Cluster], game: Callable[[Cluster], Coroutine[Any
     trouble=st.sampled_from([0, 0.3]),
     shared=st.booleans(),
 )
-@examples(320)
+@examples(size(100, 320))
 def test_no_more_than_the_limit_hold_at_a_time_and_tokens_grow(
     seed: int, count: int, limit: int, trouble: float, shared: bool
 ) -> None:
@@ -185,7 +185,7 @@ def test_no_more_than_the_limit_hold_at_a_time_and_tokens_grow(
 
 
 @given(seed=SEEDS, readers=st.integers(0, 5), writers=st.integers(0, 4))
-@examples(240)
+@examples(size(100, 240))
 def test_a_write_lock_excludes_everybody_and_a_read_lock_only_writers(seed: int, readers: int, writers: int) -> None:
     async def game(cluster: Cluster) -> None:
         db, reading, writing, most = cluster.client(), 0, 0, 0
@@ -355,6 +355,27 @@ def test_a_block_that_lost_its_lock_and_got_it_anew_gives_it_back() -> None:
     play(lambda: Cluster(1), game)
 
 
+def test_a_lock_is_kept_alive_and_lost_in_the_moment_in_which_the_cluster_may_end_its_lease() -> None:
+    async def game(cluster: Cluster) -> None:
+        db, now, told = cluster.client(), asyncio.get_running_loop().time, []
+        lock = db.lock("l", 3, on_lost=lambda: told.append(now()))
+        assert await lock.acquire()
+        await asyncio.sleep(30.5)
+        assert lock.held
+
+        async def unanswered(request: Any, at: Any, timeout_s: float, repeat: bool) -> None:
+            await asyncio.sleep(timeout_s)
+            raise errors.Unreachable("No server answered.")
+
+        with mock.patch.object(db._connections, "call", unanswered):
+            until_s = lock.lease.until_s
+            assert now() < until_s <= now() + 3
+            await asyncio.sleep(30)
+        assert told == [pytest.approx(until_s)] and lock.lost
+
+    play(lambda: Cluster(1), game)
+
+
 def test_a_block_and_on_lost_may_both_ask_for_the_lost_lock_and_one_gets_it() -> None:
     async def game(cluster: Cluster) -> None:
         got = []
@@ -492,7 +513,7 @@ def test_a_barrier_that_tasks_share_falls_when_the_last_one_has_left() -> None:
 
 
 @given(seed=SEEDS, rounds=st.integers(1, 3), count=st.integers(1, 5), shared=st.booleans())
-@examples(240)
+@examples(size(100, 240))
 def test_a_double_barrier_lets_all_in_together_and_out_together_round_after_round(
     seed: int, rounds: int, count: int, shared: bool
 ) -> None:
@@ -527,7 +548,7 @@ def test_the_last_participant_of_a_double_barrier_enters_without_waiting() -> No
 
 
 @given(seed=SEEDS, items=st.integers(1, 12), consumers=st.integers(1, 5), trouble=st.sampled_from([0, 0.3]))
-@examples(320)
+@examples(size(100, 320))
 def test_each_item_of_a_queue_is_got_by_one_consumer_also_if_they_are_impatient(
     seed: int, items: int, consumers: int, trouble: float
 ) -> None:
@@ -582,7 +603,7 @@ def test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_comes(
 
 
 @given(seed=SEEDS, items=st.integers(1, 8), workers=st.integers(1, 4), deaths=st.integers(0, 4))
-@examples(320)
+@examples(size(100, 320))
 def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_it(
     seed: int, items: int, workers: int, deaths: int
 ) -> None:

@@ -23,7 +23,7 @@ from ddb.client.retry import Exchange, Failed, Sleep, Steps
 from ddb.client.servers import Knowledge
 from ddb.service import TIMEOUT_MAX_S
 from tests.support.processes import REPOSITORY
-from tests.support.proving import examples
+from tests.support.proving import examples, size
 
 A, B, C, REGISTRY = "a:1", "b:2", "c:3", "registry:9"
 REFUSED = Failed("connection refused", sent=False, connected=False)
@@ -729,6 +729,7 @@ for seed in range(20):
 """
 
 
+@pytest.mark.proof
 def test_the_same_seed_makes_the_same_steps_in_every_process() -> None:
     traces = {
         subprocess.run(
@@ -738,6 +739,6 @@ def test_the_same_seed_makes_the_same_steps_in_every_process() -> None:
             capture_output=True,
             check=True,
         ).stdout
-        for seed in ("0", "1", "2")
+        for seed in size("01", "012")
     }
     assert len(traces) == 1 and traces.pop().count(b"Sleep(") >= 40

@@ -15,6 +15,12 @@ PROGRAM = """
 import asyncio
 import ddb
 from ddb import aio
+from ddb.client import Client, Conditions, Lock, State, connect
+
+
+def administer(db: Client, condition: Conditions) -> tuple[State, Lock, int]:
+    connect("127.0.0.1:8050").queue("q").close()
+    return db.state, db.lock("printer"), db.snapshot() + db.member_remove("n4") + len(db.log(1, 5))
 
 
 def main() -> int:
@@ -59,7 +65,11 @@ async def work() -> None:
             async for event in watch:
                 print(event.key)
         lease = await db.lease(3)
+        lease.close()
+        await lease.close()
+        await asyncio.create_task(watch.close())
         await lease.revoke()
+        keys: list[str] = [key async for key in db]
 
 
 asyncio.run(work())

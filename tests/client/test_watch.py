@@ -21,7 +21,7 @@ from ddb.client.results import Event
 from ddb.client.retry import Failed
 from ddb.client.servers import Knowledge
 from tests.support import virtual_time
-from tests.support.proving import examples
+from tests.support.proving import examples, size
 
 A, B, C = "a:1", "b:2", "c:3"
 Message = dict[str, Any]
@@ -133,7 +133,7 @@ def refusal(code: str, **fields: Any) -> Message:
     seed=st.integers(0, 10_000),
     start=st.sampled_from([None, 2, 4]),
 )
-@examples(400)
+@examples(size(200, 400))
 def test_each_change_is_told_once_and_in_order_wherever_the_connections_break(
     sizes: list[int], seed: int, start: int | None
 ) -> None:
