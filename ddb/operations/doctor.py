@@ -162,7 +162,7 @@ def _space(members: Sequence[Member]) -> Iterator[str]:
 
 
 def _backup(members: Sequence[Member]) -> Iterator[str]:
-    last_s = max(((member.status["backup"] or {"at": 0})["at"] / 1000 for member in members), default=0.0)
+    last_s = max(((member.status.get("backup") or {"at": 0})["at"] / 1000 for member in members), default=0.0)
     age_s = time.time() - last_s
     if not last_s:
         yield "The members that answer know of no backup. Make one each day with `ddb backup`."

@@ -132,6 +132,7 @@ def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callabl
         n1.kill()
         replace(None, n1)
         refuses(n1, n3)
+        assert "runs ddb 4.0.0" in ddb(n1.address, "doctor").stdout
         load.wait_for(5, time.monotonic(), 30)  # the old majority goes on
 
         n2.kill()
