@@ -22,7 +22,7 @@ import re
 import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 from pathlib import Path
@@ -51,9 +51,10 @@ log = logging.getLogger(__name__)
 
 WORK: Final = "migration-from-4.0.0"
 OLD: Final = "set-aside-4.0.0"
-WHY: Final = "These are the files that ddb 4.0.0 left. They were migrated, and nothing reads them any more.\n"
+WHY: Final = "These files of ddb 4.0.0 were migrated. Only 4.0.0 needs them, if you go back to it.\n"
 IDENTITY_FIELDS: Final = frozenset({"id", "cluster", "founding", "born", "members"})
 ROWS_AT_ONCE: Final = 64  # in memory, with values that may be large
+UNCERTAIN_SHOWN: Final = 20
 GROUP_BYTES: Final = 4 << 20  # of the new log, for one fdatasync
 
 
@@ -74,7 +75,8 @@ def migrate(directory: Path, disk: Disk | None = None) -> None:
         raise StartupError(
             f"{error.message} So the data of ddb 4.0.0 in {directory} was not migrated, and is as it was. If the other "
             "members have a majority without this node, move the whole directory away, and start the node again: it "
-            "joins as a new member. If not, start 4.0.0 once with --repair, which gives up what is damaged."
+            "joins as a new member. If not, run `ddb recover` on the data of another member. If there is no other one, "
+            "start 4.0.0 once with --repair, which gives up what is damaged."
         ) from error
     except (OSError, ReadOnly) as error:
         origin = error.__cause__ if isinstance(error, ReadOnly) else error
@@ -278,12 +280,19 @@ def _with_same_effects(batches: list[Batch], snapshot: Path, disk: Disk) -> tupl
     """`batches` as entries that do today what they did in 4.0.0, and the states that they lead to from `snapshot`.
 
     Most logs stay as they are. But today's state machine has more limits, and would refuse some writes that 4.0.0
-    acknowledged. It also words some errors differently, which sessions keep. In a log with such an entry, each command
-    whose effect depends on the data is replaced by its outcome.
+    acknowledged. It words some errors differently, which sessions keep. And it does not misread strings. In a log with
+    such an entry, each command whose effect depends on the data is replaced by its outcome.
     """
     with _open(snapshot, disk) as store:
         machine = _OldStateMachine(store)
         states = _replay(machine, batches)
+    if machine.uncertain:
+        log.warning(
+            "Conditions compared strings that 4.0.0 misread if it had restarted. They are decided correctly now, "
+            "which may not be what 4.0.0 answered. Check the keys and revisions (%d in all): %s",
+            len(machine.uncertain),
+            ", ".join(f"{key!r} at {rev}" for rev, key in islice(machine.uncertain.items(), UNCERTAIN_SHOWN)),
+        )
     with _open(snapshot, disk) as store:
         if _replay(StateMachine(store, store.meta.applied), batches) == states:
             return batches, states
@@ -317,18 +326,26 @@ def _open(snapshot: Path, disk: Disk) -> Store:
 
 class _OldStateMachine(StateMachine):
     """Applies entries by the rules of 4.0.0, where those were different. `outcomes` has, by revision, what each command
-    did whose effect depends on the data."""
+    did whose effect depends on the data. `uncertain` has the keys of conditions that 4.0.0 may have decided wrongly."""
 
     def __init__(self, table: Store) -> None:
         super().__init__(table, table.meta.applied)
         self.outcomes: dict[int, Command] = {}
+        self.uncertain: dict[int, str] = {}
         self._replied_bytes = 0  # by the long replies to this batch
+        self._rev = 0  # of the entry that is being applied
+        self._term = 0
+        self._term_began = 0  # at this revision; no leader restarts within its term
 
     def apply_batch(self, batch: Batch) -> list[bytes]:
         self._replied_bytes = 0
+        if batch.term != self._term:
+            self._term = batch.term
+            self._term_began = batch.first
         return super().apply_batch(batch)
 
     def _apply(self, rev: int, command: Command) -> bytes:
+        self._rev = rev
         before = len(self._changes)
         reply = super()._apply(rev, command)
         if command[0] in ("put", "delete", "incr", "txn"):
@@ -353,7 +370,21 @@ class _OldStateMachine(StateMachine):
 
     def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
         """Conditions compared any number of bytes."""
-        return all(kv.holds(self.table, condition, kv._Values()) for condition in conditions)
+        return all(kv.holds(self.table, self._as_meant(condition), kv._Values()) for condition in conditions)
+
+    def _as_meant(self, condition: dict[str, Any]) -> dict[str, Any]:
+        """A client may have read a damaged string (see `_Strings`) and made it the condition of a write, which 4.0.0
+        then acknowledged. So the damaged form of a string stands for the string."""
+        row = self.table.row(condition["key"]) if "value" in condition else None
+        if row is None or not _has_escapes(row[0]):
+            return condition
+        text = wire.decode_trusted(row[0])
+        with suppress(BadRequest):
+            if condition["value"] == wire.decode_trusted(b'"%b"' % text.encode()):
+                return {**condition, "value": text}
+        if row[1] < self._term_began and (condition["value"] == text or condition["op"] in ("<", ">")):
+            self.uncertain[self._rev] = condition["key"]
+        return condition
 
     def _incr(self, rev: int, command: Command) -> bytes:
         """A counter had any number of digits, and the error showed the key as Python does."""
@@ -384,6 +415,9 @@ class _OldStateMachine(StateMachine):
 # ---------------------------------------------------------------- the snapshot
 
 
+_ESCAPED: Final = re.compile(rb'[\x00-\x1f"\\]')
+
+
 class _Strings:
     r"""Mends the strings that 4.0.0 damaged. When it replayed its log after a restart, it put quotes around a string
     and escaped nothing. A later checkpoint saved that.
@@ -391,8 +425,6 @@ class _Strings:
     Most of these values are no JSON that ddb writes, which gives them away. But `"C:\temp\new"` is, with a tab and a
     line feed. Only the entry that wrote it can tell, if the log still has that.
     """
-
-    _NEEDS_ESCAPE: Final = re.compile(rb'[\x00-\x1f"\\]')
 
     def __init__(self, batches: list[Batch]) -> None:
         self._written: dict[tuple[int, str], bytes] = {}  # the strings that the log has, by revision and key
@@ -406,11 +438,16 @@ class _Strings:
 
     def row(self, key: str, value: bytes, rev: int, created: int, version: int) -> Row:
         """The row with these fields, and with the value that was meant."""
-        if value.startswith(b'"') and self._NEEDS_ESCAPE.search(value, 1, len(value) - 1):
+        if _has_escapes(value):
             text = value[1:-1]
             if text == self._written.get((rev, key)) or not _is_own_json(value):
                 value = wire.encode_string(text.decode())
         return value, rev, created, version, checksum(key, value, rev, created, version)
+
+
+def _has_escapes(value: bytes) -> bool:
+    """Whether `value` is a string with characters that JSON escapes. 4.0.0 damaged no other."""
+    return value.startswith(b'"') and _ESCAPED.search(value, 1, len(value) - 1) is not None
 
 
 def _is_own_json(value: bytes) -> bool:

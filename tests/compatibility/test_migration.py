@@ -321,6 +321,28 @@ def test_strings_that_4_0_0_damaged_after_a_restart_are_mended(old: NodeServer) 
     assert [answer(old, question) for question in questions] == right
 
 
+def test_writes_on_the_condition_of_a_misread_string_stay_done_and_doubtful_ones_are_named(old: NodeServer) -> None:
+    def put(key: str, **condition: Any) -> dict[str, Any]:
+        return ask(old, op="put", key=key, value=1, **{"if": {"key": "path", **condition}})
+
+    path = "C:\\temp\\new"
+    start(old, "4.0.0")
+    ask(old, op="put", key="path", value=path)
+    assert put("before the restart", value=path)["applied"]
+    start(old, "4.0.0")
+    misread = ask(old, op="get", key="path")["value"]
+    assert put("equal", value=misread)["applied"]
+    assert not put("unequal", value=misread, op="!=")["applied"]
+    assert not put("another value", value="D:")["applied"]
+    assert not put("doubtful", value=path)["applied"]
+    doubtful = old.status()["log"]["last"]
+
+    start(old, None)
+    items = {item["key"]: item["value"] for item in ask(old, op="scan")["items"]}
+    assert items == {"path": path, "before the restart": 1, "equal": 1, "doubtful": 1}
+    assert f"(1 in all): 'path' at {doubtful}\n" in old.log
+
+
 def test_broken_json_is_mended_also_without_the_log_and_ambiguous_history_is_dropped(old: NodeServer) -> None:
     start(old, "4.0.0")
     values = {"quotes": 'say "hi"', "lines": 'a\n7 0 "b"', "plain": "plain"}
