@@ -63,7 +63,7 @@ def place(client: Client, scripts: Path, tmp_path: Path) -> tuple[Path, dict[str
     (programs / "ddb").chmod(0o755)
     path = f"{programs}:{os.environ['PATH']}"
     settings = {"PATH": path, "DDB_SERVER": client.servers[0], "HOME": str(tmp_path), "LC_ALL": "C.UTF-8"}
-    return files, environment(SCRIPTS=str(scripts), **settings)
+    return files, environment(SCRIPTS=str(scripts), SHELL="/bin/sh", **settings)  # tmux runs its command with SHELL
 
 
 def in_bash(place: tuple[Path, dict[str, str]], *words: str) -> list[str]:

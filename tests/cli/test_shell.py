@@ -42,6 +42,7 @@ def in_terminal(client: Client, directory: Path, tmux: bool) -> Terminal:
     env = environment(
         DDB_SERVER=client.servers[0], XDG_STATE_HOME=str(directory / "state"), HOME=str(directory), LC_ALL="C.UTF-8"
     )
+    env["SHELL"] = "/bin/sh"  # tmux runs its command with that, and the user may have none
     return Terminal([sys.executable, "-m", "ddb", "shell"], directory, env, tmux)
 
 

@@ -106,7 +106,9 @@ def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 
 
-def test_one_command_runs_a_cluster_and_ctrl_c_stops_all_of_it(up: Callable[..., Up], tmp_path: Path) -> None:
+def test_one_command_runs_a_cluster_ctrl_c_stops_all_of_it_and_the_next_run_has_its_data(
+    up: Callable[..., Up], tmp_path: Path
+) -> None:
     directory = tmp_path / "ddb-data"
     directory.mkdir(0o755)
     running = up()
@@ -119,21 +121,13 @@ def test_one_command_runs_a_cluster_and_ctrl_c_stops_all_of_it(up: Callable[...,
     assert f"kill -9 {children['n1']} " in running.said
     with connect(running.addresses[2]) as db:
         db.put("city", "Oslo")
+        db.call({"op": "member_remove", "name": "n1"})
+    wait(lambda: f"remove {directory}/n1.\n" in running.said, what="it says how n1 can join again")
     assert running.stop() == 0
     assert all(gone(pid) for pid in children.values())
     assert "Stopped." in running.said and "Traceback" not in running.said
 
-
-def test_the_same_directory_again_has_the_same_data_also_without_that_of_a_removed_node(
-    up: Callable[..., Up], tmp_path: Path
-) -> None:
-    first = up()
-    with connect(first.addresses) as db:
-        db.put("city", "Oslo")
-        db.call({"op": "member_remove", "name": "n1"})
-    wait(lambda: f"remove {tmp_path}/ddb-data/n1.\n" in first.said, what="it says how n1 can join again")
-    assert first.stop(signal.SIGTERM) == 0
-    shutil.rmtree(tmp_path / "ddb-data" / "n1")
+    shutil.rmtree(directory / "n1")
     again = up()
     assert len(again.addresses) == 3
     with connect(again.addresses) as db:
@@ -144,7 +138,7 @@ def test_the_same_directory_again_has_the_same_data_also_without_that_of_a_remov
 def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when_it_is_killed_outright(
     up: Callable[..., Up],
 ) -> None:
-    up("--nodes", "1").stop()
+    assert up("--nodes", "1").stop(signal.SIGTERM) == 0
     running = up("--nodes", "2")
     children = running.children()
     assert len(running.addresses) == 2 and sorted(children) == ["n1", "n2", "registry"]
