@@ -14,7 +14,8 @@ import time
 READ_EVERY_S = 0.02
 
 _path = os.environ["DDB_TEST_CLOCK_FILE"]
-_monotonic, _time = time.monotonic, time.time
+_monotonic, _time, _clock_gettime = time.monotonic, time.time, time.clock_gettime
+_STEADY = (time.CLOCK_MONOTONIC, getattr(time, "CLOCK_BOOTTIME", None))  # ddb/clock.py reads one of them
 
 
 class Clocks:
@@ -60,5 +61,6 @@ class Clocks:
 _clocks = Clocks()
 time.monotonic = _clocks.monotonic
 time.monotonic_ns = lambda: int(_clocks.monotonic() * 1e9)
+time.clock_gettime = lambda clock: _clocks.monotonic() if clock in _STEADY else _clock_gettime(clock)
 time.time = _clocks.time
 time.time_ns = lambda: int(_clocks.time() * 1e9)
