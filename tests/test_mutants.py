@@ -19,6 +19,9 @@ from tests.mutants.planting import Mutant, Patch, Rotten, mutant, planted
 from tests.mutants.simulated import Found, recorded, search, simulate
 from tests.support.proving import few, size
 
+# A worker of pytest-xdist has a thread. The forked processes take none of its locks.
+pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+
 SEEDS_MORE = range(1, 31)  # where the code has changed, the bug may be found in other seeds than was recorded
 CLAIMED = [bug for bug in CATALOGUE if bug.claim]
 CLAIMS = sorted({bug.claim for bug in CLAIMED})

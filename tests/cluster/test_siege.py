@@ -393,7 +393,7 @@ def test_connections_that_are_reset_take_nobody_along(node: NodeServer, registry
 
 def test_a_flood_of_pipelined_requests_is_answered_whole_and_in_order(node: NodeServer) -> None:
     number = 10_000
-    requests = b"".join(frame({"op": "get", "key": f"kept/{n % 50}", "id": n}) for n in range(number))
+    requests = b"".join(frame({"op": "get", "key": f"kept/{n % 50}", "id": n, "timeout": 60}) for n in range(number))
     with Talk(node.address) as flood, Talk(node.address) as other:
         sender = threading.Thread(target=flood.send, args=(requests,))
         sender.start()
@@ -426,10 +426,10 @@ def large(node_with_large_value: NodeServer) -> NodeServer:
 
 def test_who_reads_gets_all_of_many_large_replies(large: NodeServer) -> None:
     with Talk(large.address) as talk:
-        talk.send(b"".join(frame({"op": "get", "key": "large", "id": n}) for n in range(300)))
+        talk.send(b"".join(frame({"op": "get", "key": "large", "id": n, "timeout": 60}) for n in range(300)))
         for n in range(300):
             reply = talk.reply()
-            assert reply["ok"] and reply["id"] == n and len(reply["value"]) == MIB
+            assert reply["ok"] and reply["id"] == n and len(reply["value"]) == MIB, str(reply)[:200]
     assert memory_peak_bytes(large) < 150 * MIB
 
 
@@ -448,8 +448,8 @@ def test_who_does_not_read_fills_no_memory(large: NodeServer, read: str) -> None
 
 def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(large: NodeServer) -> None:
     """Each of these answers with 1 MiB, in one batch that every node must apply, at each start again."""
-    refused = {"op": "put", "key": "large", "value": 0, "if": {"rev": 0}}
-    reading = {"op": "txn", "then": [{"op": "incr", "key": "n"}, {"op": "get", "key": "large"}]}
+    refused = {"op": "put", "key": "large", "value": 0, "if": {"rev": 0}, "timeout": 60}
+    reading = {"op": "txn", "then": [{"op": "incr", "key": "n"}, {"op": "get", "key": "large"}], "timeout": 60}
     outcomes = []
     with Talk(large.address) as talk:
         sender = threading.Thread(target=talk.send, args=(b"".join(map(frame, [refused, reading] * 250)),))

@@ -316,7 +316,7 @@ def test_a_client_whose_replies_pile_up_unread_is_ended() -> None:
                 responder.reply(large)
 
         server.call(reply_to_all)
-        wait(lambda: not server.server.connections)
+        wait(lambda: server.call(lambda: not server.server.connections))
         assert connection.output_bytes == 0 and "does not read" in connection.reason
         assert b'"value":1' in talk(server, frames(ECHO))
 

@@ -121,8 +121,8 @@ class _Pty:
         ours, theirs = pty.openpty()
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))
         self._process = subprocess.Popen(
-            ["setsid", "--ctty", *argv] if shutil.which("setsid") else list(argv),
-            cwd=directory, env=env, stdin=theirs, stdout=theirs, stderr=theirs,
+            argv, cwd=directory, env=env, stdin=theirs, stdout=theirs, stderr=theirs,
+            preexec_fn=lambda: os.login_tty(0),  # its controlling terminal, so that Ctrl-C becomes a signal
         )  # fmt: skip
         os.close(theirs)
         self._ours = ours
