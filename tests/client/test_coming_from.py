@@ -130,6 +130,7 @@ def test_of_three_candidates_the_next_leads_and_not_one_that_gave_up(client: Cli
             pool.submit(election.run, govern, name)
             wait(lambda: len(election.contenders()) == count)  # noqa: B023
         elections["b"].cancel()
+        wait(lambda: len(elections["a"].contenders()) == 2)  # else its turn may come before it has given up
         resign["a"].set()
         wait(lambda: led == ["a", "c"])
         resign["c"].set()
