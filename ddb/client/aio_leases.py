@@ -117,7 +117,7 @@ class Lease:
         """End the lease in a task of its own, which goes on if the caller is interrupted."""
         if self._background is not None and not self.lost:
             self._background.end()  # first, because perhaps no other thread can start
-        return Background(lambda background: end_all(self._db, [self], timeout_s), "ddb-lease-ends")
+        return Background(lambda background: end_all(self._db, [self], timeout_s), "ddb-lease-ends", cleans_up=True)
 
     async def __aenter__(self) -> Lease:
         return self.keep()

@@ -116,7 +116,7 @@ class Queue(Sessional):
         except (DdbError, *INTERRUPTS) as error:
             if undo and not getattr(error, "definite", False):
                 # An item may be gone. In the background, no second interrupt ends what puts it back.
-                putting = Background(undo[0], "ddb-put-back")
+                putting = Background(undo[0], "ddb-put-back", cleans_up=True)
                 if not isinstance(error, DdbError):  # else this call has no time left
                     await putting.wait()
             raise

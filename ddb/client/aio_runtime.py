@@ -91,7 +91,10 @@ class Monitor:
 class Background:
     """Work that goes on beside the program until it ends or is stopped."""
 
-    def __init__(self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str) -> None:
+    def __init__(
+        self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, cleans_up: bool = False
+    ) -> None:
+        """`cleans_up` matters only for threads, because nothing interrupts the start of a task."""
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(work(self), name=name)
 

@@ -51,7 +51,10 @@ class Barrier(Shared):
             held = self._take(Hold(owner, key, done.rev, lease), lost)
         finally:
             if not held:
-                ending = lease._give_back(CLEAN_UP_S) if lease else Background(lambda _: self._drop(key), "ddb-drop")
+                if lease is not None:
+                    ending = lease._give_back(CLEAN_UP_S)
+                else:
+                    ending = Background(lambda _: self._drop(key), "ddb-drop", cleans_up=True)
                 ending.wait()
 
     def _drop(self, key: str) -> None:

@@ -131,7 +131,8 @@ class Stopped(BaseException):
 class Background:
     """Work that goes on beside the program until it ends or is stopped."""
 
-    def __init__(self, work: Callable[[Background], None], name: str) -> None:
+    def __init__(self, work: Callable[[Background], None], name: str, cleans_up: bool = False) -> None:
+        """If the start is interrupted, the work is not done, unless it `cleans_up`."""
         self._work = work
         self._pid = os.getpid()
         self._ended = threading.Event()
@@ -139,7 +140,8 @@ class Background:
         try:
             self._thread.start()
         except BaseException:  # an interrupt, whether it runs already or not: nobody will have it
-            self._ended.set()
+            if not cleans_up:
+                self._ended.set()
             raise
 
     def _run(self) -> None:

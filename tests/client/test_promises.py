@@ -52,27 +52,32 @@ def threads() -> set[str]:
 def interrupting(
     every_s: float, error: type[BaseException] = KeyboardInterrupt
 ) -> Iterator[Callable[[Callable[[], Any]], Any]]:
-    """Gives a function that calls another one and returns its result, or None if a signal raised `error` within."""
-    within, stop = False, threading.Event()
+    """Gives a function that calls another one and returns its result, or None if a signal raised `error` within.
+
+    The signals come more rarely while no call gets through, so that a slow machine makes progress, too.
+    """
+    within, pause_s, stop = False, every_s, threading.Event()
 
     def interrupt(*_: object) -> None:
         if within:  # and not in the few instructions of the test itself, where no client could help
             raise error
 
     def call(work: Callable[[], Any]) -> Any:
-        nonlocal within
+        nonlocal within, pause_s
         result = None
         try:
             within = True
             result = work()
             within = False
+            pause_s = every_s
         except error:
             within = False
+            pause_s *= 1.5
             interrupts.append(1)
         return result
 
     def send() -> None:
-        while not stop.wait(every_s):
+        while not stop.wait(pause_s):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     interrupts: list[int] = []
@@ -109,9 +114,34 @@ def test_an_interrupt_within_a_queues_get_loses_no_item(client: Client, error: t
         queue.put_all(range(100))
         with interrupting(0.02, error) as call:
             while len(got) < 100:
-                value = call(lambda: queue.get(wait_s=5))
+                value = call(lambda: queue.get(wait_s=HANG_S))
                 got += [value] if value is not None else []
     assert sorted(got) == list(range(100))
+
+
+def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, remove, start = client.queue("q"), Queue._remove, threading.Thread.start
+    queue.put("letter")
+    interrupted = threading.Event()
+
+    def remove_and_interrupt(*arguments: Any) -> bool:
+        remove(*arguments)
+        raise KeyboardInterrupt
+
+    def start_late_and_interrupt(thread: threading.Thread) -> None:
+        run = thread.run
+        thread.run = lambda: interrupted.wait(HANG_S) and run()  # type: ignore[method-assign]
+        start(thread)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(Queue, "_remove", remove_and_interrupt)
+        patch.setattr(threading.Thread, "start", start_late_and_interrupt)
+        queue.get()
+    interrupted.set()
+    assert queue.get(wait_s=HANG_S) == "letter"
 
 
 def test_an_interrupt_before_a_write_is_sent_leaves_its_session_usable(client: Client) -> None:
