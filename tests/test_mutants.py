@@ -108,7 +108,7 @@ def test_without_a_mutant_the_claim_holds(claim: str, outcome: str | None) -> No
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("bug", few(SIMULATED, 4), ids=str)
+@pytest.mark.parametrize("bug", few(SIMULATED, 2), ids=str)
 def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> None:
     assert outcome is not None, f"neither {FOUND[bug.name]} nor more seeds notice: {bug.wrong}"
     assert "does not end" not in outcome

@@ -27,9 +27,9 @@ from tests.support.proving import few, size
 ROOT = Path(__file__).parents[2]
 JOBS = max(1, min(4, os.cpu_count() or 1))
 FIRST = int(os.environ.get("DDB_SIM_SEED") or random.randrange(1 << 32))
-COUNT = int(os.environ.get("DDB_SIM_SEEDS") or size(6, 64))
+COUNT = int(os.environ.get("DDB_SIM_SEEDS") or size(8, 64))
 COUNT_MAX = COUNT + 400
-EVENTFUL = (6, 33, 35, 28)  # seeds that show everything in `RARE`, until the code changes and others are needed
+EVENTFUL = (21, 63, 17, 2)  # seeds that show everything in `RARE`, until the code changes and others are needed
 
 RARE = {
     "append of an old leader refused",
@@ -70,23 +70,30 @@ def missing(results: list[Result]) -> list[str]:
 
 @pytest.fixture(scope="module")
 def results() -> list[Result]:
-    """`COUNT` runs, and more of them as long as something rare has not happened."""
+    """`COUNT` runs: the eventful ones, and others from the seed `FIRST` on."""
     with ProcessPoolExecutor(JOBS) as pool:
-        found = list(pool.map(run, map(Options, EVENTFUL)))
-        while len(found) < COUNT or (missing(found) and len(found) < COUNT_MAX):
-            first = FIRST + len(found)
-            found += pool.map(run, map(Options, range(first, first + min(16, max(COUNT - len(found), 2)))))
-    return found
+        return list(pool.map(run, map(Options, [*EVENTFUL, *range(FIRST + len(EVENTFUL), FIRST + COUNT)])))
 
 
-@pytest.mark.proof
-def test_no_seed_finds_a_violation(results: list[Result]) -> None:
+def assert_no_violation(results: list[Result]) -> None:
     broken = [result for result in results if result.violation is not None]
     assert not broken, "\n".join(line for result in broken[:3] for line in describe(result))
 
 
 @pytest.mark.proof
+def test_no_seed_finds_a_violation(results: list[Result]) -> None:
+    assert_no_violation(results)
+
+
+@pytest.mark.slow
 def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
+    """It runs more seeds as long as something rare has not happened."""
+    results = list(results)
+    with ProcessPoolExecutor(JOBS) as pool:
+        while missing(results) and len(results) < COUNT_MAX:
+            first = FIRST + len(results)
+            results += pool.map(run, map(Options, range(first, first + 4)))
+    assert_no_violation(results)
     tally = Tally()
     for result in results:
         tally.add(result, 0.0)

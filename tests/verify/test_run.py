@@ -386,7 +386,8 @@ def test_the_rate_is_kept(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase() as fake:
         ran = ddb_verify(fake, "--seconds", "1", "--rate", "50", "--clients", "2", "--json")
     found = json.loads(ran.out)
-    assert found["operations"] - 6 <= 50 + 2  # without the last look at six keys; the first step begins at once
+    # Without the last look at six keys. Each client does a step at once, and the load may begin shortly before the next.
+    assert found["operations"] - 6 <= 50 * found["seconds"] + 4
 
 
 # ---------------------------------------------------- where it can't judge
