@@ -26,7 +26,7 @@ from tests.client.timing import HANG_S, HOUR_S
 from tests.conftest import failed_key
 from tests.support.harness import Cluster, wait
 from tests.support.processes import environment
-from tests.support.proving import State, size
+from tests.support.proving import State, few, size
 
 INCREMENTS = size(400, 16_000)
 KILLS = size(1, 10)
@@ -101,6 +101,7 @@ def test_every_acknowledged_incr_is_counted_once_through_leader_kills(three: Clu
 
 
 @pytest.mark.proof
+@pytest.mark.slow
 def test_every_acknowledged_incr_of_tasks_is_counted_once_through_leader_kills(
     three: Cluster, record_property: State
 ) -> None:
@@ -141,6 +142,7 @@ def test_a_pipeline_in_a_session_is_done_once_through_leader_kills(three: Cluste
 
 
 @pytest.mark.proof
+@pytest.mark.slow
 def test_transactions_lose_no_money_while_leaders_are_killed(three: Cluster) -> None:
     accounts = [f"account/{n}" for n in range(4)]
     moved: list[int] = []
@@ -175,7 +177,7 @@ def assert_each_once(events: list[Event], written: dict[int, tuple[str, Any]]) -
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("position", [None, 1], ids=["any node", "one node"])
+@pytest.mark.parametrize("position", few([None, 1]), ids=["any node", "one node"])
 def test_a_watch_tells_each_change_once_and_in_order_through_kills(
     three: Cluster, position: int | None, record_property: State
 ) -> None:
@@ -205,6 +207,7 @@ def test_a_watch_tells_each_change_once_and_in_order_through_kills(
 
 
 @pytest.mark.proof
+@pytest.mark.slow
 def test_a_watch_for_asyncio_tells_each_change_once_through_kills(three: Cluster) -> None:
     written: dict[int, tuple[str, Any]] = {}
 
@@ -293,6 +296,7 @@ def test_a_frozen_holder_knows_that_it_lost_its_lock_and_what_it_guards_stays_as
 
 
 @pytest.mark.proof
+@pytest.mark.slow
 def test_one_at_a_time_holds_a_lock_and_tokens_grow_through_leader_kills(three: Cluster) -> None:
     inside: list[str] = []
     tokens: list[int] = []

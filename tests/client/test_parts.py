@@ -35,6 +35,7 @@ from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support import virtual_time
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
+from tests.support.proving import few
 
 HEAD = {"ok": True, "watch": True, "rev": 7}
 
@@ -100,7 +101,7 @@ def test_a_wait_for_a_change_ends_in_time_and_misses_nothing(server: FakeServer)
         assert watch.wait(HANG_S) == Event("put", "k", None, 8, 1)
 
 
-@pytest.mark.parametrize("kind", ["threads", "asyncio"])
+@pytest.mark.parametrize("kind", few(["threads", "asyncio"]))
 def test_a_change_may_take_long_to_arrive_while_its_bytes_come(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

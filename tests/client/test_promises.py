@@ -27,7 +27,7 @@ from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support.alone import proc
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
-from tests.support.proving import size
+from tests.support.proving import few, size
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def test_ctrl_c_within_a_watch_drops_no_event(client: Client) -> None:
     assert seen == [f"e/{n:04}" for n in range(2000)]
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, ArithmeticError], ids=["ctrl-c", "a time limit"])
+@pytest.mark.parametrize("error", few([KeyboardInterrupt, ArithmeticError]), ids=["ctrl-c", "a time limit"])
 def test_an_interrupt_within_a_queues_get_loses_no_item(client: Client, error: type[BaseException]) -> None:
     got: list[int] = []
     with client.queue("q") as queue:

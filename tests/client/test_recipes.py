@@ -21,6 +21,7 @@ from ddb.client.runtime import Background
 from ddb.client.servers import Knowledge
 from ddb.state.commands import KEY_BYTES_MAX
 from tests.support.harness import wait
+from tests.support.proving import few
 
 NOBODY = "127.0.0.1:1"
 MAKERS: dict[str, Callable[[Any, Any], Any]] = {
@@ -224,7 +225,9 @@ OWN = ("client/recipes.py", "client/leases.py", "client/barriers.py", "client/qu
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize("kind", ["lock", "semaphore", "barrier", "lasting barrier", "double barrier", "lease", "task"])
+@pytest.mark.parametrize(
+    "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 4)
+)
 def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
     queue = client.queue("q")
     make: Callable[[], Any] = {
