@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from ddb.client.client import Client
+from ddb.net.server import raise_descriptor_limit
 from tests.support import proving
 from tests.support.alone import emptied
 from tests.support.harness import Cluster
@@ -23,6 +24,7 @@ def pytest_configure(config: pytest.Config) -> None:
     begin with those that have the most tests."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    raise_descriptor_limit()  # some tests open a thousand connections, and most users may open fewer by default
     config.option.loadscopereorder = False
 
 
