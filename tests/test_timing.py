@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
+from ddb.sim.disk import SimDisk
 from tests.support.proving import size
 from tests.support.simulated import Simulated
 
@@ -78,9 +79,14 @@ def test_after_a_transfer_a_write_succeeds_within_200_ms(election: str, seed: in
 def test_after_the_leaders_disk_fills_up_a_write_succeeds_within_three_seconds(election: str, seed: int) -> None:
     sim = three(election, seed)
 
+    def keep_full(disk: SimDisk) -> None:
+        """Another program takes all the room that the node frees."""
+        disk.room_bytes = 0
+        sim.clock.after(0.001, None, keep_full, disk)
+
     def fill(leader: str) -> None:
-        sim.cluster.hosts[leader].disk.room_bytes = 0
         sim.cluster.ask({"op": "put", "key": "much", "value": "x" * (2 << 20)}, at=leader)  # more than it has reserved
+        keep_full(sim.cluster.hosts[leader].disk)
 
     assert pause_s(sim, fill) < 3.0
 
