@@ -45,6 +45,8 @@ def failing(started: Failing) -> Failing:
         disk.mend()
     some.start_nodes()
     some.wait_ready()
+    for node in some.nodes:  # a disk that was slow may still be in its last fsync
+        some.wait(lambda node=node: (log := node.status()["log"])["persisted"] == log["last"], what="its log is saved")
     return some, disks
 
 
