@@ -192,13 +192,10 @@ def _failed(status: int, body: bytes) -> Response:
 
 
 def get(request: Request) -> NativeRequest:
-    """The value of a key. 304 if the client has it already, 412 if `If-Match` asks for another revision."""
+    """The value of a key. 304 if the client has it already."""
 
     def show(reply: bytes) -> Response:
         content = decode_trusted(reply)
-        wanted = request.headers.get("if-match")
-        if wanted and not (content["found"] and (wanted == "*" or content["rev"] in _revisions(wanted))):
-            return refusal(HttpError(412, "The key has another revision than If-Match asks for; read it again."))
         if not content["found"]:
             return refusal(_no_key(key))
         value = content["value"]

@@ -51,11 +51,10 @@ def test_a_secured_node_is_ready_for_everybody_and_tells_only_its_users_the_revi
         assert frames.ask(op="ready") == {"ok": True}
 
 
-def test_a_read_may_ask_for_one_revision(talk: Talk) -> None:
-    tag = ask(talk, "PUT", "/kv/read", b"v").headers["etag"]
-    statuses = [ask(talk, "GET", "/kv/read", if_match=wanted).status for wanted in (tag, f'"1", {tag}', "*", '"1"')]
-    assert statuses == [200, 200, 200, 412]
-    assert ask(talk, "GET", "/kv/nothing", if_match="*").status == 412
+def test_a_read_heeds_if_none_match_and_ignores_if_match_as_5_0_0_does(talk: Talk) -> None:
+    assert ask(talk, "PUT", "/kv/read", b"v").status == 201
+    assert ask(talk, "GET", "/kv/read", if_match='"1"').status == 200
+    assert ask(talk, "GET", "/kv/nothing", if_match="*").status == 404
     assert ask(talk, "GET", "/kv/read", if_none_match="*").status == 304
 
 
