@@ -58,18 +58,20 @@ class DeleteResult:
         return self.deleted > 0
 
 
-@dataclass(init=False, repr=False, eq=False)
 class IncrResult(int):
     """The new value. It prints and compares as an integer. `value` is the plain integer, and `rev` its revision."""
 
-    value: int
-    rev: int
+    __match_args__ = (
+        "value",
+        "rev",
+    )  # not a dataclass, or `asdict` would turn it into a dictionary in people's records
 
     def __new__(cls, value: int, rev: int = 0) -> Self:
-        result = super().__new__(cls, value)
-        result.value = int(result)
-        result.rev = rev
-        return result
+        return super().__new__(cls, value)
+
+    def __init__(self, value: int, rev: int = 0) -> None:
+        self.value = int(self)
+        self.rev = rev
 
 
 @dataclass(frozen=True, slots=True)

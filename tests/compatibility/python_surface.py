@@ -126,7 +126,8 @@ def _class_lines(cls: type) -> Iterator[str]:
         yield from (f"{label} is a {base.__name__}" for base in cls.__mro__[1:-2])
         if hasattr(cls, "code"):
             yield f"{label}.code == {cls.code!r}"
-    if dataclasses.is_dataclass(cls) or cls.__name__ in ("Client", "DdbError"):  # a method of the client makes the rest
+    is_value = dataclasses.is_dataclass(cls) or "__new__" in vars(cls)
+    if is_value or cls.__name__ in ("Client", "DdbError"):  # a method of the client makes the rest
         yield from _call_lines(label, cls.__new__ if "__new__" in vars(cls) else cls.__init__, 1)
 
 
