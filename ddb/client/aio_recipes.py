@@ -7,7 +7,7 @@ Invariants:
 - Nobody else ever creates the same key, so its put may be repeated.
 - Who waits for a lock watches only the key before its own. So one program wakes up when a holder leaves, not all.
 - Each task that acquires a lock has a place of its own, also if tasks share the object.
-- `release` ends the caller's own hold, or else that of another task. The end of a block ends only that block's hold.
+- `release` ends the caller's own hold, or else that of another task, but never that of another's running block.
 - An interrupt leaves nothing held: a task of its own gives back what was taken.
 """
 
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, TypeVar
 
 from ddb.client import requests, results
 from ddb.client.aio_leases import Lease
-from ddb.client.aio_runtime import Monitor, has_ended, surely, tell, this_task
+from ddb.client.aio_runtime import Monitor, has_ended, share_thread, surely, tell, this_task
 from ddb.client.aio_watch import Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
 from ddb.client.recipe_keys import (
@@ -160,7 +160,10 @@ class Shared(Recipe):
 
     def _own(self) -> Hold | None:
         """The hold of this task, or else that of another one, for which this one may be working."""
-        return self._taken() or next(iter(self._holds), None)
+        owner = self._owner()
+        return self._taken(owner) or min(
+            self._holds, key=lambda hold: not share_thread(hold.owner, owner), default=None
+        )
 
     @property
     def _hold(self) -> Hold:
@@ -192,16 +195,23 @@ class Shared(Recipe):
         return True
 
     def _releasable(self, owner: object) -> Hold | None:
-        """The hold of `owner`. An owner that has none takes over that of another task, unless it is in a block."""
+        """The hold of `owner`. An owner that has none takes over that of another task. Raises BadRequest if only the
+        running blocks of others hold something."""
         with self._state.lock:
-            hold = self._taken(owner)
-            if hold is not None or owner in self._blocks or not self._holds:
-                return hold
-            # A block ends its hold itself, and a task that still runs may do so. The oldest of the others comes first.
-            hold = min(self._holds, key=lambda hold: (hold.owner in self._blocks, not has_ended(hold.owner)))
-            hold.owner = owner
-            self._holds = (*(other for other in self._holds if other is not hold), hold)  # the next one takes another
+            free = [hold for hold in self._holds if hold.owner not in self._blocks or has_ended(hold.owner)]
+            hold = self._taken(owner) or self._take_over(owner, free)
+            if hold is None and self._holds:
+                raise BadRequest(f"Only the task or thread that holds {self.name!r} in a block can release it.")
             return hold
+
+    def _take_over(self, owner: object, holds: list[Hold]) -> Hold | None:
+        """Make `owner` the owner of one of `holds`. A task that still runs may release its own, so it comes last."""
+        if not holds:
+            return None
+        hold = min(holds, key=lambda hold: (not share_thread(hold.owner, owner), not has_ended(hold.owner)))
+        hold.owner = owner
+        self._holds = (*(other for other in self._holds if other is not hold), hold)  # the next one takes another
+        return hold
 
     def _begin_block(self) -> None:
         """Note that the hold of this task belongs to a block."""
@@ -209,19 +219,20 @@ class Shared(Recipe):
             self._blocks.append(self._owner())
 
     def _end_block(self) -> Hold | None:
-        """Return the hold of the block that ends, or None if it was released within the block."""
+        """Return the hold of the block that ends. If it was released within the block, a task that has ended may have
+        acquired it again."""
         owner = self._owner()
         with self._state.lock:
-            if owner not in self._blocks:
-                if self._taken(owner) is not None or not self._blocks:  # no block has noted this hold
-                    return self._releasable(owner)
+            if owner not in self._blocks and self._taken(owner) is None and self._blocks:
                 owner = self._blocks[0]  # the block began in another task
-            self._blocks.remove(owner)
-            return self._taken(owner)
+            if owner in self._blocks:
+                self._blocks.remove(owner)
+            return self._taken(owner) or self._take_over(owner, [hold for hold in self._holds if has_ended(hold.owner)])
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release it, so that the next one gets it. If no node can be reached, that happens when the lease ends. Any
-        task may release what another one acquired through this object."""
+        task may release what another one acquired through this object. Raises BadRequest if that one holds it in a
+        block."""
         return self._release(self._owner())
 
     async def _release(self, owner: object) -> None:

@@ -37,6 +37,11 @@ def has_ended(owner: object) -> bool:
     return not isinstance(owner, asyncio.Task) or owner.done()
 
 
+def share_thread(one: object, other: object) -> bool:
+    """Whether two owners are calls in the same thread of a pool. Tasks never are."""
+    return False
+
+
 def surely(leave: F) -> F:
     """Decorates an `__aexit__` that must run. Nothing but an `await` interrupts a task, so there is nothing to do."""
     return leave

@@ -25,28 +25,49 @@ STOP_S: Final = 3.0
 
 
 class Caller:
-    """A thread in one context. `asyncio.to_thread` gives each call a context of its own. So a call is not taken for the
-    holder of a lock just because it runs in the thread of the pool that acquired that."""
+    """A thread, or one call that `asyncio.to_thread` runs in it. Such calls work for different tasks, so one must not
+    be taken for the holder of a lock that an earlier one acquired. Their contexts tell them apart."""
 
     def __init__(self) -> None:
         self.thread = threading.current_thread()
+        self.context: weakref.ref[_Context] | None = None
 
 
-_caller: contextvars.ContextVar[Caller] = contextvars.ContextVar("ddb_caller")
+class _Context:
+    """Lives as long as the context in which `caller` runs."""
+
+    def __init__(self, caller: Caller) -> None:
+        self.caller = caller
+        caller.context = weakref.ref(self)
+
+
+_context: contextvars.ContextVar[_Context] = contextvars.ContextVar("ddb_context")
+_local = threading.local()
 
 
 def this_task() -> object:
     """The present caller."""
-    caller = _caller.get(None)
-    if caller is None or caller.thread is not threading.current_thread():  # a context may be copied to another thread
-        caller = Caller()
-        _caller.set(caller)
-    return caller
+    first: Caller = vars(_local).get("caller") or vars(_local).setdefault("caller", Caller())
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is not None and asyncio._get_running_loop() is not None:
+        return first  # the tasks of a loop are one caller, because one that waited for another would block that
+    context = _context.get(None)
+    if context is None or context.caller.thread is not first.thread:  # a context may be copied to another thread
+        context = _Context(first if first.context is None else Caller())
+        _context.set(context)
+    return context.caller
 
 
 def has_ended(owner: object) -> bool:
     """Whether `owner` can no longer release what it holds."""
-    return isinstance(owner, Caller) and not owner.thread.is_alive()
+    if not isinstance(owner, Caller):
+        return False
+    return not owner.thread.is_alive() or (owner.context is not None and owner.context() is None)
+
+
+def share_thread(one: object, other: object) -> bool:
+    """Whether two owners are calls in the same thread."""
+    return isinstance(one, Caller) and isinstance(other, Caller) and one.thread is other.thread
 
 
 class surely:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import gc
 import os
 import signal
@@ -265,17 +266,84 @@ def test_tasks_that_take_a_blocking_lock_in_the_same_thread_of_a_pool_exclude_on
     assert not client.count("ddb/")
 
 
-def test_a_block_whose_lock_was_released_within_leaves_the_next_holder_alone(client: Client) -> None:
+def test_who_did_not_get_a_shared_lock_can_not_release_that_of_a_block(alone: Cluster, client: Client) -> None:
+    lock = client.lock("l")
+    with lock, ThreadPoolExecutor(1) as other:
+        assert not other.submit(lock.acquire, 0).result()
+        with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
+            other.submit(lock.release).result()
+        assert client.put("guarded", 1, if_=lock.guard)
+
+    async def work() -> None:
+        async with aio.connect(alone.addresses) as db, db.lock("l") as lock:
+
+            async def release() -> None:
+                await lock.release()
+
+            with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
+                await asyncio.create_task(release())
+            assert await db.put("guarded", 1, if_=lock.guard)
+
+    asyncio.run(work())
+
+
+def test_a_block_whose_lock_was_released_within_leaves_only_a_running_holder_alone(client: Client) -> None:
     lock = client.lock("l")
     with ThreadPoolExecutor(1) as other:
         with lock:
-            other.submit(lock.release).result()
-            assert other.submit(lock.acquire, 0).result()
             lock.release()
+            assert other.submit(lock.acquire, 0).result()
         assert lock.held and client.put("guarded", 1, if_=lock.guard)
+        lock.release()
+    with lock:
+        lock.release()
+        with ThreadPoolExecutor(1) as ended:
+            assert ended.submit(lock.acquire, 0).result()
+    assert not client.count("ddb/")
 
 
-def test_a_thread_releases_its_own_place_first_and_that_of_a_block_last(client: Client) -> None:
+def test_calls_in_the_threads_of_a_pool_release_their_own_place(client: Client) -> None:
+    semaphore = client.semaphore("s", 2)
+    assert semaphore.acquire()
+    token = semaphore.token
+
+    async def work(in_same_thread: bool) -> None:
+        with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+            loop = asyncio.get_running_loop()
+            loop.set_default_executor(first)
+            assert await asyncio.to_thread(semaphore.acquire)
+            assert await asyncio.to_thread(lambda: semaphore.token) > token
+            loop.set_default_executor(first if in_same_thread else second)
+            await asyncio.to_thread(semaphore.release)
+
+    for in_same_thread in (True, False):
+        asyncio.run(work(in_same_thread))
+        assert [holder.token for holder in semaphore.holders()] == [token]
+
+
+def test_a_thread_is_one_holder_within_its_event_loop_and_outside(client: Client) -> None:
+    """A task that waited for another one's blocking lock would stop the loop for ever."""
+    lock = client.lock("l")
+
+    async def acquire() -> bool:
+        return lock.acquire(HANG_S)
+
+    def work() -> None:
+        assert asyncio.run(acquire())
+        for again in (lambda: asyncio.run(acquire()), lambda: lock.acquire(HANG_S)):
+            with pytest.raises(errors.BadRequest, match="already"):
+                again()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(work).result()
+
+
+def test_the_result_of_incr_stays_a_number_in_a_dataclass(client: Client) -> None:
+    record = dataclasses.make_dataclass("Record", ["id"])(client.incr("n"))
+    assert dataclasses.asdict(record) == {"id": 1}
+
+
+def test_a_thread_releases_its_own_place_first_and_that_of_a_running_thread_last(client: Client) -> None:
     semaphore = client.semaphore("s", 4)
 
     def acquire() -> int:
