@@ -131,13 +131,14 @@ def run(settings: Settings, say: Say, colour: bool = False) -> int:
 
     Raises the errors of `cluster`.
     """
-    with Interrupts(), contextlib.suppress(KeyboardInterrupt):
+    with Interrupts() as interrupts, contextlib.suppress(KeyboardInterrupt):
         with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
             for line in _welcome(settings, children, colour):
                 say(line)
             breaker = Breaker(settings.directory.resolve() / FAULTS, children, Child.start, say)
-            with contextlib.closing(breaker):
-                while True:
+            # An interrupt within `Popen.poll` can leave its lock taken, and then nobody could wait for that process.
+            with contextlib.closing(breaker), interrupts.deferred():
+                while not interrupts.requested:
                     breaker.look()
                     time.sleep(LOOK_S)
         say(f"Stopped. The data is in {settings.directory}; the same command goes on from there.")
