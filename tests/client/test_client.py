@@ -265,7 +265,8 @@ def test_a_host_name_that_can_not_be_one_is_unreachable() -> None:
         db.put("k", 1, timeout_s=0.2)
 
 
-def test_a_server_of_another_kind_is_named(server: FakeServer) -> None:
+def test_a_server_of_another_kind_is_named(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
     server.answer = lambda request: b"220 mail.example ESMTP\r\n"
     with client_of(server, unreachable_s=0) as db, pytest.raises(errors.Unreachable, match="does not speak ddb's"):
         db.get("k")

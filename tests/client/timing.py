@@ -10,6 +10,7 @@ import time
 
 import pytest
 
+from ddb.client import retry
 from tests.support.fake_server import FakeServer
 
 HOUR_S = 3600.0
@@ -17,6 +18,18 @@ HANG_S = 60.0  # only a call that hangs takes so long
 
 
 def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop the clock of the client's calls. It moves on by `seconds` with each request that `server` gets."""
-    began_s = time.monotonic()
-    monkeypatch.setattr(time, "monotonic", lambda: began_s + seconds * len(server.requests))
+    """Stop the clock of the client's calls. It moves on by `seconds` with each request that `server` gets, but only when
+    the client has stopped waiting for the reply. Otherwise the two would race."""
+    began_s, answered, exchange = time.monotonic(), 0, retry.Call.exchange
+
+    def counting(call: retry.Call, step: retry.Exchange) -> retry.Steps[list[retry.Answer]]:
+        nonlocal answered
+        try:
+            return (yield from exchange(call, step))
+        finally:
+            answered = len(server.requests)
+
+    monkeypatch.setattr(retry.Call, "exchange", counting)
+    monkeypatch.setattr(retry, "READ_ATTEMPT_S", HOUR_S)
+    monkeypatch.setattr(retry, "ASIDE_S", HOUR_S)
+    monkeypatch.setattr(time, "monotonic", lambda: began_s + seconds * answered)
