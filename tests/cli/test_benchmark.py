@@ -124,14 +124,14 @@ def test_only_keys_of_its_own_are_touched_and_all_are_removed(capsys: pytest.Cap
         (failure("no_leader"), 1, r"Some operations failed: \d+ no_leader\."),
         (None, 5, "The connection to a node was lost"),
         (b"3\n[1]\n", 1, "Is it a ddb server"),
-        (b"", 6, "A node has not answered for 0.5 s"),
+        (b"", 6, "A node has not answered for 2 s"),
     ],
 )
 def test_what_goes_wrong_is_a_sentence_and_the_keys_are_removed(
     capsys: pytest.CaptureFixture[str], reply: Any, code: int, said: str
 ) -> None:
     with FakeCluster(get=reply) as cluster:
-        assert cluster.bench("--timeout", "0.5") == code
+        assert cluster.bench("--timeout", "2" if code == 6 else "60") == code
         out, err = capsys.readouterr()
         assert re.match(f"ddb: .*{said}", err)
         assert not json.loads(out)["ok"] and re.search(said, json.loads(out)["message"])

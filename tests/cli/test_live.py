@@ -122,7 +122,7 @@ def test_watch_tells_at_once_and_ends_with_ctrl_c(client: Client) -> None:
 def test_what_is_compacted_gets_a_sentence() -> None:
     told = failure("compacted", oldest=7)
     with FakeServer(lambda request: told) as server, connect(server.address) as client:
-        ran = ddb(client, "watch", "--from", "1", "--timeout", "0.2")
+        ran = ddb(client, "watch", "--from", "1", "--timeout", "2")
     assert (ran.returncode, ran.stdout) == (1, "")
     assert ran.stderr == "ddb: The fake server says compacted.\n"
 

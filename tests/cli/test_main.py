@@ -267,7 +267,8 @@ def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, ddb:
 )
 def test_a_failure_is_one_sentence_and_its_exit_code(server: FakeServer, ddb: Run, code: str, exit_code: int) -> None:
     server.answer = lambda request: failure(code)
-    assert ddb("put", "k", "v", "--timeout", "0.5") == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
+    timeout = "2" if errors.BY_CODE[code].retry else "60"
+    assert ddb("put", "k", "v", "--timeout", timeout) == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
     assert exit_code == errors.BY_CODE[code].exit_code
 
 
