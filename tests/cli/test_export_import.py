@@ -9,7 +9,8 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
@@ -25,10 +26,12 @@ from tests.support import processes
 from tests.support.harness import Cluster, wait
 from tests.support.processes import environment
 from tests.support.proving import State, size
+from tests.support.stalling import Stalling
 
 KEYS = size(15_000, 100_000)
 LINES = KEYS * 4 // 3  # some keys come twice
 PATIENCE_S = size(60, 600)
+HALF_BYTES = KEYS * 25  # about half of what an import sends, or an export gets
 
 
 @pytest.fixture(scope="module")
@@ -98,13 +101,27 @@ def lines_done(note: Path) -> int:
     return int(json.loads(note.read_bytes())["lines"])
 
 
+@contextmanager
+def half_way(servers: Sequence[str], command: str, file: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """An import or export that has come half-way at the first of `servers`. That one is gone for it after the block."""
+    with Stalling(servers[0], HALF_BYTES) as way:
+        argv = [sys.executable, "-m", "ddb", "--server", ",".join([way.address, *servers[1:]]), command, str(file)]
+        process = subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE)
+        try:
+            assert way.stalled.wait(PATIENCE_S)
+            yield process
+        except BaseException:
+            process.kill()
+            raise
+    _, said = process.communicate(timeout=PATIENCE_S)
+    assert process.returncode in (0, -signal.SIGKILL), said
+
+
 @pytest.mark.proof
 def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path: Path, record_property: State) -> None:
     file, note = tmp_path / "in", tmp_path / "in.import"
     wanted = write_lines(file, LINES, KEYS)
-    argv = [sys.executable, "-m", "ddb", "--server", target.servers[0], "import", str(file)]
-    with subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE) as process:
-        wait(lambda: lines_done(note) >= size(1, LINES // 2), PATIENCE_S, "it is half-way")
+    with half_way(target.servers, "import", file) as process:
         process.kill()
     lines, session = lines_done(note), json.loads(note.read_bytes())["session"]
     assert 0 < lines < LINES
@@ -128,11 +145,11 @@ def test_a_pipe_whose_two_ends_were_killed_half_way_leaves_an_identical_digest_w
     file, note = tmp_path / "in", tmp_path / "note"
     lines = write_lines(file, KEYS, KEYS)
     assert ddb(source, "import", str(file)).returncode == 0
-    with Piped(source, target, note):
-        wait(lambda: lines_done(note) >= size(1, KEYS // 2), PATIENCE_S, "it is half-way")
+    with Stalling(target.servers[0], HALF_BYTES) as way, Piped(source, way.address, note):
+        assert way.stalled.wait(PATIENCE_S)
     behind = lines_done(note)
     assert 0 < behind < KEYS
-    with Piped(source, target, note) as piped:
+    with Piped(source, target.servers[0], note) as piped:
         said = piped.finish()
     assert f"Resuming after line {behind:,}" in said
     first, killed_at = export_killed(source, tmp_path / "first")
@@ -150,13 +167,13 @@ def test_a_pipe_whose_two_ends_were_killed_half_way_leaves_an_identical_digest_w
 class Piped:
     """`ddb export - | ddb import - --state NOTE`, from one database to another; killed in the end."""
 
-    def __init__(self, source: Client, target: Client, note: Path) -> None:
+    def __init__(self, source: Client, target: str, note: Path) -> None:
         command = [sys.executable, "-m", "ddb", "--server"]
         self._out = subprocess.Popen(
             [*command, source.servers[0], "export", "-", "-q"], env=environment(), stdout=subprocess.PIPE
         )
         self._in = subprocess.Popen(
-            [*command, target.servers[0], "import", "-", "--state", str(note)],
+            [*command, target, "import", "-", "--state", str(note)],
             env=environment(), stdin=self._out.stdout, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
         assert self._out.stdout is not None
@@ -183,9 +200,7 @@ def export_killed(client: Client, file: Path) -> tuple[Path, int]:
     """An export to `file` that was killed half-way and gone on with. Returns `file`, and how many bytes it had when it
     was killed."""
     part = file.with_name(f"{file.name}.part")
-    argv = [sys.executable, "-m", "ddb", "--server", client.servers[0], "export", str(file)]
-    with subprocess.Popen(argv, env=environment(), stderr=subprocess.DEVNULL) as process:
-        wait(lambda: part.stat().st_size > KEYS * 15, PATIENCE_S, "it is half-way")  # a line has some 30 bytes
+    with half_way(client.servers, "export", file) as process:
         process.kill()
     size_bytes = part.stat().st_size
     ran = ddb(client, "export", str(file))
@@ -442,27 +457,16 @@ def test_a_line_tells_a_value_or_a_deletion() -> None:
 
 
 @pytest.mark.proof
-def test_an_import_and_an_export_outlive_the_leader(tmp_path: Path, record_property: State) -> None:
-    file, note = tmp_path / "in", tmp_path / "in.import"
-    lines = write_lines(file, LINES, KEYS)
+def test_an_import_and_an_export_outlive_the_leader(tmp_path: Path) -> None:
+    lines = write_lines(tmp_path / "in", LINES, KEYS)
     with Cluster(tmp_path, 3) as cluster, connect(cluster.addresses) as client:
-        leader = cluster.leader()
-        argv = [sys.executable, "-m", "ddb", "--server", cluster.addresses, "import", str(file)]
-        with subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE) as process:
-            wait(lambda: lines_done(note) >= size(1, LINES // 2), PATIENCE_S, "it is half-way")
-            leader.kill()
-            _, err = process.communicate(timeout=PATIENCE_S)
-        assert process.returncode == 0, err
+        for command, name in (("import", "in"), ("export", "out")):
+            leader = cluster.wait_ready()
+            servers = [leader.address, *(node.address for node in cluster.nodes if node is not leader)]
+            with half_way(servers, command, tmp_path / name) as process:
+                leader.kill()
+            assert process.returncode == 0
+            leader.start()
         assert rows(client) == lines
-        argv = [sys.executable, "-m", "ddb", "--server", cluster.addresses, "export", str(tmp_path / "out")]
-        leader.start()
-        with subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE) as process:
-            part = tmp_path / "out.part"
-            wait(lambda: part.stat().st_size > size(0, KEYS * 15), PATIENCE_S, "it is half-way")
-            cluster.leader().kill()
-            _, out = process.communicate(timeout=PATIENCE_S)
-        assert process.returncode == 0, out
-        assert last_line(tmp_path / "out")["keys"] == len(lines)
-        assert last_line(tmp_path / "out")["sha256"] == digest(lines)
-    record_property("import", err.decode().splitlines()[-1])
-    record_property("export", out.decode().splitlines()[-1])
+    assert last_line(tmp_path / "out")["keys"] == len(lines)
+    assert last_line(tmp_path / "out")["sha256"] == digest(lines)
