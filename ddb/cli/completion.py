@@ -96,7 +96,7 @@ def _connected(server: str | None, credentials: str | None) -> Client:
 
 
 def _for_shell(args: argparse.Namespace) -> Iterator[str]:
-    """What the last word of the line can become, quoted for a shell."""
+    """The completions of the last word of the line, quoted for a shell."""
     (_, *given), begun, start = last_word(args.line)
     typed = args.line[start:]
     is_quoted = typed[:1] in ("'", '"')

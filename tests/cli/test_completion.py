@@ -82,7 +82,7 @@ def in_bash(place: tuple[Path, dict[str, str]], *words: str) -> list[str]:
 
 
 def for_bash(client: Client, *words: str) -> list[str]:
-    """What the script for bash is told to offer for the last of `words`."""
+    """The completions that the script for bash gets for the last of `words`."""
     ran = ddb(client.servers[0], "completion", "bash", "--timeout", str(PATIENCE_S), "--", " ".join(words))
     assert ran.stderr == ""
     return [line.rstrip() for line in ran.stdout.splitlines()]

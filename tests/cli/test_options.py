@@ -1,4 +1,4 @@
-"""What the options of put, del, get, scan, count, lease, sim and completion do, against a real node."""
+"""The options of put, del, get, scan, count, lease, sim and completion, against a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each release left on disk, as `data/RELEASE.zip`. `python -m tests.compatibility.fixtures RELEASE` makes one.
+"""The files of each release, as `data/RELEASE.zip`. `python -m tests.compatibility.fixtures RELEASE` makes one.
 
     registry/, n1/, n2/, n3/    the data directories of a cluster that was killed with SIGKILL
     answers.json                requests, and what the release replied just before

@@ -55,7 +55,7 @@ def surface() -> set[str]:
 
 
 def _exported(module: ModuleType) -> dict[str, Any]:
-    """What is in `__all__`. Without one, the constants, and what is defined in the module or in the client."""
+    """The names in `__all__`. Without one, the constants, and what is defined in the module or in the client."""
     if hasattr(module, "__all__"):
         return {name: getattr(module, name) for name in module.__all__}
     return {
