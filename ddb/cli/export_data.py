@@ -116,7 +116,6 @@ class Exporter:
         is_consistent = self.is_consistent = self._changes(out, rev)
         counted = {"keys": sums.keys, "changes": sums.changes, "crc32": sums.crc, "sha256": sums.pages.hexdigest()}
         self._write(out, [_line({MARK: "end", "rev": rev, "consistent": is_consistent, **counted})], about_keys=False)
-        out.flush()
         said = f"{sums.keys:,} keys" + (f" and {sums.changes:,} changes made meanwhile" if sums.changes else "")
         if is_consistent:
             return f"{said}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
@@ -128,6 +127,7 @@ class Exporter:
     def _write(self, out: BinaryIO, lines: list[bytes], about_keys: bool = True) -> None:
         self.sums.add(lines, about_keys)
         out.write(b"".join(lines))
+        out.flush()  # so that an export that is killed resumes after its last page
 
     def _pages(self) -> Iterator[dict[str, Any]]:
         request: dict[str, Any] = {"op": "scan", **self._range, "limit": PAGE_ITEMS}
