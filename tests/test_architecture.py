@@ -18,7 +18,7 @@ PACKAGE = REPOSITORY / "ddb"
 FILES = sorted(PACKAGE.rglob("*.py"))
 SHIPPED = [*FILES, *sorted((REPOSITORY / "bench").rglob("*.py")), *sorted((REPOSITORY / "bin").glob("ddb*"))]
 
-VOCABULARY = {"errors", "wire", "messages", "codec", "config", "histogram", "clock", "__version__"}
+VOCABULARY = {"errors", "wire", "messages", "codec", "config", "histogram", "clock", "text", "__version__"}
 CONSENSUS = {"election", "raft", "raftlog", "replication", "reads", "membership", "digests"}
 LAYERS = (
     "vocabulary",
