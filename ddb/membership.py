@@ -10,6 +10,8 @@ voter that dies. A single voter is an exception: after a while a second one vote
 Invariants:
 - The log decides who is a member (Raft dissertation §4). The registry has no say in it.
 - One voter comes or goes at a time (§4.1), and never into a configuration without a live majority.
+- Three voters never become fewer here, not even for one step. So each write is on two disks. Only a person who removes
+  a member can change that.
 - A member that was forgotten because it was silent may return, as a learner. One that a person removed may not.
 """
 
@@ -17,8 +19,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import Final
 
 from ddb.messages import Configuration, Contact, Member
+
+VOTERS_MIN: Final = 3  # once there are so many
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +35,7 @@ class Standing:
     connected: bool = True  # and has answered this leader
     present_s: float = 0.0  # for how long it has been connected
     leaving: bool = False  # it has said that it is about to stop
+    stalled: bool = False  # it says that its disk does not finish a save
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +109,9 @@ def _forget_learner(
     config: Configuration, standings: Mapping[str, Standing], timeouts: Timeouts
 ) -> Configuration | None:
     for member in config.members:
-        if not member.voter and standings[member.id].silent_s >= timeouts.drop_learner_after_s:
+        if member.voter or standings[member.id].stalled:  # that one is there, and `status` should go on naming it
+            continue
+        if standings[member.id].silent_s >= timeouts.drop_learner_after_s:
             return _forget(config, member)
     return None
 
@@ -111,32 +119,36 @@ def _forget_learner(
 def _change_voters(
     config: Configuration, leader: str, standings: Mapping[str, Standing], timeouts: Timeouts
 ) -> Configuration | None:
-    """Take the vote of a voter that is dead or leaves, or let a spare vote."""
+    """Take the vote of a voter that is lost, or let a spare vote."""
 
     def is_alive(member: Member) -> bool:
         return _is_alive(standings[member.id], timeouts)
 
+    def survives(step: Configuration) -> int:
+        return failures_survived(step, leader, standings, timeouts)
+
     others = sorted((m for m in config.members if m.id != leader), key=lambda m: (m.name, m.id))
     voters = [m for m in others if m.voter]
     alive = {m.address for m in config.members if m.id == leader or is_alive(m)}
+    voters_min = VOTERS_MIN if len(config.voters) >= VOTERS_MIN else 1
 
     def is_lost(voter: Member) -> bool:
-        """Whether `voter` leaves, has been silent for too long, or has come back with an empty disk under a new id."""
+        """Whether `voter` leaves, can't save, has been silent for too long, or has come back with an empty disk under a
+        new id."""
         standing = standings[voter.id]
+        stalled = standing.stalled and len(config.voters) > 2  # else the leader would go on with a single disk
         replaced = voter.address in alive and not is_alive(voter)
-        return standing.leaving or replaced or standing.silent_s >= timeouts.replace_after_s
+        return standing.leaving or stalled or replaced or standing.silent_s >= timeouts.replace_after_s
 
-    lost = [m for m in voters if is_lost(m)]
-    lost.sort(key=is_alive)  # a voter that still answers goes last, because it helps to commit the other steps
     spares = [m for m in others if is_spare(m, standings[m.id], timeouts)]
-    steps = [_take_vote(config, m, standings[m.id]) for m in lost]
-    steps += [config.with_member(replace(m, voter=True)) for m in spares]
-    # A step that leaves no live majority goes last. It may be possible once a spare votes.
-    steps.sort(key=lambda step: failures_survived(step, leader, standings, timeouts) < 0)
+    wanted = [_take_vote(config, m, standings[m.id]) for m in voters if is_lost(m)]
+    wanted += [config.with_member(replace(m, voter=True)) for m in spares]
+    # Beside three voters, a spare votes first. Only then does the voter go whose place it takes.
+    steps = [step for step in wanted if len(step.voters) >= voters_min]
 
     is_even = len(config.voters) % 2 == 0
-    if len(steps) >= 2 or (steps and is_even):
-        change = steps[0]
+    if steps and (is_even or len(wanted) >= 2):
+        change = max(steps, key=survives)
     elif len(config.voters) == 1 and spares and standings[spares[0].id].present_s >= timeouts.second_after_s:
         change = steps[0]  # a second copy of the data is worth more than the odd number
     elif is_even and len(config.voters) > 2 and not any(_will_catch_up(m, standings[m.id], timeouts) for m in others):
@@ -146,17 +158,19 @@ def _change_voters(
         change = config.with_member(replace(last, voter=False))
     else:
         return None
-    return change if failures_survived(change, leader, standings, timeouts) >= 0 else None
+    return change if survives(change) >= 0 else None
 
 
 def _will_catch_up(member: Member, standing: Standing, timeouts: Timeouts) -> bool:
     """Whether `member` is a learner that will soon be able to vote."""
-    return not member.voter and not standing.leaving and standing.silent_s < timeouts.dead_after_s
+    is_lost = standing.leaving or standing.stalled or standing.silent_s >= timeouts.dead_after_s
+    return not member.voter and not is_lost
 
 
 def _take_vote(config: Configuration, voter: Member, standing: Standing) -> Configuration:
-    """`config` without the vote of `voter`. One that leaves stays a learner, so that it still hears that it may go."""
-    return config.with_member(replace(voter, voter=False)) if standing.leaving else _forget(config, voter)
+    """`config` without the vote of `voter`. One that is still there stays a learner."""
+    is_there = standing.leaving or standing.stalled
+    return config.with_member(replace(voter, voter=False)) if is_there else _forget(config, voter)
 
 
 def _forget(config: Configuration, member: Member) -> Configuration:

@@ -102,10 +102,15 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The term and the vote in it. They are on disk before a message leaves that depends on them (Raft, figure 2)."""
+    """The term and the vote in it. They are on disk before a message leaves that depends on them (Raft, figure 2).
+
+    The log is known to be committed up to `commit`. Raft does not need that on disk, and nothing waits for it. It lets
+    a member notice after a restart that the others have lost committed entries.
+    """
 
     term: int = 0
     vote: str | None = None
+    commit: int = field(default=0, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,9 +320,10 @@ class Leaving(_Sent):
 @dataclass(frozen=True, slots=True)
 class DiskFull(_Sent):
     """A member whose disk is full tells the others what it still has room for, as a value of Room. It repeats this
-    while it is so."""
+    while it is so. A disk that has `stalled` has room for nothing, too: it does not finish a save."""
 
     room: int
+    stalled: bool = False
 
 
 Message = RaftMessage | Forward | ForwardReply | Call | CallReply | Newcomer | Leaving | DiskFull

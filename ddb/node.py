@@ -54,7 +54,7 @@ from ddb.operations import node_status, upgrades
 from ddb.operations.administration import best_successor
 from ddb.operations.backup_copy import BackupCopy
 from ddb.operations.repair import member_after_repair, set_data_aside
-from ddb.raft import UNSAVED_BATCHES_MAX, Raft
+from ddb.raft import LOST, UNSAVED_BATCHES_MAX, Raft
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
 from ddb.replica import Replica
 from ddb.replication import Sending
@@ -140,6 +140,7 @@ class Node:
         )  # fmt: skip
         self._closing.append(self.data.close)
         self.id = self.data.identity.id
+        self.losses = {folder: why for folder, why in self.data.reasons_set_aside().items() if why.startswith(LOST)}
         names = () if settings.advertise is None else (wire.parse_address(settings.advertise)[0],)
         hosts = hosts_of(settings.host, *names, *settings.allow_hosts)
         self.certificate = None
@@ -226,6 +227,7 @@ class Node:
         self.replica.checkpoints = self.checkpoints
         self.replica.snapshots = self.snapshots
         self.replica.push = self.loop.flush
+        self.log_writer.on_loop_stalled = self.replica.loop_stalled
         self.replica.reads.clock = self.now
         self.replica.writes.led_since = self.now()
         store.lend_room = data.ballast.lend
@@ -433,7 +435,8 @@ class Node:
                 self._tell_leader_of_newcomers()
                 self.end_if_removed()
         self._disk_space.look(now)
-        if self.replica.is_leader and raft.transfer_to is None and 2 * raft.unsaved > UNSAVED_BATCHES_MAX:
+        may_hand_over = self.replica.is_leader and raft.transfer_to is None
+        if may_hand_over and (self.replica.stalled or 2 * raft.unsaved > UNSAVED_BATCHES_MAX):
             self._hand_over()  # soon this node could take no more writes
         state = (raft.role, raft.term, raft.leader)
         if state != self._shown_state:
@@ -448,6 +451,7 @@ class Node:
     def standings(self) -> dict[str, Standing]:
         """What the leader knows of the others."""
         raft, now = self.replica.raft, self.now()
+        full, stalled = self.replica.full_members, self.replica.stalled_members
         return {
             id: Standing(
                 silent_s=now - p.heard_at,
@@ -455,11 +459,12 @@ class Node:
                     p.sending is Sending.REPLICATE
                     and raft.log.last_index - p.match <= CAUGHT_UP_ENTRIES
                     and now - p.saved_at < self.timeouts.unsure_after_s
-                    and id not in self.replica.full_members
+                    and id not in (*full, *stalled)
                 ),
                 connected=p.has_answered and self.replica.reaches(id),
                 present_s=now - self._connected_at.get(id, now),
                 leaving=now - self._leaving.get(id, now) >= STOP_TOGETHER_S,
+                stalled=id in stalled,
             )
             for id, p in raft.progress.items()
         }
@@ -468,6 +473,8 @@ class Node:
         """As the leader, bring the configuration one step closer to what it should be."""
         raft = self.replica.raft
         if not raft.has_committed_in_term or raft.config_index > raft.commit or raft.transfer_to is not None:
+            return
+        if self.replica.stalled:  # each change counts on the leader's disk
             return
         present = {**self._newcomers, **self.peers.introduced()}
         present = {id: seen for id, seen in present.items() if self.replica.reaches(id) and not self.is_removed(id)}
@@ -483,7 +490,7 @@ class Node:
                 log.warning("%r: the members can't be changed now: %s", self, error)
 
     def _hand_over(self) -> bool:
-        """Have a member lead whose disk is not full. Returns whether there is one."""
+        """Have a member lead whose disk takes writes. Returns whether there is one."""
         successor = best_successor(self, but=self.replica.full_members)
         if successor is not None:
             self.replica.raft.transfer(successor.id, self.now())

@@ -77,6 +77,9 @@ UNSAVED_BATCHES_MAX: Final = 1000
 TERM_LEAP_MAX: Final = 1 << 40
 """No member is so many terms behind the others. A message that claims it is forged, and would use all terms up."""
 
+LOST: Final = "Acknowledged writes may be lost."
+"""A member's reason to give up its data begins with this if nobody else has them."""
+
 
 class Raft:
     """One member's part in the consensus.
@@ -109,6 +112,7 @@ class Raft:
         self.vote = hard_state.vote  # votedFor
         self.log = log
         self.commit = max(applied, log.base_index)  # commitIndex
+        self._committed_before = hard_state.commit  # as far as an earlier life of this member knew
         self._applying = self.commit  # lastApplied, or rather how far entries were handed out for applying
         self.durable = log.last_index  # up to here, the log is on disk
         self._saving = hard_state  # the term and vote that were last handed out for saving
@@ -116,6 +120,7 @@ class Raft:
         self.role = Role.FOLLOWER
         self.leader: str | None = None
         self.may_stand = True  # False while this member could not serve as leader, for example because its disk is full
+        self.suspects_loss = False  # another member has lost data, and this log was not compared with a leader's since
         self.digest: Digest | None = None  # for heartbeats and the answers to them (digests.py)
         self._configs = [(log.base_index, config)]  # where each begins; a new leader may undo those after `commit`
         self._configs += [(b.first, b.config) for b in log.batches() if b.config]
@@ -165,6 +170,11 @@ class Raft:
         if self.durable >= self.commit:
             return 0
         return sum([1 + (len(batch.data) >> 17) for batch in self.log.batches(self.durable)])
+
+    @property
+    def known_commit(self) -> int:
+        """Up to here, the log is known to be committed. After a start, this is ahead of `commit`."""
+        return max(self.commit, self._committed_before)
 
     @property
     def has_committed_in_term(self) -> bool:
@@ -221,6 +231,7 @@ class Raft:
             self.read_confirmed(m.ticket, m.index)
         elif type(m) is InstallSnapshot:
             self._hear_leader(m.src, now)
+            self._check_snapshot(m)
             self._out.chunks.append(m)
         elif type(m) is SnapshotRequest and self._leadership is not None:
             self._leadership.distrusts_state(m.src)
@@ -439,16 +450,23 @@ class Raft:
         if m.prev_index > log.base_index and log.term_at(m.prev_index) != m.prev_term:
             self._reject(m)
             return
+        if m.prev_index <= log.base_index:
+            self._check_committed(m.prev_index, m.prev_term)
         matched = m.prev_index  # up to here, this log is equal to the leader's
         for batch in m.batches:
             matched = batch.last
-            if batch.last <= log.base_index or log.term_at(batch.first) == batch.term:
+            if batch.last <= log.base_index:
+                self._check_committed(batch.last, batch.term)
+                continue
+            if log.term_at(batch.first) == batch.term:
                 continue  # already here; an append that arrives late must not cut off what came after it
             if batch.first <= log.last_index:
                 self._truncate(batch.first)
             self._append(batch)
         if min(m.commit, matched) > self.commit:
             self.commit = min(m.commit, matched)
+        if self.suspects_loss and matched >= self.known_commit:
+            self.suspects_loss = False
         self._acknowledge(m, matched)
 
     def _acknowledge(self, m: Append, matched: int) -> None:
@@ -473,15 +491,50 @@ class Raft:
 
     def _truncate(self, first: int) -> None:
         """Drop the entries from `first` on: the leader has others in their place."""
-        if first <= self.commit:  # §5.4.3 rules this out, unless a disk has lost what it acknowledged
-            raise Superseded(
-                f"The entries {first} to {self.commit} of the log are committed here, and the leader {self.leader} "
-                f"of term {self.term} has others in their place."
-            )
+        if first <= self.known_commit:
+            raise self._loss(first)
         self.log.truncate(first)
         self.durable = min(self.durable, self.log.last_index)
         self._out.batches = [b for b in self._out.batches if b.first < first]
         self._configs = [(i, c) for i, c in self._configs if i < first]
+
+    # --- disks that have lost what they acknowledged ------------------------------------------------------------
+    # A leader has all committed entries (§5.4.3), but only if disks keep what they have saved. A majority can elect a
+    # leader without them if one of its members runs on an old copy. The member that still has them must not drop them.
+
+    def _check_committed(self, index: int, term: int) -> None:
+        """The leader's log has an entry of `term` at `index`. Raises Superseded if another one is committed there."""
+        log = self.log
+        if index < log.base_index:
+            differs = term > log.base_term
+        else:
+            differs = index <= self.known_commit and log.term_at(index) != term
+        if differs:
+            raise self._loss(None)
+
+    def _check_snapshot(self, m: InstallSnapshot) -> None:
+        """Raises Superseded if the snapshot lacks committed entries, or may lack some and nobody can compare."""
+        self._check_committed(m.index, m.index_term)
+        if self.suspects_loss and self.log.term_at(m.index) != m.index_term:
+            raise Superseded(
+                f"{LOST} A member came back with older data, and the cluster has gone on for too long to tell whether "
+                f"it has all revisions up to {self.log.last_index}, which {self.name} had."
+            )
+
+    def _loss(self, first: int | None) -> Superseded:
+        """The error that says that the leader lacks this log from `first` on, or from somewhere."""
+        log = self.log
+        if first is not None and first > log.base_index:
+            # The first entry of each term is the leader's own.
+            if not any(b.config is None and log.term_at(b.first - 1) == b.term for b in log.batches(first - 1)):
+                return Superseded(f"The leader lacks the committed entries from {first} on. They are not writes.")
+            revisions = f"the revisions {first} to {log.last_index}"
+        else:
+            revisions = f"the last revisions up to {log.last_index}"
+        return Superseded(
+            f"{LOST} The cluster went on without {revisions}, which {self.name} had. Another member must have come "
+            "back with an old copy of its data, or with a disk that lost the end of its log."
+        )
 
     def _miss_entries(self, m: Append) -> None:
         """This member has acknowledged entries that are not here. Its disk must have lost them."""

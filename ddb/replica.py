@@ -43,11 +43,11 @@ from ddb.raft import NOTHING, Raft, Ready
 from ddb.reads import Reads
 from ddb.state.commands import written_keys
 from ddb.state.kv import StateMachine, answer
+from ddb.storage.log_writer import STALLED_S, LogWriter
 from ddb.writes import Writes
 
 if TYPE_CHECKING:
     from ddb.storage.checkpoints import Checkpoints
-    from ddb.storage.log_writer import LogWriter
     from ddb.storage.snapshot_transfer import SnapshotTransfer
 
 log = logging.getLogger(__name__)
@@ -55,6 +55,7 @@ log = logging.getLogger(__name__)
 TURN_S: Final = 0.01  # after so long in one turn, no further batch is applied
 EXPIRE_EVERY_S: Final = 0.05
 FULL_FOR_S: Final = 0.5  # a member that has not said again that its disk is full has room
+NOTE_COMMIT_AFTER_S: Final = 0.05  # without a save that takes the commit index along, it gets one of its own
 MESSAGES_MAX: Final = 1000  # that wait for one save
 AT_NEED_TIMEOUTS: Final = 6  # after so many without a leader, a member stands that distrusts its state
 LARGE_SAVE_BYTES: Final = 1 << 20  # so much is not written on the loop's thread
@@ -100,12 +101,18 @@ class Replica:
         self.diverged = False  # the state here is known to be wrong, and nothing is answered from it
         self.room = Room.EVERYTHING  # on the disk here
         self.log_waits = False  # for room on the disk
+        self.stalled = False  # the disk here has not finished a save for STALLED_S
         self.leader_field = b""  # of replies
         self.leader_ahead_s: float | None = None  # the leader's clock less this one, or a little less than that
         self.leader_changes = 0  # since the start
         self._led_at = 0.0  # when this member last heard a leader, while it distrusts its state
         self._full: dict[str, tuple[float, Room]] = {}  # members whose disks are full: when they said so, and what
+        self._stalled: dict[str, float] = {}  # members whose disks have stalled: when they said so
         self._log_writer = log_writer
+        self._saved_at = 0.0  # when the disk here last finished a save
+        self._waited_s = 0.0  # for the next one
+        self._noted_commit = raft.known_commit  # as the disk knows it, or will
+        self._ticked_at = 0.0
         self._saving: deque[_Saving] = deque()
         self._reachable: set[str] = set()
         self._leading = (raft.term, raft.leader)
@@ -132,7 +139,7 @@ class Replica:
     @property
     def follows(self) -> bool:
         """Whether this member knows a leader, and applies what that has committed."""
-        return self.raft.leader is not None and not self.diverged and not self.log_waits
+        return self.raft.leader is not None and not self.diverged and self.can_save
 
     def reaches(self, peer: str) -> bool:
         """Whether a connection to `peer` stands."""
@@ -169,6 +176,8 @@ class Replica:
             self.writes.on_forward(m)
         elif isinstance(m, ForwardReply):
             self.writes.on_forward_reply(m)
+        elif isinstance(m, DiskFull) and m.stalled:
+            self._stalled[m.src] = now
         elif isinstance(m, DiskFull):
             self._full[m.src] = now, Room(min(m.room, Room.REMOVALS))
         elif type(m) is Append:
@@ -200,10 +209,8 @@ class Replica:
             self._expire_at = now + EXPIRE_EVERY_S
             self.writes.expire(now)
             self.reads.expire(now)
-            self._full = {id: said for id, said in self._full.items() if now - said[0] < FULL_FOR_S}
-            if self.read_only:
-                for peer in sorted(self._reachable):  # the next leader should know, too
-                    self.send(DiskFull(self.raft.id, peer, self.room))
+            self._look_at_disks(now)
+            self._note_commit(now)
 
     def connected(self, peer: str) -> None:
         """A connection to `peer` stands."""
@@ -219,6 +226,10 @@ class Replica:
 
     def saved(self, ticket: int, now: float) -> None:
         """The log's writer reports that all saves up to `ticket` are durable."""
+        self._saved_at, self._waited_s = now, 0.0
+        if self.stalled:
+            log.warning("%r: the disk here answers again", self)
+            self._set_stalled(False)
         while self._saving and self._saving[0].ticket <= ticket:
             saving = self._saving.popleft()
             self.raft.saved(saving.index, saving.term, saving.hard_state, now)
@@ -229,7 +240,7 @@ class Replica:
         """A snapshot has replaced the state."""
         self.machine = machine
         self.diverged = False
-        self.raft.may_stand = not self.log_waits
+        self.raft.may_stand = self.can_save
         self.digests.forget()
         self.digests.applied(machine.applied, machine.table.digest)
         self.reads.restored()
@@ -261,15 +272,60 @@ class Replica:
             self._need_others("the others were removed")
             raft.resign()
         patience_s = AT_NEED_TIMEOUTS * raft.timing.election_timeout_s
-        raft.may_stand = not self.log_waits and now - self._led_at > patience_s
+        raft.may_stand = self.can_save and now - self._led_at > patience_s
 
-    # --- full disks ---------------------------------------------------------------------------------------------
+    # --- disks that are full, or have stalled --------------------------------------------------------------------
+
+    @property
+    def can_save(self) -> bool:
+        """Whether the log here goes on. If not, this member can't even vote for itself."""
+        return not self.log_waits and not self.stalled
 
     def wait_for_room(self, waits: bool) -> None:
-        """The log waits for room on the disk, or does so no more. Without room, this member can't even vote for
-        itself."""
+        """The log waits for room on the disk, or does so no more."""
         self.log_waits = waits
-        self.raft.may_stand = not waits and not self.diverged
+        self.raft.may_stand = self.can_save and not self.diverged
+
+    def _set_stalled(self, stalled: bool) -> None:
+        self.stalled = stalled
+        self.raft.may_stand = self.can_save and not self.diverged
+
+    def _look_at_disks(self, now: float) -> None:
+        """Notice when the disk here stalls, tell the others how it is, and forget what they no longer say of theirs."""
+        if self._saving and not self.log_waits:
+            # A process that was stopped must not blame its disk.
+            self._waited_s += min(now - self._ticked_at, STALLED_S / 10)
+        else:
+            self._waited_s = 0.0
+        self._ticked_at = now
+        if self._waited_s >= STALLED_S:
+            self._stall()
+        elif self.stalled:  # the save has ended, and found the disk full
+            self._set_stalled(False)
+        elif self.read_only:
+            self._tell_all(self.room, stalled=False)
+        self._full = {id: said for id, said in self._full.items() if now - said[0] < FULL_FOR_S}
+        self._stalled = {id: said_at for id, said_at in self._stalled.items() if now - said_at < FULL_FOR_S}
+
+    def loop_stalled(self) -> None:
+        """A save in place has stalled, in the middle of `flush`. Nothing else leaves this member until it ends."""
+        self._stall()
+        self.push()
+
+    def _stall(self) -> None:
+        if not self.stalled:
+            log.error("%r: the disk here has not finished a save for %g s", self, STALLED_S)
+            self._set_stalled(True)
+        self._tell_all(Room.NOTHING, stalled=True)
+
+    def _tell_all(self, room: Room, stalled: bool) -> None:
+        for peer in sorted(self._reachable):  # the next leader should know, too
+            self.send(DiskFull(self.raft.id, peer, room, stalled))
+
+    @property
+    def stalled_members(self) -> list[str]:
+        """The members whose disks have stalled, as far as is known here."""
+        return [*self._stalled, *([self.raft.id] if self.stalled else ())]
 
     @property
     def read_only(self) -> bool:
@@ -361,7 +417,8 @@ class Replica:
             # save, and to wake that thread takes longer than a good disk's fdatasync. But heartbeats may come while it
             # writes a large batch.
             in_place = not self.is_leader and sum([len(batch.data) for batch in ready.batches]) < LARGE_SAVE_BYTES
-            ticket = self._log_writer.save(ready.hard_state, ready.batches, ready.reset, in_place=in_place)
+            hard_state = self._hard_state() if ready.hard_state or self._is_commit_new else None
+            ticket = self._log_writer.save(hard_state, ready.batches, ready.reset, in_place=in_place)
             last = ready.batches[-1] if ready.batches else None
             index, term = (last.last, last.term) if last else (0, 0)
             self._saving.append(_Saving(ticket, index, term, ready.hard_state, ready.after_save))
@@ -374,6 +431,24 @@ class Replica:
         else:
             for message in ready.after_save:
                 self.send(message)
+
+    @property
+    def _is_commit_new(self) -> bool:
+        """Whether more entries on the disk here are committed than the log says."""
+        return min(self.raft.commit, self.raft.durable) > self._noted_commit
+
+    def _hard_state(self) -> HardState:
+        """The next record of term, vote and commit index. The index stays behind what is on disk, because a crash may
+        tear the save, and leave entries that were about to be replaced."""
+        raft = self.raft
+        self._noted_commit = max(self._noted_commit, min(raft.commit, raft.durable))
+        return HardState(raft.term, raft.vote, self._noted_commit)
+
+    def _note_commit(self, now: float) -> None:
+        """Save the commit index if no write comes that takes it along."""
+        is_idle = not self._saving and now - self._saved_at >= NOTE_COMMIT_AFTER_S
+        if is_idle and self._is_commit_new and not self.read_only:
+            self._saving.append(_Saving(self._log_writer.save(self._hard_state()), 0, 0, None, []))
 
     def _apply(self, batch: Batch, now: float) -> None:
         if self.diverged:

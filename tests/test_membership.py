@@ -17,6 +17,7 @@ BEHIND = Standing(0.1, caught_up=False)
 SILENT = Standing(5.0, caught_up=True, connected=False)
 DEAD = Standing(30.0, caught_up=True, connected=False)
 LEAVING = replace(ALIVE, leaving=True)
+STALLED = Standing(0.1, caught_up=False, stalled=True)
 LEFT = replace(SILENT, leaving=True)
 
 
@@ -96,8 +97,8 @@ def test_a_newcomer_waits_while_a_dead_voter_may_yet_return() -> None:
 
 def test_a_spare_takes_the_place_of_a_dead_voter_which_may_return() -> None:
     after = change(config("123", "4"), _3=DEAD)
-    assert after == config("12", "4")
-    assert settled(after) == config("124")
+    assert after == config("1234")
+    assert settled(after, _3=DEAD) == config("124")
     assert change(config("124"), seen("3")) == config("124", "3")
 
 
@@ -132,8 +133,23 @@ def test_a_voter_at_whose_address_another_node_answers_is_replaced_at_once() -> 
 
 
 def test_a_voter_that_has_left_gives_up_its_vote_before_one_that_can_still_commit_that() -> None:
-    assert change(config("123"), _2=LEAVING, _3=LEFT) == config("12", "3")
-    assert settled(config("123"), _2=LEAVING, _3=LEFT) == config("1", "23")
+    assert change(config("12345"), _2=LEAVING, _3=LEFT) == config("1245", "3")
+    assert settled(config("12345"), _2=LEAVING, _3=LEFT) == config("145", "23")
+
+
+def test_three_voters_never_become_fewer() -> None:
+    assert change(config("123"), _2=LEAVING, _3=LEFT) is None
+    assert len(settled(config("12345"), _2=LEAVING, _3=LEAVING, _4=LEAVING, _5=LEAVING).voters) == 3
+    for now, standings in states((ALIVE, DEAD, LEAVING, LEFT, STALLED), others_max=5):
+        after = next_change(now, "1", {}, standings, TIMEOUTS) or now
+        assert len(after.voters) >= 3 or len(now.voters) < 3, (now, standings)
+
+
+def test_a_spare_takes_the_vote_of_a_member_whose_disk_has_stalled() -> None:
+    assert settled(config("123", "4"), _3=STALLED) == config("124", "3")
+    assert settled(config("123", "4"), _3=replace(STALLED, silent_s=1e6)) == config("124", "3")
+    assert change(config("123"), _3=STALLED) is None
+    assert change(config("12"), _2=STALLED) is None, "no write is acknowledged from one disk"
 
 
 def test_no_voter_is_given_up_where_the_rest_would_have_no_living_majority() -> None:
@@ -164,10 +180,12 @@ def test_no_change_needs_a_voter_that_could_not_save_it() -> None:
     assert after is not None and "4" in after.voters, "first the spare votes, which has the data"
 
 
-def states() -> Iterator[tuple[Configuration, dict[str, Standing]]]:
-    """Every cluster of up to seven members with a live majority, whoever of them votes, and is there."""
-    kinds = [(voter, standing) for voter in (True, False) for standing in (ALIVE, BEHIND, SILENT, DEAD)]
-    for count in range(7):
+def states(
+    possible: tuple[Standing, ...] = (ALIVE, BEHIND, SILENT, DEAD), others_max: int = 6
+) -> Iterator[tuple[Configuration, dict[str, Standing]]]:
+    """Every cluster with a live majority, whoever of its members votes, and is there."""
+    kinds = [(voter, standing) for voter in (True, False) for standing in possible]
+    for count in range(others_max + 1):
         for others in combinations_with_replacement(kinds, count):
             members = [Member("1", "n1", "h:1", True)]
             members += [Member(str(id), f"n{id}", f"h:{id}", voter) for id, (voter, _) in enumerate(others, 2)]

@@ -292,7 +292,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
     assert moved.replica.raft.hears_leader(moved.now())
 
 
-@pytest.mark.parametrize("nodes, down, mistakes", [(1, 0, 1), (1, 0, 2), (3, 0, 4), (3, 1, 2)])
+@pytest.mark.parametrize("nodes, down, mistakes", [(1, 0, 1), (3, 0, 4), (3, 1, 2)])
 @pytest.mark.parametrize("pause_s", few([0.0, 3.0]))
 def test_nodes_that_were_started_by_mistake_may_stop_again(
     monkeypatch: pytest.MonkeyPatch, nodes: int, down: int, mistakes: int, pause_s: float
@@ -311,6 +311,21 @@ def test_nodes_that_were_started_by_mistake_may_stop_again(
     sim.run(3.0)
     assert len(sim.voters.split()) == nodes
     assert sim.node(sim.leader).replica.raft.has_committed_in_term
+
+
+@pytest.mark.parametrize("order", ["n1 n2 n3", "n3 n2 n1", "n2 n3 n1"])
+def test_three_voters_that_are_stopped_in_turn_stay_voters_and_any_two_serve_again(order: str) -> None:
+    sim = Simulated(3)
+    sim.wait(lambda: sim.voters == "n1 n2 n3")
+    for name in order.split():
+        sim.run(10.0)
+        assert all(len(node.replica.raft.config.voters) == 3 for node in sim.cluster.running)
+        sim.cluster.terminate(name, restart_s=1e9)
+    sim.wait(lambda: not sim.cluster.running)
+    for name in order.split()[:2]:
+        sim.cluster.hosts[name].start()
+    sim.wait(lambda: sim.cluster.leader)
+    assert sim.put(sim.leader)["ok"]
 
 
 def test_a_leader_that_was_started_by_mistake_may_stop_again() -> None:

@@ -59,8 +59,10 @@ def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
 
 def _shown(view: View) -> dict[str, Any]:
     """A member for programs: its status, or the error that asking for it raised."""
-    if view.status is not None or view.error is None:
-        return view.status or {}
+    if view.status is not None:
+        return view.status
+    if view.error is None:
+        return {"node": view.name, "address": view.address}
     gone = {"ok": False, "node": view.name, "address": view.address}
     return {**gone, "error": view.error.code, "message": view.error.message}
 
@@ -76,7 +78,8 @@ def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
     leader = cluster_status.leader_of(views)
     rows = []
     for view in views:
-        row: dict[str, Any] = {"name": view.name, "role": "unreachable", "address": view.address}
+        role = "unreachable" if view.error else "not asked"
+        row: dict[str, Any] = {"name": view.name, "role": role, "address": view.address}
         if view.status is not None:
             row.update(view.status["log"], role=view.status["role"], term=view.status["term"])
             if leader and leader.status:

@@ -30,6 +30,10 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     else:
         for check, message in found:
             say(f"{check}: {message}")
-        if not found:
+        if not found and any(view.is_hidden for view in views):
+            say(
+                f"Nothing is wrong with {', '.join(view.name for view in views if view.status)}. Others were not asked."
+            )
+        elif not found:
             say(f"Nothing is wrong. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
     return ERROR if found else OK

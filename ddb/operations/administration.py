@@ -149,6 +149,8 @@ class Administration:
         standing = node.standings().get(member.id)
         if member.voter and (standing is None or standing.silent_s >= node.timeouts.dead_after_s):
             raise BadRequest(f"{member.name!r} does not answer, so it can't lead.")
+        if standing is not None and standing.stalled:
+            raise BadRequest(f"The disk of {member.name!r} has stalled, so it can't lead.")
         node.replica.raft.transfer(member.id, node.now())
         self._transfers.append((node.id, responder))
 
@@ -203,6 +205,6 @@ def best_successor(node: Node, silent_s: float | None = None, but: Collection[st
         member
         for member in raft.config.members
         if member.voter and member.id not in but and (standing := standings.get(member.id)) is not None
-        and standing.connected and standing.silent_s < silent_s
+        and standing.connected and standing.silent_s < silent_s and not standing.stalled
     ]  # fmt: skip
     return max(alive, key=lambda m: ((p := raft.progress[m.id]).has_applied, p.match, m.name), default=None)

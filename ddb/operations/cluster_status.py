@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, TextIO
 
 from ddb.client.client import connect
-from ddb.errors import DdbError, Unauthorized
+from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
@@ -29,7 +29,8 @@ _NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")  # or a dash, where there is none
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A member with its `status`, or with the error that asking for it raised."""
+    """A member with its `status`, or with the error that asking for it raised. It has neither if it runs, and was not
+    asked."""
 
     address: str
     name: str
@@ -46,6 +47,11 @@ class View:
         """Whether it runs, but does not show its status to strangers."""
         return isinstance(self.error, Unauthorized)
 
+    @property
+    def is_hidden(self) -> bool:
+        """Whether it runs, and only the others tell of it."""
+        return self.status is None and (self.error is None or self.wants_credentials)
+
 
 def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S) -> View:
     """The status of the node at `address`. `name` is its name in case it does not answer."""
@@ -57,30 +63,40 @@ def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S) -> View:
     return View(address, str(status.get("node", name)), status)
 
 
-def ask_all(servers: Sequence[str], timeout_s: float = TIMEOUT_S) -> list[View]:
-    """The status of every member of the cluster that any of `servers` belongs to, sorted by name.
+def ask_all(servers: Sequence[str], timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
+    """The status of every member of the cluster that any of `servers` belongs to, once each, sorted by name.
 
-    Asks `servers`, then all members that they know, for `timeout_s` each. A server that belongs to no cluster yet is
-    included. One that does not answer is left out if members do and don't know its address: it may be a removed member.
+    Asks `servers`, then with `discover` the other members that they know, for `timeout_s` each. A server that belongs
+    to no cluster yet is included. One that does not answer is left out if members do and don't know its address: it may
+    be a removed member.
     """
     from concurrent.futures import ThreadPoolExecutor  # slow to load, and most commands never come here
 
     with ThreadPoolExecutor(ASKED_AT_ONCE_MAX, "ask") as pool:
         first = list(pool.map(lambda address: ask(address, timeout_s=timeout_s), servers))
-        names: dict[str, str] = {}
-        for view in first:
-            members = (view.status or {}).get("members") or ()
-            names.update({m["address"]: m["name"] for m in members})
-        if names:
-            first = [view for view in first if view.status is not None or view.address in names]
-        first = [replace(view, name=names.get(view.address, "?")) if view.status is None else view for view in first]
-        others = [address for address in names if address not in servers]
-        rest = list(pool.map(lambda address: ask(address, names[address], timeout_s), others))
-    one_of_each = {(v.status or {}).get("id", v.address): v for v in first + rest}  # a node may have two addresses
-    for view in first:  # a node may answer at its Unix socket, and want credentials at its port
-        own = (view.status or {}).get("address")
-        if own in one_of_each and one_of_each[own].wants_credentials:
-            del one_of_each[own]
+        answers = [view.status for view in first if view.status is not None]
+        members = [member for status in answers for member in status.get("members") or ()]
+        names = {member["address"]: member["name"] for member in members}
+        # A node may answer through a tunnel, a balancer or its Unix socket. Then its own address is of no interest.
+        answered = {status.get("address") for status in answers}
+        silent = [view for view in first if view.status is None and view.address not in answered]
+        silent = [replace(v, name=names.get(v.address, "?")) for v in silent if v.address in names or not names]
+        clusters = {None, *(status.get("cluster") for status in answers)}
+        reached = {member["address"] for member in members if member.get("reached")}
+
+        def ask_member(address: str) -> View:
+            name = names[address]
+            if not discover:
+                gone = Unreachable(f"The nodes that were asked have no connection to {name}.")
+                return View(address, name, None, None if address in reached else gone)
+            view = ask(address, name, timeout_s)
+            if view.status is not None and view.status.get("cluster") not in clusters:
+                return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
+            return view
+
+        rest = list(pool.map(ask_member, [address for address in names if address not in {*servers, *answered}]))
+    views = [view for view in first if view.status is not None] + silent + rest
+    one_of_each = {(view.status or {}).get("id", view.address): view for view in views}
     return sorted(one_of_each.values(), key=lambda v: (v.name, v.address))
 
 
@@ -112,7 +128,7 @@ def trouble(views: Sequence[View]) -> str:
     answers = [view.status for view in views if view.status is not None]
     if not answers or leader_of(views) is not None or unreached_leader(views) is not None:
         return ""
-    closed = {view.address for view in views if view.wants_credentials}
+    closed = {view.address for view in views if view.is_hidden}
     newest = max(answers, key=lambda status: (status.get("log") or {}).get("last", 0))
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
     if newest.get("cluster", "") is None:
@@ -144,6 +160,8 @@ def warnings(views: Sequence[View]) -> list[str]:
     for view in views:
         status = view.status or {}
         found.update(dict.fromkeys(status.get("warnings") or ()))
+        if isinstance(view.error, WrongCluster):
+            found[f"{view.name} can't be asked from here. {view.error.message}"] = None
         if status.get("cluster"):
             clusters.setdefault(status["cluster"], []).append(view.name)
             namesakes.setdefault((status["cluster"], view.name), []).append(f"{status['id']} at {view.address}")
@@ -155,7 +173,7 @@ def warnings(views: Sequence[View]) -> list[str]:
             which = " and ".join(same)
             found[f"{len(same)} members are called {name}: {which}. Start each with a --name of its own."] = None
     leader = unreached_leader(views)
-    if leader and leader.error and not leader.wants_credentials:
+    if leader and leader.error and not isinstance(leader.error, Unauthorized | WrongCluster):
         reason = leader.error.message.removeprefix("No server answered: ")
         found[f"{leader.name} leads, but can't be reached from here: {reason}"] = None
     asked = ", ".join(view.name for view in views if view.status is not None)
@@ -174,14 +192,17 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
     known = {m["address"]: m["role"] for view in views for m in (view.status or {}).get("members") or ()}
     known.update({v.status["leader"]["address"]: "leader" for v in views if v.status and v.status.get("leader")})
     rows = [["NAME", "ROLE", "TERM", "ADDRESS", "VERSION", "REVISION", "LAG"]]
+    stalled = {m["name"] for view in views for m in (view.status or {}).get("members") or () if m.get("stalled")}
     for view in views:
+        disk = paint(", disk stalled", _RED, colour) if view.name in stalled else ""
         if view.status is None:
-            told = known.get(view.address) if view.wants_credentials else None
-            rows.append([view.name, told or paint("unreachable", _RED, colour), "-", view.address, "-", "-", "-"])
+            told = known.get(view.address) if view.is_hidden else None
+            role = told or paint("unreachable", _RED, colour)
+            rows.append([view.name, role + disk, "-", view.address, "-", "-", "-"])
             continue
         applied = (view.status.get("log") or {}).get("applied", 0)
         lag = "-" if committed is None else str(max(0, committed - applied))
-        role, version = _role(view, leader, colour), str(view.status.get("version", "-"))
+        role, version = _role(view, leader, colour) + disk, str(view.status.get("version", "-"))
         rows.append([view.name, role, str(view.status.get("term", "-")), view.address, version, str(applied), lag])
     lines = aligned(rows, heading=True, colour=colour)
     failures = survives(leader)

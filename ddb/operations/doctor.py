@@ -86,7 +86,7 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         return
     reached = {m["address"] for view in views for m in (view.status or {}).get("members") or () if m.get("reached")}
     for view in views:
-        if view.wants_credentials:
+        if view.is_hidden:
             continue
         if view.status is None and view.address in reached:
             yield (

@@ -92,6 +92,7 @@ def members(node: Node) -> Answer:
                 "last_heard": round(silent_s, 3),
             }
         role, is_reached = "voter" if m.voter else "learner", m.id == node.id or node.replica.reaches(m.id)
+        known["stalled"] = m.id in node.replica.stalled_members
         shown.append({"name": m.name, "id": m.id, "address": m.address, "role": role, "reached": is_reached, **known})
     return {"members": shown, "survives": survives(node)}
 
@@ -102,7 +103,8 @@ def survives(node: Node) -> int | None:
     if not replica.is_leader:
         return None
     able = {id: standing for id, standing in node.standings().items() if not standing.leaving}
-    return max(0, failures_survived(replica.raft.config, node.id, able, node.timeouts))
+    own_failures = 1 if replica.stalled or replica.read_only else 0
+    return max(0, failures_survived(replica.raft.config, node.id, able, node.timeouts) - own_failures)
 
 
 def warnings(node: Node) -> list[str]:
@@ -110,6 +112,18 @@ def warnings(node: Node) -> list[str]:
     replica = node.replica
     found = [why for why in (node.discovery and node.discovery.warning, node.checkpoints.failure) if why]
     found += node.admission.too_old().values()
+    for folder, loss in node.losses.items():
+        if node.system.disk.exists(folder):
+            found.append(
+                f"{loss} Its old data is in {folder}. Take what you need from there, then move the folder away."
+            )
+    for member in replica.raft.config.members:
+        if member.id in replica.stalled_members:
+            found.append(
+                f"The disk of {member.name} has stalled: it does not finish an fsync, so the node counts as failed. "
+                "Look at the disk, or start another node to take its place."
+            )
+    found += node.admission.refused_as_outdated()
     refusals = node.peers.refusals()
     if not replica.raft.config.members:  # this node has not joined yet
         found += dict.fromkeys(str(reply.get("message")) for reply in refusals.values())

@@ -16,6 +16,9 @@ Invariants:
   of a whole cluster can't stop a running one. It believes an unknown node only after it has looked for the members that
   it knows in vain: all of them may have been replaced since its backup.
 - A copy that was refused beside its running original stays refused when the original restarts.
+- An outdated member may find a majority that has not seen its later start. It is too late to refuse it then, so the
+  member that knows better gives in. If that one has committed entries that the others lack, it sets them aside and
+  warns (raft.py).
 
 A copy that was made while its original ran, and that is the first to start afterwards, has a list like the original's.
 The leader notices such a member if that has less than it acknowledged (raft.py).
@@ -57,6 +60,8 @@ log = logging.getLogger(__name__)
 PATIENCE_S: Final = PEER_TIMEOUT_S + 5.0
 """How long a refused node tries on. The connections of a machine that vanished stand for PEER_TIMEOUT_S."""
 ALONE_S: Final = 1.0  # for so long, the only voter of a cluster waits at its start for others that know better
+GIVE_IN_S: Final = 3.0  # for so long, a node looks for a leader of its own before it follows that of an outdated one
+OUTDATED_S: Final = 1.0  # an outdated node counts as gone when it has not introduced itself for so long
 COPY_REMEMBERED_S: Final = 300.0  # for so long, a start stays refused that wanted the place of a running member
 COPIES_MAX: Final = 100  # such starts that are remembered
 TOO_OLD_S: Final = 2.0  # a node of version 4.0.0 counts as gone when it has not introduced itself for so long
@@ -78,6 +83,7 @@ class Admission:
         self._removed: dict[str, Sequence[str]] = {}  # by voter: whom it knows to be removed
         self._copies: dict[str, tuple[str, float]] = {}  # by refused start: whose data it has, and when it was refused
         self._too_old: dict[str, tuple[str, float]] = {}  # by id: why a node of 4.0.0 was last refused, and when
+        self._outdated_members: dict[str, tuple[str, float]] = {}  # by id: the name, and when it was last refused
         if node.data.identity.missing is not None:
             self._outdated(node.data.identity.missing, dispensable=False)
 
@@ -85,7 +91,14 @@ class Admission:
         """The fields of the introduction to the member `to` that describe this node's data, and the other's."""
         identity = self._node.data.identity
         seen, _ = identity.seen.get(to, (None, None))
-        return {"starts": identity.starts, "missing": identity.missing, "seen": seen, "double": self._is_double(but=to)}
+        said = {"starts": identity.starts, "missing": identity.missing, "seen": seen, "double": self._is_double(but=to)}
+        return {**said, "led_by": self._led_by()}
+
+    def _led_by(self) -> list[Any] | None:
+        """The term and the leader of the majority to which this node belongs now, or None."""
+        replica, raft = self._node.replica, self._node.replica.raft
+        is_led = raft.has_committed_in_term if replica.is_leader else raft.hears_leader(self._node.now())
+        return [raft.term, raft.leader] if is_led else None
 
     # --- the others -----------------------------------------------------------------------------------------------
 
@@ -218,7 +231,14 @@ class Admission:
         other = node.peers.introduced().get(id)
         is_double = other is not None and other.address != address
         dispensable = self._does_without(id)
-        if (request.get("missing") is not None or lacks(starts, start)) and (dispensable or not is_double):
+        is_outdated = request.get("missing") is not None or lacks(starts, start)
+        if is_outdated and request.get("led_by") and self._has_data:
+            node.replica.raft.suspects_loss = True
+        if is_outdated and not is_double and self._gives_in(request, known_address):
+            log.warning("Node %s has come back with older data, and a majority has gone on with it.", request["name"])
+            self._outdated_members.pop(id, None)
+        elif is_outdated and (dispensable or not is_double):
+            self._outdated_members[id] = request["name"], node.now()
             raise Outdated(
                 f"The data of node {request['name']!r} is a copy or a backup that knows nothing of the node's start "
                 f"{start}.",
@@ -236,6 +256,27 @@ class Admission:
                 f"Node {request['name']!r} at {address} has a copy of the data of the node at {known_address}, which "
                 "was connected at the same time."
             )
+
+    def _gives_in(self, request: dict[str, Any], known_address: str) -> bool:
+        """Whether to take an outdated member all the same, because it belongs to the only majority that there is."""
+        node, led_by = self._node, request.get("led_by")
+        if not led_by or not request.get("starts") or request.get("missing") is not None:
+            return False
+        if self._led_by() is not None:
+            return bool(led_by == self._led_by())
+        # At another address, this may be a copy of the whole cluster, beside originals that are slow to answer.
+        patience_s = GIVE_IN_S if request["address"] == known_address else PATIENCE_S
+        return node.replica.leaderless_s(node.now()) >= patience_s
+
+    def refused_as_outdated(self) -> list[str]:
+        """A sentence for each member that this node refuses now because its data is outdated."""
+        now = self._node.now()
+        return [
+            f"{self._node.name} refuses {name}, whose data is an old copy or a backup. If this goes on, start all "
+            f"members, and then {name} again."
+            for name, at in self._outdated_members.values()
+            if now - at < OUTDATED_S
+        ]
 
     def vanished(self, id: str) -> None:
         """The connection from the member `id` broke unnoticed. A start that was refused meanwhile may be the member
@@ -310,10 +351,7 @@ class Admission:
         """Whether this node may take part. Raises Fatal when it was refused for too long."""
         is_double = self._is_double()
         if not self._has_taken_part and not self._is_aside and not is_double:
-            raft = self._node.replica.raft
-            self._has_taken_part = (
-                raft.has_committed_in_term if self._node.replica.is_leader else raft.hears_leader(now)
-            )
+            self._has_taken_part = self._led_by() is not None
         if self._give_up_at is not None and now >= self._give_up_at:
             self._give_up_at = None
             self._node.end_if_removed()

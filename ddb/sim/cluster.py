@@ -17,11 +17,12 @@ from ddb.bootstrap import GrantFile
 from ddb.client.servers import Knowledge
 from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
 from ddb.errors import DdbError
-from ddb.membership import failures_survived
+from ddb.membership import VOTERS_MIN, failures_survived
 from ddb.messages import Role
 from ddb.net.server import Access, Limits
 from ddb.node import Node
 from ddb.operations.repair import set_data_aside
+from ddb.raft import LOST
 from ddb.registry import Registry
 from ddb.sim.clients import Caller, Client
 from ddb.sim.clock import Clock
@@ -44,6 +45,7 @@ TICK_S_MAX: Final = 0.2  # a leader that ticks more slowly than every lease_expi
 REGISTRY_TICK_S: Final = 0.3  # 0.1 in production; that would only make the simulation slower
 RESTART_S: Final = 1.0  # how soon the operator starts a program again, unless a fault says otherwise
 LEADER_SHARE: Final = 0.6  # of the faults that hit one node, so many hit the leader
+NO_FALSE_ALARM: Final = "no node says that writes are lost while all disks keep their promises (raft.py)"
 UNDAMAGED: Final = "a node never refuses an undamaged disk (docs/architecture.md)"
 
 
@@ -157,6 +159,7 @@ class Cluster:
         self.operations: list[Operation] = []
         self.restart_s: dict[str, float] = {}  # host -> when to start it again, after its next exit
         self.healed = False
+        self.may_lose_writes = False  # a disk has lost what it acknowledged, and nobody could notice in time
         self.corrupted: set[str] = set()  # hosts with a flipped bit on their disk
         self._damaged: dict[str, tuple[str, int]] = {}  # host -> the id whose data it lost, and what was committed then
         self._copies: dict[str, tuple[SimDisk, tuple[str, ...]]] = {}  # the disk of a host, and the voters at that time
@@ -227,9 +230,9 @@ class Cluster:
             session_unused_s=plan.session_unused_s,
             ballast_bytes=8 << 10,
         )
-        if host.is_superseded:
-            host.is_superseded = False
-            set_data_aside(settings.data_dir, "The simulated cluster does without it.", system)
+        if host.superseded:
+            why, host.superseded = host.superseded, ""
+            set_data_aside(settings.data_dir, why, system)
             self.count("outdated data set aside")
         node = Node(settings, system)
         invariants, events = Invariants(host.name, node, self.history), RareEvents(node, self.count)
@@ -302,7 +305,7 @@ class Cluster:
         configs = [config for raft in rafts for index, config in raft._configs if index > raft.commit]
         configs += [raft.config_at(raft.commit) for raft in rafts]
         smallest = min((len(config.voters) for config in configs if config.members), default=0)
-        return len(hosts) <= (smallest - votes_given_up - 1) // 2
+        return len(hosts) <= (max(smallest - votes_given_up, min(smallest, VOTERS_MIN)) - 1) // 2
 
     def may_lose_data(self, name: str) -> bool:
         """Whether the cluster survives if the disk of `name` loses durable data now. If so, it counts as damaged."""
@@ -422,7 +425,9 @@ class Cluster:
             if self.registry_knows:  # otherwise the operator waits: a node without data might found a second cluster
                 self.wipe(name)
                 self.count("damaged node joined as a new one")
-        elif host.is_superseded:
+        elif host.superseded.startswith(LOST) and not self.may_lose_writes:
+            raise Violation(NO_FALSE_ALARM, name, why)
+        elif host.superseded:
             self.corrupted.discard(name)
         elif why != "it has left":
             self.count("ended by itself: " + why.split("(")[0].split(":")[0].strip())

@@ -234,6 +234,13 @@ def _slow_disk(fault: Fault, cluster: Cluster) -> Undo:
     return lambda: setattr(host, "fsync_s", before)
 
 
+def _stalled_disk(fault: Fault, cluster: Cluster) -> Undo:
+    """One disk finishes no fsync of the log."""
+    host = cluster.hosts[cluster.victim(fault.where)]
+    host.is_stalled = True
+    return lambda: setattr(host, "is_stalled", False)
+
+
 def _full_disk(fault: Fault, cluster: Cluster) -> Undo:
     """One disk is full, or will be soon."""
     disk = cluster.hosts[cluster.victim(fault.where)].disk
@@ -275,6 +282,8 @@ def _lost_tail(fault: Fault, cluster: Cluster) -> None:
     if not cluster.may_lose_data(name):
         return
     cluster.kill(name, power=True, restart_s=fault.for_s)
+    cluster.may_lose_writes = True
+    cluster.history.forget(cluster.damaged[name][0])
     last = max((path for path in disk.names if path.suffix == ".log" and disk.content(path)), default=None)
     if last is not None:
         content = disk.content(last).rstrip(b"\0\n")
@@ -362,7 +371,7 @@ def _checkpoint(fault: Fault, cluster: Cluster) -> None:
 _FUNCTIONS: Final[tuple[Callable[[Fault, Cluster], Undo], ...]] = (
     _isolate, _one_way, _split, _bridge, _slow_links, _reset, _lose, _repeat, _reorder,
     _kill, _power, _blackout, _crash_point, _pause, _restart, _clock_jump,
-    _slow_disk, _full_disk, _failing_fsync, _flip, _wipe, _restore,
+    _slow_disk, _stalled_disk, _full_disk, _failing_fsync, _flip, _wipe, _restore,
     _registry_down, _registry_wiped, _join, _temporary_node, _remove, _transfer, _checkpoint,
 )  # fmt: skip
 KINDS: Final = {function.__name__[1:].replace("_", "-"): function for function in _FUNCTIONS}

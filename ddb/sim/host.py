@@ -65,6 +65,7 @@ class Host:
         self.jumped_s = 0.0  # the sum of all jumps of its steady clock
         self.wall_ahead_ms = 0
         self.fsync_s = FSYNC_S
+        self.is_stalled = False  # its disk finishes no fsync of the log
         self.dirty: list[Connection] = []
         self.ends: dict[int, Connection] = {}
         self.listener: Listener | None = None
@@ -74,7 +75,7 @@ class Host:
         self.boot: Callable[[SimOperatingSystem], Program] | None = None
         self.on_turn_done: Callable[[Host], None] = lambda host: None
         self.on_exit: Callable[[Host, str | None], None] = lambda host, why: None
-        self.is_superseded = False  # how the last program ended
+        self.superseded = ""  # why the last program gave its data up, if it did
         self.paused = False
         self.busy = 0.0  # how likely an event has to wait, and then shares a turn with those that come meanwhile
         self.threads: list[SimWriter | SimBackground] = []
@@ -159,7 +160,7 @@ class Host:
         except InvariantError:
             raise
         except (Fatal, DdbError, OSError) as error:
-            self.is_superseded = isinstance(error, Superseded)
+            self.superseded = str(error) if isinstance(error, Superseded) else ""
             self._end(str(error))
             return
         finally:
@@ -349,7 +350,7 @@ class SimWriter(LogWriter):
     @property
     def is_quick(self) -> bool:
         """Alternates, because a quick disk and a slow one have different crash points."""
-        return self._tickets % 2 == 0
+        return self._tickets % 2 == 0 and not self._host.is_stalled
 
     def save(self, *args: Any, **options: Any) -> int:
         ticket = super().save(*args, **options)
@@ -373,7 +374,7 @@ class SimWriter(LogWriter):
         if self._stopping.is_set():
             return
         try:
-            if not self.sync():
+            if host.is_stalled or not self.sync():
                 host.clock.after(self.room_retry_s / host.rate, host, self._try, taken)
                 return
         except (DdbError, OSError) as error:

@@ -7,7 +7,7 @@
     ddb.sock        takes the connections of local programs
     ballast         room for the time when the disk is full (disk_space.py)
     backup.json     which revision was last backed up from here, and when (operations/backup_copy.py)
-    set-aside-…/    old data that the cluster does without, and why.txt; nothing reads it any more
+    set-aside-…/    old data that the cluster does without, and why.txt
     migration-…/    new files for the data of an old version, until they take its place (migration.py)
     lock            locked while a process uses the directory
 
@@ -17,6 +17,7 @@ one's vote.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import re
@@ -172,6 +173,16 @@ class DataDirectory:
         self._move_aside(folder.name)
         self.change(aside=None)
         return folder
+
+    def reasons_set_aside(self) -> dict[Path, str]:
+        """The folders with data that was set aside, and why that was done."""
+        reasons = {}
+        for name in sorted(self._disk.list(self.path)):
+            if name.startswith("set-aside-"):
+                with contextlib.suppress(OSError):  # these folders are the operator's, who may change them
+                    why = read_file(self._disk, self.path / name / "why.txt")
+                    reasons[self.path / name] = why.decode(errors="replace").strip()
+        return reasons
 
     def _move_aside(self, folder: str) -> None:
         for name in self._disk.list(self.path):

@@ -2,7 +2,8 @@
 
 A thread takes all that was saved during one fdatasync and makes it durable with the next. So the busier a node is, the
 less a save costs. A follower that has nothing else to do may save in place, on the loop's thread: that is quicker than
-to hand the work over and to be woken.
+to hand the work over and to be woken. If the disk stalls just then, it holds up the loop, and the writer's thread tells
+the other members in its place.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Final
 
 from ddb.errors import DdbError, ReadOnly
@@ -21,6 +22,8 @@ from ddb.storage.log import Log
 
 QUICK_SYNC_S: Final = 0.005  # if the disk takes longer, the thread waits for it
 SLOW_SYNCS: Final = 20  # so many syncs after a slow one, the disk counts as quick again
+STALLED_S: Final = 3.0  # a disk that has not finished a save for so long counts as failed
+WATCH_EVERY_S: Final = 0.1
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +51,9 @@ class LogWriter:
         self.failed = False
         self.sync_times = Histogram()
         self.make_room: Callable[[], bool] = lambda: False  # called on a full disk: whether to try again at once
+        # Called on the writer's thread, again and again while a save in place has stalled. The loop's thread can't go
+        # on before this returns, so this may touch what belongs to the loop.
+        self.on_loop_stalled: Callable[[], None] = lambda: None
         self._log = log
         self._post = post
         self._on_saved = on_saved
@@ -58,6 +64,8 @@ class LogWriter:
         self._tickets = 0
         self._full = False
         self._slow_syncs = 0  # until so many more, the disk does not count as quick
+        self._in_place_s: float | None = None  # for how long the thread has watched the present save in place
+        self._watching = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="log-writer", daemon=True)
         self.start()
@@ -89,7 +97,7 @@ class LogWriter:
         # this thread does.
         self._log.write(hard_state, batches, reset)
         try:
-            self._sync_timed()
+            self._sync_watched()
             self.saved = self._tickets
         except ReadOnly:
             self._queue.put((None, (), None))  # the log keeps the group: let the thread wait for room
@@ -102,6 +110,22 @@ class LogWriter:
     def is_quick(self) -> bool:
         """Whether the last syncs took so little time that the caller may wait for the next one."""
         return not self._slow_syncs
+
+    def _sync_watched(self) -> None:
+        self._in_place_s = 0.0
+        try:
+            self._sync_timed()
+        finally:
+            with self._watching:
+                self._in_place_s = None
+
+    def _watch(self) -> None:
+        """Look at the save in place. Looks are counted, because a clock would go on while the process is stopped."""
+        with self._watching:
+            if self._in_place_s is not None:
+                self._in_place_s += WATCH_EVERY_S
+                if self._in_place_s >= STALLED_S:
+                    self.on_loop_stalled()
 
     def _sync_timed(self) -> None:
         began_s = time.monotonic()
@@ -138,7 +162,12 @@ class LogWriter:
 
     def take(self) -> int:
         """Wait for a save, and hand all that are queued to the log. Returns how many they are."""
-        items = [self._queue.get()]
+        items: list[_Save | None] = []
+        while not items:
+            try:
+                items.append(self._queue.get(timeout=WATCH_EVERY_S))
+            except Empty:
+                self._watch()
         items += [self._queue.get() for _ in range(self._queue.qsize())]
         saves = [item for item in items if item is not None]
         for save in saves:

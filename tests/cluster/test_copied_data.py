@@ -14,7 +14,7 @@ import pytest
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
 from ddb.membership import Standing, Timeouts
 from ddb.messages import Configuration, Contact, Member
-from ddb.security.admission import PATIENCE_S, Admission
+from ddb.security.admission import GIVE_IN_S, PATIENCE_S, Admission
 from ddb.sim.disk import Crash, SimDisk
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
 from tests.support.harness import Cluster, NodeServer, wait
@@ -44,9 +44,9 @@ class Node:
         self.hears_leader = False
         raft = SimpleNamespace(
             config=config, has_committed_in_term=True, hears_leader=lambda now: self.hears_leader,
-            log=SimpleNamespace(last_index=7),
+            log=SimpleNamespace(last_index=7), term=1, leader="b",
         )  # fmt: skip
-        self.replica: Any = SimpleNamespace(raft=raft, is_leader=False)
+        self.replica: Any = SimpleNamespace(raft=raft, is_leader=False, leaderless_s=lambda now: now)
         self.peers: Any = SimpleNamespace(
             introduced=lambda: self.connected,
             introductions=lambda: self.introductions,
@@ -225,6 +225,30 @@ def test_a_running_majority_never_gives_way_to_copies_of_it() -> None:
         for lie in ({}, {"error": "outdated", "start": "99-x", "dispensable": True}):
             node.admission.refused(copy.id, refusal | lie)
         assert not node.aside and node.data.identity.missing is None and node.admission.tick(1.0)
+
+
+@pytest.mark.parametrize("address, patience_s", [("a:1", GIVE_IN_S), ("elsewhere:1", PATIENCE_S)])
+def test_an_outdated_member_with_a_majority_is_taken_when_no_other_leader_was_found(address, patience_s) -> None:
+    judge = Node("b")
+    judge.name = "b"
+    member = restored(judge)
+    member.hears_leader = True
+    judge.time = patience_s - 0.1
+    assert (judge.meets(member, address) or {})["error"] == "outdated"
+    assert judge.admission.refused_as_outdated()[0].startswith("b refuses a, whose data is an old copy")
+    judge.time = patience_s
+    assert judge.meets(member, address) is None
+    assert judge.admission.refused_as_outdated() == []
+
+
+def test_an_outdated_member_with_a_majority_is_refused_by_a_node_that_follows_another_leader() -> None:
+    judge = Node("b")
+    member = restored(judge)
+    member.hears_leader = judge.hears_leader = True
+    member.replica.raft.term, judge.time = 9, 1e6
+    assert (judge.meets(member) or {})["error"] == "outdated"
+    judge.replica.raft.term = 9
+    assert judge.meets(member) is None
 
 
 def test_a_stranger_can_not_condemn_the_data_of_a_node_that_has_just_started() -> None:

@@ -256,3 +256,24 @@ def test_a_save_in_place_on_a_failing_disk_is_a_failure_at_once_and_the_last_tha
     writes = disk.writes
     writer.close()
     assert disk.writes == writes
+
+
+def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("ddb.storage.log_writer.STALLED_S", 0.02)
+    monkeypatch.setattr("ddb.storage.log_writer.WATCH_EVERY_S", 0.01)
+    disk, threads = GatedDisk(), []
+    writer = Loop().writer(Log(tmp_path, disk))
+
+    def stalled() -> None:
+        threads.append(threading.current_thread().name)
+        if len(threads) == 3:
+            disk.gate.set()
+
+    writer.on_loop_stalled = stalled
+    disk.gate.clear()
+    try:
+        assert writer.save(HardState(1), in_place=True) == writer.saved
+        told = len(threads)
+    finally:
+        writer.close()
+    assert told >= 3 and threads == ["log-writer"] * told

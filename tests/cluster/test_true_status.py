@@ -1,0 +1,74 @@
+"""`ddb status` tells the truth about real processes whose disks stall or go back in time."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+import pytest
+
+from ddb.cli.main import main
+from tests.cluster.test_copied_data import SOCKETS, bring_back
+from tests.support.faulting import FailingDisk, shim
+from tests.support.harness import Cluster, wait
+from tests.support.processes import ddb
+
+__all__ = ["shim"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(shim, tmp_path, role) -> None:
+    cluster = Cluster(tmp_path, 4)
+    disks = {node.name: FailingDisk(node, shim) for node in cluster.nodes}
+    with cluster:
+        leader = cluster.leader()
+        voters = [cluster.node(m["name"]) for m in leader.status()["members"] if m["role"] == "voter"]
+        hung = leader if role == "leader" else next(node for node in voters if node is not leader)
+        others = [node for node in cluster.nodes if node is not hung]
+        disks[hung.name].order("sync /log/ delay_ms 600000")
+
+        def is_replaced() -> bool:
+            others[0].ask(3.0, op="put", key="k", value=1, timeout=1)
+            members = others[0].status()["members"]
+            return sorted(m["name"] for m in members if m["role"] == "voter") == [node.name for node in others]
+
+        wait(is_replaced, 25.0, "the spare votes")  # sooner than a silent voter would be replaced
+        named = f"The disk of {hung.name} has stalled"
+        shown = wait(lambda: (run := ddb(others[0].address, "status")).returncode == 0 and named in run.stderr and run)
+        assert re.search(rf"^{hung.name} +\w+, disk stalled ", shown.stdout, re.MULTILINE)
+        assert named in ddb(others[0].address, "doctor").stdout
+        if role == "leader":
+            assert hung.ask(op="put", key="k", value=2)["error"] == "shutting_down", "clients go elsewhere at once"
+
+
+@pytest.mark.slow
+def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetched(tmp_path) -> None:
+    with Cluster(tmp_path, 3) as cluster:
+        a, b, c = cluster.nodes
+        c.kill()
+        b.term()
+        shutil.copytree(b.directory, tmp_path / "copy", ignore=SOCKETS)
+        b.start()
+        last = [wait(lambda n=n: a.ask(6.0, op="put", key=f'lost "{n}" 😀', value=n).get("rev")) for n in range(3)][-1]
+        a.kill()
+        b.kill()
+        bring_back(b, tmp_path / "copy")
+        b.start()
+        c.start()
+        wait(lambda: c.ask(6.0, op="put", key="later", value=1)["ok"], 20.0)
+        a.start()
+        (warning,) = wait(lambda: [w for w in a.status()["warnings"] if "may be lost" in w], 30.0, "it warns")
+        assert re.search(rf"without the revisions \d+ to {last}, which n1 had", warning)
+        wait(lambda: a.status()["role"] != "learner" and cluster.leader().status()["survives"] == 1, 30.0, "it heals")
+        assert warning in ddb(c.address, "status").stderr
+
+        (folder,) = a.directory.glob("set-aside-*")
+        old = cluster.new_node("old")
+        shutil.move(folder, old.directory)
+        assert warning not in a.status()["warnings"]
+        assert main(["recover", "--data-dir", str(old.directory), "--yes"]) == 0
+        old.registry = None
+        old.start()
+        assert json.loads(ddb(old.address, "get", 'lost "2" 😀').stdout) == 2

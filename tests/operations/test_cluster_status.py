@@ -1,0 +1,64 @@
+"""`ddb status` shows each node once, wherever it is asked."""
+
+from __future__ import annotations
+
+import pytest
+
+from ddb.errors import Unreachable
+from ddb.operations import cluster_status
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    """The statuses by the address at which they are answered. Nobody answers elsewhere."""
+    answers = {}
+
+    def ask(address, name="?", timeout_s=1.0):
+        if address in answers:
+            return cluster_status.View(address, answers[address]["node"], answers[address])
+        return cluster_status.View(address, name, None, Unreachable("It timed out."))
+
+    monkeypatch.setattr(cluster_status, "ask", ask)
+    return answers
+
+
+def status(name, cluster="far"):
+    members = [
+        {"name": n, "id": f"{cluster}-{n}", "address": f"{n}:1", "role": "voter", "reached": n != "n3"}
+        for n in ("n1", "n2", "n3")
+    ]
+    return {
+        "node": name,
+        "id": f"{cluster}-{name}",
+        "cluster": cluster,
+        "address": f"{name}:1",
+        "role": "leader" if name == "n1" else "follower",
+        "term": 1,
+        "leader": {"name": "n1", "address": "n1:1"},
+        "log": {"last": 1, "commit": 1, "applied": 1},
+        "members": members,
+    }
+
+
+def table(views):
+    return [line.split()[:2] for line in cluster_status.status_lines(views)[1:]]
+
+
+def test_a_node_that_answers_through_a_balancer_is_shown_once(asked):
+    asked["balancer:1"] = status("n2")
+    views = cluster_status.ask_all(["balancer:1"])
+    assert table(views) == [["n1", "unreachable"], ["n2", "follower"], ["n3", "unreachable"]]
+
+
+def test_a_node_of_another_cluster_at_a_members_address_is_not_taken_for_that_member(asked):
+    asked.update({"tunnel:1": status("n2"), "n1:1": status("n1", "near"), "n2:1": status("n2", "near")})
+    views = cluster_status.ask_all(["tunnel:1"])
+    assert table(views) == [["n1", "unreachable"], ["n2", "follower"], ["n3", "unreachable"]]
+    assert cluster_status.warnings(views) == ["n1 can't be asked from here. A node of another cluster answers at n1:1."]
+
+
+def test_without_discovery_the_others_are_shown_as_the_asked_node_sees_them(asked):
+    asked.update({"balancer:1": status("n2"), "n3:1": status("n3")})
+    views = cluster_status.ask_all(["balancer:1"], discover=False)
+    assert table(views) == [["n1", "leader"], ["n2", "follower"], ["n3", "unreachable"]]
+    assert not cluster_status.trouble(views) and not cluster_status.warnings(views)

@@ -1,0 +1,177 @@
+"""Disks that stall, or lose what they have acknowledged, in a simulated cluster: `status` tells the truth, and the
+cluster heals."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+
+from ddb.config import CheckpointPolicy
+from ddb.operations.node_status import survives, warnings
+from ddb.sim import cluster
+from ddb.storage.log_record import lines
+from tests.support.simulated import Simulated
+
+
+def settled(nodes: int = 3, **plan) -> Simulated:
+    sim = Simulated(nodes, replace_after_s=1000.0, **plan)
+    sim.settle()
+    sim.run(1.0)
+    return sim
+
+
+# --- disks that stall
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_member_whose_disk_stalls_is_named_counts_as_failed_and_does_not_lead(role: str) -> None:
+    sim = settled()
+    healthy = sim.followers[0]
+    stalled = sim.leader if role == "leader" else sim.followers[1]
+    sim.cluster.hosts[stalled].is_stalled = True
+    for _ in range(20):
+        assert sim.put(healthy)["ok"]
+        sim.run(0.2)
+    assert sim.leader != stalled and survives(sim.node(sim.leader)) == 0
+    for node in sim.cluster.running:
+        assert [f"The disk of {stalled} has stalled" in warning for warning in warnings(node)] == [True]
+    sim.cluster.hosts[stalled].is_stalled = False
+    sim.settle()
+    sim.run(1.0)
+    assert not any(warnings(node) for node in sim.cluster.running)
+
+
+def test_a_spare_takes_the_vote_of_a_leader_whose_disk_stalls_and_the_cluster_survives_another_failure() -> None:
+    sim = settled(4)
+    stalled = sim.leader
+    others = sim.followers
+    sim.cluster.hosts[stalled].is_stalled = True
+    assert sim.put(others[0])["ok"]
+    assert sim.wait(lambda: sim.voters == " ".join(others)) < 5.0
+    sim.run(2.0)
+    assert sim.learners == stalled and survives(sim.node(sim.leader)) == 1
+    sim.cluster.hosts[next(name for name in others if name != sim.leader)].pause()
+    assert sim.put(sim.leader)["ok"]
+
+
+def test_a_leader_whose_disk_stalls_counts_itself_as_failed_if_it_can_not_hand_over() -> None:
+    sim = settled()
+    leader = sim.node(sim.leader)
+    leader._hand_over = lambda: False
+    sim.cluster.hosts[sim.leader].is_stalled = True
+    assert sim.put(sim.leader)["ok"]
+    sim.run(4.0)
+    assert survives(leader) == 0
+
+
+def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
+    sim = settled()
+    name = sim.followers[0]
+    host, replica = sim.cluster.hosts[name], sim.node(name).replica
+    host.is_stalled = True
+    sim.put(sim.leader)
+    host.pause()
+    sim.run(10.0)
+    host.resume()
+    sim.run(0.5)
+    assert not replica.stalled
+
+
+# --- disks that lose what they have acknowledged
+
+
+class Accident:
+    """Three nodes. While `away` is down, `witness` and `forgetful` acknowledge writes. Both die, `forgetful` loses the
+    writes, and goes on with `away`. Only `witness` still has them."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, loss: str, leads: str, writes: int = 5, **plan) -> None:
+        for checks in ("Invariants", "LeaseInvariants"):  # they would end the run at the loss itself
+            monkeypatch.setattr(cluster, checks, MagicMock())
+        self.sim = sim = settled(**plan)
+        sim.cluster.may_lose_writes = True
+        self.witness = sim.leader
+        self.forgetful, self.away = sim.followers
+        hosts = sim.cluster.hosts
+        hosts[self.away].die(power=False)
+        hosts[self.forgetful].die(power=False)
+        sim.cluster.copy_disk(self.forgetful, ())
+        hosts[self.forgetful].start()
+        sim.run(0.3)
+        self.revisions = [sim.put(self.witness, f"lost/{n}")["rev"] for n in range(writes)]
+        sim.run(0.2)
+        for name in (self.witness, self.forgetful):
+            hosts[name].die(power=True)
+        if loss == "copy":
+            sim.cluster.restore_disk(self.forgetful)
+        else:
+            self._cut_log()
+        for name in (self.forgetful, self.away):
+            hosts[name].start()
+        sim.wait(lambda: sim.cluster.leader)
+        sim.run(0.5)
+        sim.cluster.ask({"op": "transfer", "to": getattr(self, leads)})
+        sim.wait(lambda: sim.cluster.leader == getattr(self, leads))
+
+    def _cut_log(self) -> None:
+        disk = self.sim.cluster.hosts[self.forgetful].disk
+        path = max(path for path in disk.names if path.suffix == ".log")
+        content = disk.content(path)
+        end = next(line.start for line in lines(content) if b'"lost/' in line.payload)
+        disk.put(path, content[:end])
+
+    def heal(self) -> list[str]:
+        """Start the witness, wait for three working voters, and return the warnings of all nodes."""
+        sim = self.sim
+        sim.cluster.hosts[self.witness].start()
+        sim.settle()
+        sim.run(2.0)
+        assert sim.voters == "n1 n2 n3" and survives(sim.node(sim.leader)) == 1
+        assert all(len(node.peers.introduced()) == 2 for node in sim.cluster.running)
+        return [warning for node in sim.cluster.running for warning in warnings(node)]
+
+
+@pytest.mark.parametrize("leads", ["forgetful", "away"])
+@pytest.mark.parametrize("loss", ["copy", "tail"])
+@pytest.mark.parametrize("writes", [1, 5])
+def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypatch, loss, leads, writes) -> None:
+    accident = Accident(monkeypatch, loss, leads, writes)
+    (warning,) = accident.heal()
+    first, last = accident.revisions[0], accident.revisions[-1]
+    assert f"went on without the revisions {first} to {last}, which {accident.witness} had" in warning
+    folder = Path(re.search(r"is in (\S+)\. ", warning)[1])
+    disk = accident.sim.cluster.hosts[accident.witness].disk
+    assert any(b'"lost/0"' in disk.content(path) for path in disk.names if path.is_relative_to(folder))
+    accident.sim.cluster.hosts[accident.witness].die(power=False)
+    assert accident.heal() == [warning], "a restart does not end the warning"
+
+
+def test_an_old_copy_that_lacks_no_write_is_taken_in_without_a_warning(monkeypatch) -> None:
+    assert Accident(monkeypatch, "copy", "forgetful", writes=0).heal() == []
+
+
+@pytest.mark.parametrize("later_writes", [0, 60])
+def test_lost_writes_are_noticed_if_the_logs_no_longer_reach_back_to_them(monkeypatch, later_writes) -> None:
+    policy = CheckpointPolicy(entries=3, retain_entries=0)
+    accident = Accident(monkeypatch, "copy", "forgetful", writes=40, policy=policy, segment_bytes_max=1 << 10)
+    for _ in range(later_writes):
+        accident.sim.put(accident.forgetful)
+    (warning,) = accident.heal()
+    assert warning.startswith("Acknowledged writes may be lost.") and f"up to {accident.revisions[-1]}," in warning
+
+
+def test_entries_that_were_never_committed_are_dropped_without_a_warning() -> None:
+    sim = settled()
+    leader = sim.leader
+    sim.cut_off(leader)
+    sim.cluster.ask({"op": "put", "key": "never", "value": 1}, at=leader, timeout_s=0.5)
+    sim.run(0.3)
+    id, raft = sim.node(leader).id, sim.raft(leader)
+    assert raft.durable > raft.commit
+    sim.cluster.kill(leader, power=True, restart_s=3.0)
+    sim.cluster.network.unblock([link for other in sim.cluster.nodes for link in ((leader, other), (other, leader))])
+    sim.run(4.0)
+    sim.settle()
+    assert sim.node(leader).id == id and not warnings(sim.node(leader))
