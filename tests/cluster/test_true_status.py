@@ -8,11 +8,10 @@ import shutil
 
 import pytest
 
-from ddb.cli.main import main
 from tests.cluster.test_copied_data import SOCKETS, bring_back
 from tests.support.faulting import FailingDisk, shim
 from tests.support.harness import Cluster, wait
-from tests.support.processes import ddb
+from tests.support.processes import ddb, run
 
 __all__ = ["shim"]
 
@@ -36,9 +35,9 @@ def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(s
 
         wait(is_replaced, 25.0, "the spare votes")  # sooner than a silent voter would be replaced
         named = f"The disk of {hung.name} has stalled"
-        shown = wait(lambda: (run := ddb(others[0].address, "status")).returncode == 0 and named in run.stderr and run)
-        assert re.search(rf"^{hung.name} +\w+, disk stalled ", shown.stdout, re.MULTILINE)
-        assert named in ddb(others[0].address, "doctor").stdout
+        row = re.compile(rf"^{hung.name} +\w+, disk stalled ", re.MULTILINE)
+        wait(lambda: row.search((shown := ddb(others[0].address, "status")).stdout) and named in shown.stderr, 20.0)
+        wait(lambda: named in ddb(others[0].address, "doctor").stdout, 20.0)
         if role == "leader":
             assert hung.ask(op="put", key="k", value=2)["error"] == "shutting_down", "clients go elsewhere at once"
 
@@ -62,13 +61,13 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         (warning,) = wait(lambda: [w for w in a.status()["warnings"] if "may be lost" in w], 30.0, "it warns")
         assert re.search(rf"without the revisions \d+ to {last}, which n1 had", warning)
         wait(lambda: a.status()["role"] != "learner" and cluster.leader().status()["survives"] == 1, 30.0, "it heals")
-        assert warning in ddb(c.address, "status").stderr
+        wait(lambda: warning in ddb(c.address, "status").stderr, 20.0)
 
         (folder,) = a.directory.glob("set-aside-*")
         old = cluster.new_node("old")
         shutil.move(folder, old.directory)
         assert warning not in a.status()["warnings"]
-        assert main(["recover", "--data-dir", str(old.directory), "--yes"]) == 0
+        assert run("ddb.cli.main", "recover", "--data-dir", old.directory, "--yes").returncode == 0
         old.registry = None
         old.start()
         assert json.loads(ddb(old.address, "get", 'lost "2" 😀').stdout) == 2

@@ -132,7 +132,7 @@ MEMBERS: list[Mutant] = [
         "a voter is given up though no majority would be left",
         "the dead is removed while the rest can't decide anything",
         "ddb.membership:_change_voters",
-        "return change if failures_survived(change, leader, standings, timeouts) >= 0 else None",
+        "return change if survives(change) >= 0 else None",
         "return change",
         claim="test_membership.py::test_no_voter_is_given_up_where_the_rest_would_have_no_living_majority",
     ),

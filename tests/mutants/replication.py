@@ -62,8 +62,8 @@ REPLICATION: list[Mutant] = [
         "truncates on any append",
         "a delayed append cuts off what came after it",
         RAFT + "_on_append",
-        "if batch.last <= log.base_index or log.term_at(batch.first) == batch.term:",
-        "if batch.last <= log.base_index or batch.last <= self.commit:",
+        "if log.term_at(batch.first) == batch.term:",
+        "if batch.last <= self.commit:",
         claim="test_raft_paper.py::test_a_repeated_append_changes_nothing",
     ),
     mutant(

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ddb.cli import main
+from ddb.errors import Unreachable
 from ddb.operations import cluster_status, doctor
 from ddb.operations.cluster_status import View
 from ddb.operations.doctor import Member, findings
@@ -112,7 +113,7 @@ def test_it_exits_with_0_if_nothing_is_wrong(
 def test_a_member_that_only_this_host_does_not_reach_need_not_be_started(healthy: Answers) -> None:
     views, members = healthy
     silent = next(view for view in views if not view.leads)
-    seen = [View(view.address, view.name, None) if view is silent else view for view in views]
+    seen = [View(view.address, view.name, None, Unreachable("No.")) if view is silent else view for view in views]
     ((found, message),) = findings(seen, members)
     assert found == "quorum" and message.startswith(f"{silent.name} at {silent.address} does not answer here")
 
