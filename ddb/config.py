@@ -1,9 +1,9 @@
 """What can be set: the constants of the protocol's timing and limits, and the options of a node and of a registry.
 
 Every option is also an environment variable: `--data-dir` of a node is `DDB_DATA_DIR`, of a registry
-`DDB_REGISTRY_DATA_DIR`. The command line wins. A value that can't be used gets one line that says why and where it came
-from, and exit code 2. Options can't be abbreviated, because an abbreviation could mean another option in a later
-version.
+`DDB_REGISTRY_DATA_DIR`. The command line wins, and the variable is then not even read. A value that can't be used gets
+one line that says why and where it came from, and exit code 2. Options can't be abbreviated, because an abbreviation
+could mean another option in a later version.
 """
 
 from __future__ import annotations
@@ -24,6 +24,10 @@ ELECTIONS: Final = ("bully", "raft")
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
 USAGE: Final = 2
 MIB: Final = 1 << 20
+IS_UNIX: Final = hasattr(signal, "SIGQUIT")
+"""Whether the system has the signals, process groups and file locks of POSIX. Windows lacks them."""
+NEEDS_UNIX: Final = "needs Linux, macOS or WSL"
+_SERVICE_LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +161,7 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
     parser.add_argument(
         "--repair", action="store_true", help="if the data is damaged, set it aside and join the cluster anew"
     )
-    found = vars(parser.parse_args(arguments))
+    found = vars(parser.read(arguments))
     policy = {name: found.pop(name) for name in ("entries", "retain_entries", "retain_bytes") if name in found}
     found.setdefault("data_dir", Path(f"ddb-data-{found['port']}"))
     return NodeSettings(policy=CheckpointPolicy(**policy), **found)
@@ -184,7 +188,7 @@ def registry_settings(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--secure", action="store_true", help="be secured on the loopback interface, too; elsewhere it always is"
     )
-    return parser.parse_args(arguments)
+    return parser.read(arguments)
 
 
 def end_on_signals(end: Callable[..., object]) -> None:
@@ -205,6 +209,7 @@ class ServerParser(argparse.ArgumentParser):
     def __init__(self, prefix: str, port: int, **settings: Any) -> None:
         super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False, **settings)
         self._prefix = prefix
+        self._variables: dict[str, argparse.Action] = {}
         self.setting("--host", default="127.0.0.1", help="the address to listen on, 127.0.0.1 by default")
         self.setting(
             "--port", type=whole(0, 65535), default=port,
@@ -223,6 +228,25 @@ class ServerParser(argparse.ArgumentParser):
             help="let everybody who reaches this server read and change everything",
         )  # fmt: skip
 
+    def read(self, arguments: list[str] | None) -> argparse.Namespace:
+        """The options in `arguments`, then those in the environment, then the defaults."""
+        found = self.parse_args(arguments, argparse.Namespace(**{one.dest: None for one in self._variables.values()}))
+        for variable, option in self._variables.items():
+            if getattr(found, option.dest) is None:
+                setattr(found, option.dest, self._from_environment(variable, option))
+        return argparse.Namespace(**{name: one for name, one in vars(found).items() if one is not argparse.SUPPRESS})
+
+    def _from_environment(self, variable: str, option: argparse.Action) -> Any:
+        text = os.environ.get(variable)
+        # Kubernetes sets NAME_PORT=tcp://HOST:PORT in all pods, for each service. That is no setting of this server.
+        if not text or (variable.endswith("_PORT") and _SERVICE_LINK.fullmatch(text)):
+            return option.default
+        assert callable(option.type)
+        try:
+            return option.type(text)
+        except (ValueError, argparse.ArgumentTypeError) as error:
+            self.error(f"{variable}={text!r} can't be used: {error}")
+
     def error(self, message: str) -> NoReturn:
         """End the process with `message` in one line."""
         self.exit(USAGE, f"{self.prog}: {message}; see --help\n")
@@ -233,21 +257,15 @@ class ServerParser(argparse.ArgumentParser):
         """Add the option `flags`, of what `type` makes of a text. The last flag gives the environment variable its
         name. An option that nobody gives and that has no `default` is missing in the result."""
         variable = f"{self._prefix}_{flags[-1].lstrip('-').replace('-', '_').upper()}"
-        text = os.environ.get(variable)
-        if text:
-            try:
-                default = type(text)
-            except (ValueError, argparse.ArgumentTypeError) as error:
-                self.error(f"{variable}={text!r} can't be used: {error}")
-        self.add_argument(*flags, type=type, default=default, help=f"{help} [{variable}]", **more)
+        option = self.add_argument(*flags, type=type, default=default, help=f"{help} [{variable}]", **more)
+        self._variables[variable] = option
 
 
 class _Gather(argparse.Action):
     """For an option that may be repeated, and whose `type` makes a tuple of each text."""
 
     def __call__(self, parser: object, namespace: argparse.Namespace, values: Any, option: str | None = None) -> None:
-        earlier = getattr(namespace, self.dest)
-        setattr(namespace, self.dest, values if earlier is self.default else earlier + values)
+        setattr(namespace, self.dest, (getattr(namespace, self.dest) or ()) + values)
 
 
 def _host_names(text: str) -> tuple[str, ...]:
