@@ -16,7 +16,7 @@
 FROM python:3.13-slim AS base
 WORKDIR /srv
 COPY ddb ddb
-ENV PYTHONUNBUFFERED=1 PYTHONPATH=/srv
+ENV PYTHONUNBUFFERED=1 PYTHONPATH=/srv PYTHONSAFEPATH=1
 RUN useradd --system ddb && mkdir /data && chown ddb /data
 USER ddb
 VOLUME /data

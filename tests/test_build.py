@@ -25,6 +25,12 @@ def build(directory: Path, repository: Path = REPOSITORY) -> Path:
     return directory / "ddb.pyz"
 
 
+def plant_modules(directory: Path) -> None:
+    """Give `directory` files that are named like modules of Python's own, and fail if they are imported."""
+    for name in ("queue", "signal", "typing", "select", "pickle", "resource"):
+        (directory / f"{name}.py").write_text(f"raise SystemExit('{name}.py of {directory} was imported')")
+
+
 def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
     for folder in ("ddb", "bin"):
         shutil.copytree(REPOSITORY / folder, tmp_path / "copy" / folder, ignore=shutil.ignore_patterns("__pycache__"))
@@ -37,7 +43,8 @@ def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
 
 
 def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
-    """Its servers come from the same file, because there is nothing else in reach."""
+    """Its servers come from the same file, and import nothing from the current directory."""
+    plant_modules(tmp_path)
     environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "DDB_BALLAST": "1"}
     command = [sys.executable, build(tmp_path).name]
     log = tmp_path / "log"
@@ -58,6 +65,44 @@ def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
     finally:
         up.send_signal(signal.SIGINT)
         up.wait(20)
+
+
+def test_the_scripts_of_a_checkout_import_no_other_file_from_it(tmp_path: Path) -> None:
+    plant_modules(tmp_path)
+    for folder in ("ddb", "bin"):
+        shutil.copytree(REPOSITORY / folder, tmp_path / folder)
+    environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "DDB_BALLAST": "1"}
+    with subprocess.Popen(
+        [sys.executable, "bin/ddb", "up", "--nodes", "1", "--port", "0"],
+        cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True,
+    ) as up:  # fmt: skip
+        try:
+            assert up.stdout is not None
+            server = next(line for line in up.stdout if "DDB_SERVER=" in line).strip().partition("=")[2]
+            for words in (
+                ["ddb-node", "-h"],
+                ["ddb-registry", "-h"],
+                ["ddb", "--server", server, "lock", "a", "--", "sleep", "0.2"],
+            ):
+                done = subprocess.run(
+                    [sys.executable, f"bin/{words[0]}", *words[1:]], cwd=tmp_path, env=environment, capture_output=True
+                )
+                assert (done.returncode, done.stderr) == (0, b"")
+        finally:
+            up.send_signal(signal.SIGINT)
+            up.wait(60)
+
+
+@pytest.mark.slow
+def test_the_processes_of_the_simulator_import_nothing_from_the_current_directory(tmp_path: Path) -> None:
+    plant_modules(tmp_path)
+    as_on_macos = (
+        "import multiprocessing, sys; multiprocessing.set_start_method('spawn'); from ddb.__main__ import main"
+    )
+    argv = [sys.executable, "-c", f"import sys; sys.path[0] = {str(REPOSITORY)!r}; {as_on_macos}; sys.exit(main())"]
+    flags = ["--seed", "1", "--seeds", "2", "--jobs", "2", "--steps", "1", "--nodes", "3", "--faults", "none"]
+    done = subprocess.run([*argv, "sim", *flags], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze")

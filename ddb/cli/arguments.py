@@ -8,22 +8,25 @@ these descriptions.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import importlib
 import keyword
 import os
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb.cli.console import UsageError, is_utf8
 from ddb.client.servers import VARIABLE
-from ddb.config import seconds, whole
+from ddb.config import IS_UNIX, NEEDS_UNIX, seconds, whole
+from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
 
 TIMEOUT_S: Final = 5.0
 DEFAULT_SERVER: Final = "127.0.0.1:8050"
+NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 
 
 class Argument:
@@ -71,6 +74,10 @@ class Argument:
             raise UsageError(f"{named}: {error}.".removeprefix(": ")) from None
 
 
+NO_DISCOVER: Final = Argument(
+    "--no-discover", f"use only the given addresses, and learn no others (${NO_DISCOVER_VARIABLE}=1)"
+)
+
 Run = Callable[[Any, argparse.Namespace], int]
 
 
@@ -80,7 +87,7 @@ class Command:
 
     `online` tells whether it talks to a cluster, and `json` whether it can print JSON. If so, `formats` are what
     `--output` may ask for. `timeout_s` is its `--timeout` unless the user gives one. `exit_codes` describes its own
-    exit codes. With `discover`, it finds the other nodes.
+    exit codes. With `discover`, its client finds the other nodes, unless the user says `--no-discover`.
     """
 
     run: Run
@@ -114,6 +121,7 @@ class Command:
         timeout = f"give up if the cluster does not answer for S seconds ({self.timeout_s:g})"
         given = [
             Argument("--server HOST:PORT", f"a node, or several with commas ($DDB_SERVER, or {DEFAULT_SERVER})", some),
+            NO_DISCOVER,
             Argument("--credentials FILE", "who you are, for a secured cluster ($DDB_CREDENTIALS)"),
             Argument("--timeout S", timeout, seconds(0.001, 1e6)),
         ]
@@ -152,14 +160,33 @@ GROUPS: Final = (
 """All commands as the help groups them, each under the file that has it."""
 
 COMMANDS: Final = {name: file for group in GROUPS for file, names in group.items() for name in names}
+UNIX_ONLY: Final = ("lock", "elect", "backup", "restore", "recover", "up", "invite", "verify", "sim")
+"""The commands that control other processes, or use the files of servers."""
 _LOADED: Final[dict[str, Command]] = {}
+
+
+def runs_here(name: str) -> bool:
+    """Whether the command `name` can run on this system."""
+    return IS_UNIX or name not in UNIX_ONLY
 
 
 def find(name: str) -> Command:
     """The command `name`. Its file is imported only now, so that no command waits for what the others need."""
+    if not runs_here(name):
+        return _unavailable(name)
     if name not in _LOADED:
         importlib.import_module(f"ddb.cli.{COMMANDS[name]}")
     return _LOADED[name]
+
+
+def _unavailable(name: str) -> Command:
+    """What stands for a command whose file this system can't even import."""
+
+    def run(client: None, args: argparse.Namespace) -> int:
+        raise DdbError(f"`ddb {name}` {NEEDS_UNIX}.")
+
+    run.__name__, run.__doc__ = name, f"({NEEDS_UNIX})"
+    return Command(run, (), (), online=False, json=False)
 
 
 def command(*arguments: Argument, **more: Any) -> Callable[[Run], Run]:
@@ -176,6 +203,18 @@ def command(*arguments: Argument, **more: Any) -> Callable[[Run], Run]:
 def default_server() -> str:
     """The servers that the environment names, or the default."""
     return os.environ.get("DDB_SERVER") or servers_in(os.environ.get(VARIABLE)) or DEFAULT_SERVER
+
+
+@contextlib.contextmanager
+def switched_on(variable: str) -> Iterator[None]:
+    """Within it, the environment `variable` is 1, for this process and the programs that it runs."""
+    before = os.environ.get(variable)
+    os.environ[variable] = "1"
+    try:
+        yield
+    finally:
+        del os.environ[variable]
+        os.environ.update({} if before is None else {variable: before})
 
 
 def servers_in(credentials: str | None) -> str:
@@ -241,12 +280,14 @@ def split(argv: Sequence[str]) -> tuple[str, list[str]]:
 
 
 def _without_server(options: Sequence[str]) -> list[str]:
-    """`options` without --server and --timeout, for a command that makes its own cluster. So the alias
+    """`options` without --server, --timeout and --no-discover, for a command that makes its own cluster. So the alias
     `ddb --server HOST:PORT` works for it, too."""
     kept, left = [], deque(options)
     while left:
         word = left.popleft()
         flag, equals, _ = word.partition("=")
+        if word in NO_DISCOVER.flags:
+            continue
         if flag not in ("--server", "--timeout"):
             kept.append(word)
         elif left and not equals:
@@ -255,7 +296,10 @@ def _without_server(options: Sequence[str]) -> list[str]:
 
 
 def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
-    """Parse the `words` after the command's name. Options may stand anywhere before `--`. Raises UsageError."""
+    """Parse the `words` after the command's name. Options may stand anywhere before `--`. Raises UsageError.
+
+    For a command that connects, `discover` in the result says whether it may use addresses that the user has not given.
+    """
     listed = [*command.options, *command.positionals]
     args = argparse.Namespace(**{argument.name: argument.default for argument in listed})
     given: list[str] = []
@@ -292,6 +336,9 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
     _place(command, given, args)
     if command.json and args.output is not None:
         args.json = args.output == "json"
+    if command.online:
+        is_off = os.environ.get(NO_DISCOVER_VARIABLE, "").lower() in ("", "0", "false", "no", "off")
+        args.discover = is_off and not args.no_discover
     return args
 
 

@@ -19,7 +19,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from ddb import wire
@@ -85,11 +85,7 @@ def bench(client: Client, args: argparse.Namespace) -> int:
 
     It writes keys of its own, and removes them again.
     """
-    views = cluster_status.ask_all(client.servers, min(args.timeout / 2, cluster_status.TIMEOUT_S))
-    leader = cluster_status.leader_of(views)
-    if leader is None:
-        raise next((view.error for view in views if view.error), None) or NoLeader("There is no leader now.")
-    addresses = [view.address for view in views if view.status]
+    leader, addresses = _nodes(client, args)
     prefix = f"bench/{secrets.token_hex(4)}/"
     load = Load(prefix, args, leader.address, addresses)
     failure = None
@@ -123,6 +119,22 @@ def bench(client: Client, args: argparse.Namespace) -> int:
     return INTERRUPTED if interrupts.requested else OK
 
 
+def _nodes(client: Client, args: argparse.Namespace) -> tuple[cluster_status.View, list[str]]:
+    """The leader, and the addresses of all nodes that answer. Raises a DdbError."""
+    timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
+    if args.discover:
+        views = cluster_status.ask_all(client.servers, timeout_s)
+    else:
+        views = [cluster_status.ask(server, timeout_s=timeout_s) for server in client.servers]
+    leader = cluster_status.leader_of(views)
+    for view in views:
+        if leader is None and not args.discover and view.status and view.status.get("leader"):
+            leader = replace(view, name=view.status["leader"]["name"])  # this node passes the requests on
+    if leader is None:
+        raise next((view.error for view in views if view.error), None) or NoLeader("There is no leader now.")
+    return leader, [view.address for view in views if view.status]
+
+
 class Load:
     """The kinds of load, one after the other, with keys under `prefix`."""
 
@@ -139,7 +151,7 @@ class Load:
         args, total_s = self._args, self._args.seconds
         value = "v" * args.value_size
         size = max(1, min(FILL_KEYS, FILL_BYTES // (args.value_size + 64)))
-        with connect(self._leader, timeout_s=args.timeout) as client:
+        with connect(self._leader, timeout_s=args.timeout, discover=args.discover) as client:
             for first in range(0, args.keys, size):
                 if is_over():
                     return

@@ -19,6 +19,7 @@ from typing import Final
 from ddb.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
+    NO_DISCOVER,
     Argument,
     Command,
     command,
@@ -60,6 +61,7 @@ compdef _ddb ddb""",
     Argument("bash|zsh|keys", "the shell; or keys, to list what the beginning of a key can become"),
     Argument("[LINE]", "for keys, that beginning; for the script itself, what has been typed so far"),
     Argument("--server HOST:PORT", f"the nodes to ask for keys ($DDB_SERVER, or {DEFAULT_SERVER})", some),
+    NO_DISCOVER,  # it never discovers, but an alias may have the flag
     Argument("--credentials FILE", "who you are, for a secured cluster ($DDB_CREDENTIALS)"),
     Argument(
         "--timeout S", f"offer no more keys after S seconds ({COMPLETION_S:g})", seconds(0.001, 1e6), COMPLETION_S

@@ -73,6 +73,8 @@ def speak_utf8() -> None:
     ):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(encoding="utf-8", errors=errors)
+    if hasattr(sys.stdout, "reconfigure"):
+        sys.stdout.reconfigure(newline="\n")  # Windows would change the line ends within values
     if logging.lastResort is not None:  # what a library warns of, where nobody keeps a log
         logging.lastResort.setFormatter(logging.Formatter("ddb: %(message)s"))
 

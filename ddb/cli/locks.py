@@ -1,26 +1,20 @@
 """The commands lock, elect and lease.
 
 Invariants:
-- COMMAND runs only while the lock is held, as far as this process can know. If the lock may be lost, COMMAND is
-  killed, with its children if there is no terminal. ddb can't do that if COMMAND is another user's, as with sudo.
-- COMMAND's exit code is the result, and it gets all signals that this process gets.
+- COMMAND runs only while the lock is held, as far as this process can know (job.py). Its exit code is the result.
 - In the end the lock is released. If no node can be reached, it is free when its lease ends.
 
 Killing COMMAND is not enough if the whole machine was frozen. So COMMAND gets DDB_TOKEN and DDB_LOCK_KEY, with which
-others can refuse an old holder (docs/recipes.md). On a terminal, COMMAND stays in the foreground and gets Ctrl-C from
-the terminal itself. Otherwise it gets its own process group.
+others can refuse an old holder (docs/recipes.md).
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import os
-import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
 from ddb.cli.arguments import Argument, command, positive, utf8
@@ -47,9 +41,6 @@ from ddb.state.commands import TTL_MS_MAX
 
 L = TypeVar("L", bound=Lock)
 
-NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # as POSIX shells have it
-FROM_THE_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
-PASSED_ON: Final = (*FROM_THE_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 LOOK_S: Final = 0.05  # whether it is still held
 
 
@@ -77,7 +68,7 @@ def lock(client: Client, args: argparse.Namespace) -> int:
 
     COMMAND gets DDB_LOCK (the name), DDB_TOKEN (a number that grows with each holder) and DDB_LOCK_KEY (a key that
     exists while the lock is held). If the cluster can't be reached for so long that the lock may be lost, ddb kills
-    COMMAND. docs/recipes.md says what a lock can't promise.
+    COMMAND and its children. They also end if ddb is killed. docs/recipes.md says what a lock can't promise.
     """
     return _hold(_judged(client.lock, args), args)
 
@@ -113,18 +104,20 @@ def _judged(make: Callable[..., L], args: argparse.Namespace) -> L:
 
 def _hold(lock: Lock, args: argparse.Namespace) -> int:
     """Wait for the lock, run COMMAND or wait for Ctrl-C, and release the lock."""
+    from ddb.cli import job  # Windows can't load it, and has `ddb lease` all the same
+
     with Interrupts():
         try:
             if not lock.acquire(args.wait):
                 who = ", ".join(one_line(to_wire(holder.value)) for holder in lock.holders()) or "nobody any more"
                 complain(f"{lock.name!r} did not become free within {args.wait:g} s. It is held by {who}.")
                 return CONDITION_NOT_MET
-            code = _run(args.command, lock) if args.command else _wait(lock, args)
+            code = job.run(args.command, lock) if args.command else _wait(lock, args)
             lost = lock.lost
         finally:
             lock.release()
     if lost:
-        end = ", so the command was killed" if code == OF_SIGNAL + signal.SIGKILL else ""
+        end = ", so the command was killed" if code == job.KILLED else ""
         complain(f"{lock.name!r} may have been lost{end}.")
         return ERROR
     return code
@@ -144,56 +137,6 @@ def _wait(lock: Lock, args: argparse.Namespace) -> int:
         if sys.stdin.isatty():
             sys.stderr.write("\n")  # so that the next prompt does not stand behind the terminal's ^C
     return OK
-
-
-def _run(words: Sequence[str], lock: Lock) -> int:
-    """Run COMMAND while `lock` is held, and pass on all signals. Returns its exit code, as a shell would."""
-    env = {**os.environ, "DDB_LOCK": lock.name, "DDB_TOKEN": str(lock.token), "DDB_LOCK_KEY": lock.key}
-    at_terminal = sys.stdin.isatty()
-    with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:  # also behind a pipe
-        at_terminal = at_terminal or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    came: list[int] = []  # signals, also those that come before COMMAND has started
-    sys.stdout.flush()
-    before = {
-        number: signal.signal(number, lambda number, frame: came.append(number))
-        for number in PASSED_ON
-        if signal.getsignal(number) is not signal.SIG_IGN  # as with nohup
-    }
-    is_ours = True
-    try:
-        try:
-            process = subprocess.Popen(words, env=env, process_group=None if at_terminal else 0)
-        except OSError as error:
-            complain(f"{words[0]} can't be run: {error.strerror}.")
-            return NOT_THERE if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        except UnicodeEncodeError as error:  # typed into the shell, which is UTF-8 whatever the locale says
-            complain(f"{words[0]} can't be run: this locale has no {error.object[error.start]!r}.")
-            return NOT_EXECUTABLE
-        while True:
-            if lock.lost:
-                came.append(signal.SIGKILL)
-            while came:
-                number = came.pop(0)
-                try:
-                    if not (at_terminal and number in FROM_THE_TERMINAL):
-                        (os.kill if at_terminal else os.killpg)(process.pid, number)
-                except ProcessLookupError:
-                    pass
-                except PermissionError:  # as with sudo
-                    if is_ours:
-                        complain(f"{words[0]} runs as another user, so ddb can't signal it, and waits for its end.")
-                    is_ours = False
-                if number == signal.SIGTSTP:  # a stopped ddb can't keep the lock
-                    caught = signal.signal(number, signal.SIG_DFL)
-                    signal.raise_signal(number)  # unlike SIGSTOP, it does nothing where no shell could continue ddb
-                    signal.signal(number, caught)
-                    came.append(signal.SIGKILL if lock.lost else signal.SIGCONT)
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                code = process.wait(LOOK_S)
-                return code if code >= 0 else OF_SIGNAL - code
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def _observe(election: Election, args: argparse.Namespace) -> int:

@@ -7,6 +7,7 @@ are checked before anything is sent.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import errno
 import os
 import sys
@@ -18,14 +19,17 @@ from ddb.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
     GROUPS,
+    NO_DISCOVER_VARIABLE,
     Command,
     default_server,
     explain,
     find,
     parse,
+    runs_here,
     servers_in,
     split,
     suggestion,
+    switched_on,
 )
 from ddb.cli.console import (
     BROKEN_PIPE,
@@ -129,13 +133,16 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
         close = f"Did you mean {ELSEWHERE[low]}?" if low in ELSEWHERE else suggestion(low, COMMANDS)
         raise UsageError(f"There is no command {name!r}. {close or '`ddb --help` lists all.'}")
     one = find(name)
+    if not runs_here(name):  # it says so, whatever the arguments are
+        return one.run(None, argparse.Namespace())
     if wants_help:
         say(explain(one))
         return OK
     args = parse(one, words)
     if not one.online:
         return one.run(None, args)
-    with using(args.credentials):
+    # Through the environment, both reach the commands of a shell and of a script that holds a lock.
+    with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
         return _run_online(one, args, client)
 
 
@@ -148,7 +155,7 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -
         if is_like_the_shell and not one.discover:
             return _ask(one, client, args)
     args.server = args.server or servers_in(args.credentials) or default_server()
-    with connected(args.server, args.timeout - _reason_s(args), one.discover) as client:
+    with connected(args.server, args.timeout - _reason_s(args), one.discover and args.discover) as client:
         return _ask(one, client, args)
 
 
@@ -166,11 +173,11 @@ def _reason_s(args: argparse.Namespace) -> float:
 
 
 def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
-    """Run a command. If the cluster does not answer, find out why."""
+    """Run a command. If the cluster does not answer, ask all its members why."""
     try:
         return one.run(client, args)
     except DdbError as error:
-        if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
+        if args.discover and (error.exit_code == UNREACHABLE or isinstance(error, Timeout)):
             reason = cluster_status.trouble(cluster_status.ask_all(client.servers, _reason_s(args) / 2))
             if reason and isinstance(error, Timeout):
                 raise type(error)(f"Nobody knows whether this was done. {reason}") from None

@@ -88,7 +88,11 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
     """
     with (
         connect(
-            args.target, credentials=args.target_credentials, timeout_s=args.timeout, unreachable_s=UNREACHABLE_S
+            args.target,
+            credentials=args.target_credentials,
+            discover=args.discover,
+            timeout_s=args.timeout,
+            unreachable_s=UNREACHABLE_S,
         ) as target,
         Progress(sys.stderr) as progress,
     ):

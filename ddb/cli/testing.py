@@ -8,7 +8,7 @@ import secrets
 import sys
 from pathlib import Path
 
-from ddb.cli.arguments import Argument, command, revision
+from ddb.cli.arguments import Argument, command, revision, switched_on
 from ddb.cli.console import ERROR, OK, UsageError, complain, say, say_json
 from ddb.cli.progress import Progress
 from ddb.client.client import Client
@@ -99,7 +99,8 @@ def sim(_: None, args: argparse.Namespace) -> int:
     seed = secrets.randbelow(1 << 32) if args.seed is None else args.seed
     asked = run.Options(seed, args.nodes, args.election, faults, kept, args.until, args.steps)
     heard = (lambda line: None) if args.json else say  # programs want the JSON alone
-    with Progress(sys.stderr) as progress:
+    # multiprocessing may start new interpreters, which would look for Python's own modules in the current directory.
+    with Progress(sys.stderr) as progress, switched_on("PYTHONSAFEPATH"):
         if args.seeds > 1:
             tally = report.many(asked, args.seeds, args.jobs, heard, progress.show)
         else:

@@ -8,6 +8,8 @@ import threading
 from collections.abc import Iterator
 from types import FrameType
 
+from ddb.config import IS_UNIX
+
 
 class Interrupts:
     """Within the `with` block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt, unless they are deferred.
@@ -32,9 +34,10 @@ class Interrupts:
 
     def __enter__(self) -> Interrupts:
         if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-                if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as with nohup
-                    self._before[number] = signal.signal(number, self._handle)
+            numbers = [signal.SIGINT, signal.SIGTERM]
+            if IS_UNIX and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as with nohup
+                numbers.append(signal.SIGHUP)
+            self._before = {number: signal.signal(number, self._handle) for number in numbers}
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -18,9 +18,11 @@ import shutil
 import socket
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -276,7 +278,7 @@ def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> N
 
 def _spawn(name: str, flags: list[str], settings: Settings, children: list[Child]) -> Child:
     module = "ddb.registry" if name == "registry" else "ddb.node"
-    command = [sys.executable, "-m", module, *flags]
+    command = [sys.executable, "-P", "-m", module, *flags]  # -P: nothing is imported from the current directory
     directory = settings.directory.resolve()
     child = Child(name, command, directory / f"{name}.out")
     if settings.credentials and name != "registry":  # a code is only used if the node has no certificate
@@ -292,7 +294,10 @@ def _environment() -> dict[str, str]:
     path, so that a checkout works from any directory."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
     package = str(Path(__file__).resolve().parents[2])
-    path = [package, *filter(None, [clean.get("PYTHONPATH")])]
+    given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
+    own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
+    standard = sysconfig.get_path("stdlib")  # no file beside the package may hide one of its modules
+    path = [*own, standard, os.path.join(standard, "lib-dynload"), package]
     return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
 
 

@@ -19,7 +19,7 @@ from typing import Any, cast
 
 import pytest
 
-from ddb.cli import changes, locks
+from ddb.cli import changes, job
 from ddb.client.client import Client, connect
 from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
@@ -334,13 +334,17 @@ def test_a_command_at_a_terminal_can_be_typed_to_and_gets_ctrl_c_once(client: Cl
 def test_a_command_that_ddb_may_not_signal_is_waited_for(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    kill = os.kill
+
     def refuse(pid: int, number: int) -> None:
-        raise PermissionError
+        if os.getsid(abs(pid)) == os.getsid(0):
+            raise PermissionError
+        kill(pid, number)  # the guard
 
     monkeypatch.setattr(os, "killpg", refuse)
     monkeypatch.setattr(os, "kill", refuse)  # at a terminal
     lock = cast(Any, SimpleNamespace(name="backup", token=7, key="k", lost=True))
-    assert locks._run(["sh", "-c", "sleep 0.2; exit 7"], lock) == 7
+    assert job.run(["sh", "-c", "sleep 0.2; exit 7"], lock) == 7
     assert capsys.readouterr().err.count("sh runs as another user") == 1
 
 
