@@ -5,6 +5,7 @@ It also listens on a Unix socket in its data directory, for programs of the same
 Invariants:
 - Everything has a limit (`Limits`): a message, the requests and the output of a connection, the number of connections,
   and what they hold together. A connection at its limit is not read until it has room, or is closed with an error.
+- Clients on the network can't lock out those at the Unix socket: RESERVED_MAX connections are kept for them.
 - Whatever a client sends, it gets an error message, and the other connections get their replies.
 """
 
@@ -42,7 +43,13 @@ BACKLOG: Final = 1024
 SWEEP_S: Final = 10.0
 STRANGER_S: Final = 10.0  # for so long a client of a closed server may keep back who it is
 SURPLUS_MAX: Final = 16  # connections above the maximum, which are accepted to be told so in their dialect
-DESCRIPTORS_KEPT: Final = 128  # for the log, the snapshot, and the connections that we open
+RESERVED_MAX: Final = 8  # connections at the Unix socket that are served above the maximum
+DESCRIPTORS_KEPT: Final = 128  # for the log, the snapshot, the reserve, and the connections that we open
+WARNING_EVERY_S: Final = 60.0
+FULL: Final = (
+    "all %d connections are taken, so new clients wait or are refused (%d refused since the start); "
+    "look for a program that does not close its connections, or raise `ulimit -n`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,40 +112,43 @@ class Server:
         self.plain_members: WeakSet[Connection] = WeakSet()  # other members that speak to this one without TLS
         self.held_bytes = 0
         self._accepted = 0
-        self._listening = False
+        self._reserved: WeakSet[ClientConnection] = WeakSet()  # local connections that came when the server was full
+        self._refused = 0
+        self._warned_at: dict[str, float] = {}
+        self._listening: set[socket.socket] = set()  # the listeners that don't pause
         self._closed = False
         sock = listen_at(host, port)
         self.address: tuple[str, int] = sock.getsockname()[:2]
         self._listeners = [sock]
         if self.access.socket_path is not None and (local := _unix_listener(self.access.socket_path)):
             self._listeners.append(local)
-        self._listen()
+        for listener in self._listeners:
+            self._listen(listener)
         loop.every(SWEEP_S, self._sweep)
         loop.every(1.0, self._end_strangers)
 
     # -- accept
 
-    def _listen(self) -> None:
-        if not self._listening and not self._closed:
-            self._listening = True
-            for listener in self._listeners:
-                self.loop.watch(listener, 0, EVENT_READ, self)
+    def _listen(self, listener: socket.socket) -> None:
+        if not self._closed:
+            self._listening.add(listener)
+            self.loop.watch(listener, 0, EVENT_READ, self)
 
-    def _pause(self) -> None:
-        if self._listening:
-            self._listening = False
-            for listener in self._listeners:
-                self.loop.watch(listener, EVENT_READ, 0, self)
+    def _pause(self, listener: socket.socket) -> None:
+        self._listening.remove(listener)
+        self.loop.watch(listener, EVENT_READ, 0, self)
 
     def on_events(self, mask: int) -> None:
         for listener in self._listeners:
-            if self._listening:
+            if listener in self._listening:
                 self._accept(listener)
 
     def _accept(self, listener: socket.socket) -> None:
+        surplus_max = SURPLUS_MAX + (RESERVED_MAX + 1 if listener.family == socket.AF_UNIX else 0)
         for _ in range(ACCEPTS_A_TURN):
-            if len(self.connections) >= self._connections_max + SURPLUS_MAX:
-                self._pause_for_a_moment()
+            if len(self.connections) >= self._connections_max + surplus_max:
+                self._warn(FULL, self._connections_max, self._refused)
+                self._pause_for_a_moment(listener)
                 return
             try:
                 sock, address = listener.accept()
@@ -146,8 +156,8 @@ class Server:
                 return
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                    log.warning("no connection can be accepted for now: %s; raise `ulimit -n`", error.strerror)
-                    self._pause_for_a_moment()  # the selector would report the waiting client again and again
+                    self._warn("no connection can be accepted for now: %s; raise `ulimit -n`", error.strerror)
+                    self._pause_for_a_moment(listener)  # the selector would report the waiting client again and again
                     return
                 continue  # the client has gone already
             self._accepted += 1
@@ -161,9 +171,16 @@ class Server:
                 log.info("the connection with %s could not be served: %s", peer, error)
                 sock.close()
 
-    def _pause_for_a_moment(self) -> None:
-        self._pause()
-        self.loop.call_later(ACCEPT_PAUSE_S, self._listen)
+    def _pause_for_a_moment(self, listener: socket.socket) -> None:
+        self._pause(listener)
+        self.loop.call_later(ACCEPT_PAUSE_S, lambda: self._listen(listener))
+
+    def _warn(self, message: str, *values: object) -> None:
+        """Log `message`, unless it was logged within the last WARNING_EVERY_S."""
+        now = self.loop.now()
+        if message not in self._warned_at or now >= self._warned_at[message] + WARNING_EVERY_S:
+            self._warned_at[message] = now
+            log.warning(message, *values)
 
     # -- what connections need
 
@@ -181,6 +198,17 @@ class Server:
     def is_full(self) -> bool:
         """Whether a connection that says its first word now is one too many."""
         return len(self.connections) > self._connections_max
+
+    def refuses(self, connection: ClientConnection) -> bool:
+        """Whether `connection`, which says its first word now, must be turned away. The log tells of that."""
+        if not self.is_full:
+            return False
+        if connection.is_local and sum(one in self.connections for one in self._reserved) < RESERVED_MAX:
+            self._reserved.add(connection)
+            return False
+        self._refused += 1
+        self._warn(FULL, self._connections_max, self._refused)
+        return True
 
     def has_too_many(self, user: int | None) -> bool:
         """Whether `user` has more connections than are left for all others."""
@@ -242,9 +270,10 @@ class Server:
     def stop_accepting(self) -> None:
         """Close the listening sockets. Open connections go on."""
         if not self._closed:
-            self._pause()
             self._closed = True
             for listener in self._listeners:
+                if listener in self._listening:
+                    self._pause(listener)
                 listener.close()
 
     def close(self) -> None:

@@ -1,0 +1,42 @@
+"""A server whose connections are all taken says so, and still serves its Unix socket."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from pathlib import Path
+
+import pytest
+
+from ddb.net.server import RESERVED_MAX, SURPLUS_MAX, Access, Limits
+from tests.support.harness import ask, exchange, wait
+from tests.support.serving import TIMEOUT_S, frames, running, talk
+
+
+def test_the_unix_socket_has_a_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    path = tmp_path / "ddb.sock"
+    with running(limits=Limits(connections_max=2), access=Access(path)) as server, contextlib.ExitStack() as stack:
+        for _ in range(3 * SURPLUS_MAX):
+            stack.enter_context(server.connect())
+        wait(lambda: len(server.server.connections) == 2 + SURPLUS_MAX)
+        for _ in range(RESERVED_MAX):
+            local = stack.enter_context(socket.socket(socket.AF_UNIX))
+            local.settimeout(TIMEOUT_S)
+            local.connect(path.name)
+            assert exchange(local, {"op": "echo"})["ok"]
+        assert ask(str(path), TIMEOUT_S, op="echo")["error"] == "overloaded"
+        local.close()
+        wait(lambda: ask(str(path), TIMEOUT_S, op="echo")["ok"], what="its place is free again")
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_the_log_tells_of_it_once_a_minute(caplog: pytest.LogCaptureFixture, is_silent: bool) -> None:
+    with running(limits=Limits(connections_max=1)) as server, contextlib.ExitStack() as stack:
+        for _ in range(2 * SURPLUS_MAX if is_silent else 1):
+            stack.enter_context(server.connect())
+        wait(lambda: server.server.connections)
+        for _ in range(0 if is_silent else 5):
+            assert b"overloaded" in talk(server, frames({"op": "echo"}))
+        wait(lambda: "all 1 connections are taken" in caplog.text)
+    assert caplog.text.count("connections are taken") == 1
