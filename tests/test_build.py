@@ -67,6 +67,7 @@ def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
         up.wait(20)
 
 
+@pytest.mark.slow
 def test_the_scripts_of_a_checkout_import_no_other_file_from_it(tmp_path: Path) -> None:
     plant_modules(tmp_path)
     for folder in ("ddb", "bin"):
@@ -103,6 +104,13 @@ def test_the_processes_of_the_simulator_import_nothing_from_the_current_director
     flags = ["--seed", "1", "--seeds", "2", "--jobs", "2", "--steps", "1", "--nodes", "3", "--faults", "none"]
     done = subprocess.run([*argv, "sim", *flags], cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_file_can_be_given_another_python_as_the_units_say(tmp_path: Path) -> None:
+    recipe = ["-m", "zipapp", build(tmp_path), "-p", sys.executable, "-o", tmp_path / "own.pyz"]
+    subprocess.run([sys.executable, *recipe], check=True)
+    done = subprocess.run([tmp_path / "own.pyz", "--version"], env={"PATH": str(tmp_path)}, capture_output=True)
+    assert (done.returncode, done.stdout[:4]) == (0, b"ddb ")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze")
