@@ -24,6 +24,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+import ddb.unix_only  # noqa: F401
 from ddb import web, wire
 from ddb.bootstrap import Founder
 from ddb.config import NodeSettings, end_on_signals, node_settings
@@ -79,6 +80,7 @@ from ddb.storage.log import Log
 from ddb.storage.migration import migrate
 from ddb.storage.snapshot_transfer import SnapshotTransfer
 from ddb.store import Store
+from ddb.tracing import standard_error
 
 log = logging.getLogger("ddb.node")
 
@@ -677,6 +679,7 @@ def _advertised(host: str, port: int) -> str:
 def main(arguments: list[str] | None = None) -> int:
     """Run a node until it is told to end. Returns the exit code, which `--help` explains."""
     settings = node_settings(arguments)
+    standard_error.never_wait()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", stream=sys.stderr)
     sys.set_int_max_str_digits(wire.DIGITS_MAX)
     raise_descriptor_limit()

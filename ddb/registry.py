@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
+import ddb.unix_only  # noqa: F401
 from ddb import __version__, web, wire
 from ddb.bootstrap import Bootstrap, GrantFile
 from ddb.config import end_on_signals, registry_settings
@@ -27,6 +28,7 @@ from ddb.net.server import SOCKET, Access, Limits, Server, raise_descriptor_limi
 from ddb.operations import metrics
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
 from ddb.security.secured_registry import SecuredRegistry
+from ddb.tracing import standard_error
 
 log = logging.getLogger("ddb.registry")
 
@@ -253,6 +255,7 @@ def _address(request: Request) -> str:
 def main(arguments: list[str] | None = None) -> int:
     """Run the registry until SIGTERM or SIGINT. Returns the exit code."""
     settings = registry_settings(arguments)
+    standard_error.never_wait()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     sys.set_int_max_str_digits(wire.DIGITS_MAX)
     raise_descriptor_limit()

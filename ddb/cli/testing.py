@@ -51,7 +51,7 @@ def verify(client: Client, args: argparse.Namespace) -> int:
         servers=client.servers, seconds=args.seconds, clients=args.clients, keys=args.keys, rate=args.rate,
         mix=args.mix, timeout_s=args.timeout, seed=args.seed,
         faults=tuple(Fault) if args.faults == () else args.faults or (),
-        nodes=args.nodes, election=args.election, secure=args.secure,
+        nodes=args.nodes, election=args.election, secure=args.secure, discover=args.discover,
     )  # fmt: skip
     with Progress(sys.stderr) as progress:
         findings = run.run(settings, progress.show)

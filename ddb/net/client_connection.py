@@ -100,7 +100,7 @@ class ClientConnection(Connection):
             if not self.is_encrypted and self.server.access.is_closed():
                 self._refuse(Unauthorized(PLAIN_REFUSED))
                 return
-            if self.server.is_full and MEMBER not in data[:32]:
+            if MEMBER not in data[:32] and self.server.refuses(self):
                 self._refuse(Overloaded("Too many connections are open here; try again later, or another node."))
                 return
         self.arrived_at = self.loop.arrived_at
@@ -269,7 +269,7 @@ class ClientConnection(Connection):
         """`user` uses this connection now. Raises Overloaded if they have too many."""
         if user != self.user:
             self.user = user
-            if self.server.has_too_many(user):
+            if not self.is_local and self.server.has_too_many(user):
                 self.finish()
                 raise Overloaded("You have more connections here than are left for all others; close some.")
 

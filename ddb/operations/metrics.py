@@ -16,6 +16,7 @@ from ddb.histogram import Histogram
 from ddb.operations import node_status
 from ddb.security.joining import is_exposed
 from ddb.tracing.health import memory_bytes
+from ddb.tracing.standard_error import dropped_lines
 
 if TYPE_CHECKING:
     from ddb.node import Node
@@ -91,6 +92,7 @@ def _of_process() -> Iterator[Metric]:
     """What Prometheus knows of every process, and the version."""
     yield "ddb_info", "The version of ddb.", {f'version="{__version__}"': 1}
     yield "ddb_time_seconds", "The time of day here, in seconds since 1970.", time.time()
+    yield "ddb_stderr_dropped_lines_total", "Lines that were not logged, because nobody read them.", dropped_lines()
     yield "process_start_time_seconds", "When the process started, in seconds since 1970.", STARTED_S
     yield "process_cpu_seconds_total", "Time of processors that was used.", time.process_time()
     yield "process_resident_memory_bytes", "Memory in use.", memory_bytes()

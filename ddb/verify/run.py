@@ -76,6 +76,7 @@ class Settings:
     nodes: int = local_cluster.NODES
     election: str | None = None
     secure: bool = False
+    discover: bool = True  # whether all members are asked, or only `servers`
 
     @property
     def families(self) -> int:
@@ -97,7 +98,7 @@ def run(settings: Settings, progress: Progress) -> Findings:
         if settings.faults:
             _with_own_cluster(settings, findings, interrupts, progress)
         else:
-            addresses = _nodes_of(settings.servers)
+            addresses = _nodes_of(settings.servers) if settings.discover else list(settings.servers)
             with _scratch(addresses, findings, interrupts):
                 _Run(settings, addresses, findings, interrupts, progress).run()
     return findings
