@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 
-from ddb.cli import console
+from ddb import text
+from ddb.cli import console, txn_fields
 from ddb.cli.arguments import END, PREFIX, START, Argument, command, integer, key_range, positive, revision, utf8
 from ddb.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
 from ddb.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
@@ -297,18 +297,13 @@ def incr(client: Client, args: argparse.Namespace) -> int:
     exit_codes="4 if the conditions do not hold",
 )
 def txn(client: Client, args: argparse.Namespace) -> int:
-    """Run several operations in one step, if conditions hold."""
-    text = args.txn
-    if text == "-" and sys.stdin.isatty():
+    """Run several operations in one step, if conditions hold.
+
+    A field that ddb does not know is an error, so that a mistyped condition can't become an unconditional write.
+    """
+    if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, and end it with Ctrl-D. `ddb txn --help` shows one.")
-    if text == "-" or text.startswith("@"):
-        text = console.text(text)
-    elif not text.lstrip().startswith("{"):
-        text = Path(text).read_text(encoding="utf-8", errors="surrogateescape")
-    request = console.parse_json(text, "The transaction")
-    if not isinstance(request, dict) or not {"if", "then", "else"} & set(request):
-        raise UsageError('A transaction is a JSON object like {"if":[…],"then":[…],"else":[…]}.')
-    reply = client.call({**request, "op": "txn"})
+    reply = client.call(txn_fields.request_in(_transaction(args.txn)))
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("rev", "result"), "result"):
@@ -318,3 +313,15 @@ def txn(client: Client, args: argparse.Namespace) -> int:
         for result in reply["results"]:
             say_json(result)
     return OK if reply["succeeded"] else CONDITION_NOT_MET
+
+
+def _transaction(argument: str) -> str:
+    """The text of the transaction that `argument` is or names."""
+    if argument == "-" or argument.startswith("@"):
+        return console.text(argument)
+    if argument.lstrip().startswith("{"):
+        return argument
+    try:
+        return text.read(argument)
+    except UnicodeDecodeError:
+        raise UsageError(f"{argument} is not UTF-8, nor UTF-16 with a byte order mark.") from None

@@ -9,8 +9,9 @@ Invariants:
 from __future__ import annotations
 
 import argparse
-import fcntl
+import contextlib
 import hashlib
+import importlib
 import os
 import sys
 import time
@@ -27,14 +28,14 @@ from ddb.cli.console import OK, UsageError, complain, new_file
 from ddb.cli.progress import Progress, Show, insist
 from ddb.client.client import Client, next_page
 from ddb.client.recipe_keys import is_held
-from ddb.errors import BadRequest, Compacted
+from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.state.commands import KEY_BYTES_MAX
-from ddb.storage.disk import Disk, fsync_directory
 
 PAGE_ITEMS: Final = 2000
 VERSION: Final = 1
 LINE_BYTES_MAX: Final = 64 << 20
 MARK: Final = "ddb"  # the field that a line has which is about the export itself
+MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))  # its values, each with another field
 
 
 @command(
@@ -69,10 +70,8 @@ def _to_file(work: Exporter, target: Path, restart: bool) -> str:
     """Write FILE.part, and rename it when it is complete."""
     part = target.with_name(f"{target.name}.part")
     with part.open("a+b") as out:
-        try:
-            fcntl.flock(out, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UsageError(f"Another export is writing {part} now.") from None
+        if not _lock(out):
+            raise UsageError(f"Another export is writing {part} now.")
         if restart:
             out.truncate(0)
         elif work.resume(out):
@@ -80,8 +79,36 @@ def _to_file(work: Exporter, target: Path, restart: bool) -> str:
         said = work.to_stream(out)
         os.fsync(out.fileno())
     part.replace(target)
-    fsync_directory(Disk(), target.parent)
+    _sync_directory(target.parent)
     return said
+
+
+def _lock(file: BinaryIO) -> bool:
+    """Lock `file` until it is closed. Returns False if another process has locked it."""
+    try:
+        with contextlib.suppress(ImportError):
+            import fcntl
+
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        with contextlib.suppress(ImportError):
+            windows = importlib.import_module("msvcrt")
+            file.seek(0)  # it locks the bytes from there on
+            windows.locking(file.fileno(), windows.LK_NBLCK, 1)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+def _sync_directory(path: Path) -> None:
+    """Make the names in a directory durable. Windows has no call for that."""
+    try:
+        import fcntl  # noqa: F401
+    except ImportError:
+        return
+    from ddb.storage.disk import Disk, fsync_directory
+
+    fsync_directory(Disk(), path)
 
 
 class Exporter:
@@ -239,15 +266,30 @@ def deleted(key: str) -> bytes:
 
 def read(line: bytes, into: str = "") -> dict[str, Any]:
     """Decode a line, and put `into` before its key. Raises BadRequest."""
+    return checked(decoded(line), into)
+
+
+def decoded(line: bytes) -> dict[str, Any]:
+    """The object in a line. Raises BadRequest."""
     if len(line) > LINE_BYTES_MAX:
         raise BadRequest(f"The line is longer than {LINE_BYTES_MAX >> 20} MiB.")
     try:
         said = wire.decode_value(line)
-    except BadRequest as error:
+    except (BadRequest, TooLarge) as error:
         raise BadRequest(error.message.replace("The message", "The line")) from None
     if not isinstance(said, dict):
         raise BadRequest("The line is not a JSON object.")
-    if MARK in said and "key" not in said:
+    return said
+
+
+def is_about_export(said: dict[str, Any]) -> bool:
+    """Whether a decoded line is about the export itself."""
+    return "key" not in said and any(said.get(MARK) == mark and name in said for mark, name in MARKS)
+
+
+def checked(said: dict[str, Any], into: str = "") -> dict[str, Any]:
+    """Check a decoded line, and put `into` before its key. Raises BadRequest."""
+    if is_about_export(said):
         if said[MARK] == "export" and said.get("version") != VERSION:
             raise BadRequest(
                 f"The line is from an export of version {said.get('version')!r}, which this ddb can't read."
@@ -255,7 +297,7 @@ def read(line: bytes, into: str = "") -> dict[str, Any]:
         return said
     key = said.get("key")
     if not isinstance(key, str) or not key:
-        raise BadRequest('The line has no "key", or an empty one.')
+        raise BadRequest('The line has no "key", or an empty one. Write it like {"key":"city","value":"Oslo"}.')
     said["key"] = key = into + key
     if len(key) > KEY_BYTES_MAX // 4 and len(key.encode()) > KEY_BYTES_MAX:
         raise BadRequest(f"The line has a key of more than {KEY_BYTES_MAX:,} bytes{', with --into' if into else ''}.")

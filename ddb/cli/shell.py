@@ -1,6 +1,8 @@
 """The interactive shell: the same commands, one after another, with one client.
 
-Lines are kept in $XDG_STATE_HOME/ddb/history, which only the user can read. Without readline, all else works.
+Lines are kept in $XDG_STATE_HOME/ddb/history, which only the user can read. The shell reads and writes that file
+itself, because GNU readline and macOS's libedit have different formats and functions for it. Without either of them,
+all else works.
 """
 
 from __future__ import annotations
@@ -12,10 +14,11 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn, TextIO
 
+import ddb.text
 from ddb.cli import main
 from ddb.cli.arguments import COMMANDS, command, find, split
 from ddb.cli.completion import last_word, offers
@@ -51,8 +54,16 @@ Execute = Callable[[Sequence[str]], int]
 class Script:
     """Stands in for standard input that is a script, so that no command reads the script as its `-`."""
 
-    def __init__(self, stream: Any) -> None:
-        self.isatty, self.readline = stream.isatty, stream.readline
+    def __init__(self, stream: TextIO) -> None:
+        self.isatty = stream.isatty
+        self._lines = ddb.text.stream(stream.buffer, "surrogateescape")
+
+    def readline(self) -> str:
+        """The next line. Raises UsageError."""
+        try:
+            return self._lines.readline().removeprefix("\ufeff")  # `cat one two` has a byte order mark for each
+        except UnicodeDecodeError as error:
+            raise UsageError(f"The script is not valid {error.encoding.upper()}, so the rest was not run.") from None
 
     @property
     def buffer(self) -> NoReturn:
@@ -78,33 +89,33 @@ class Shell:
         code, number, begun_at = OK, 0, 0  # lines, and where the last command began
         reason = ""  # why that command is not finished
         self._greet()
-        with self._history():
-            while self.interactive or code != INTERRUPTED:
+        self._prepare_editing()
+        while self.interactive or code != INTERRUPTED:
+            try:
+                line = self._begun + input(("...> " if self._begun else "ddb> ") if self.interactive else "")
+                number += 1
+                begun_at = begun_at if self._begun else number
+                if line.lstrip().startswith("#"):
+                    continue
                 try:
-                    line = self._begun + input(("...> " if self._begun else "ddb> ") if self.interactive else "")
-                    number += 1
-                    begun_at = begun_at if self._begun else number
-                    if line.lstrip().startswith("#"):
-                        continue
-                    try:
-                        own, words = _read(line)
-                    except Unfinished as unfinished:
-                        reason = unfinished.reason
-                        self._begun = line[:-1] if reason == "backslash" else f"{line}\n"
-                        continue
-                    self._begun = ""
-                    if [*own, *words] in (["exit"], ["quit"], [r"\q"]):
-                        break
-                    if own or words:
-                        self._keep(line)
-                        code = self._run(own, words) or code
-                except EOFError:
+                    own, words = _read(line)
+                except Unfinished as unfinished:
+                    reason = unfinished.reason
+                    self._begun = line[:-1] if reason == "backslash" else f"{line}\n"
+                    continue
+                self._begun = ""
+                if [*own, *words] in (["exit"], ["quit"], [r"\q"]):
                     break
-                except KeyboardInterrupt:
-                    self._begun, code = "", INTERRUPTED
-                    sys.stdout.flush()
-                    sys.stderr.write("\n")
-                    sys.stderr.flush()
+                if own or words:
+                    self._keep(line)
+                    code = self._run(own, words) or code
+            except EOFError:
+                break
+            except KeyboardInterrupt:
+                self._begun, code = "", INTERRUPTED
+                sys.stdout.flush()
+                sys.stderr.write("\n")
+                sys.stderr.flush()
         if self.interactive:
             say("")
             return OK
@@ -206,29 +217,23 @@ class Shell:
 
     # ------------------------------------------------------------- history
 
-    @contextlib.contextmanager
-    def _history(self) -> Iterator[None]:
-        """Prepare readline, load the history, and store the new lines at the end."""
+    def _prepare_editing(self) -> None:
+        """Prepare readline, and load the history."""
         if readline is None or not self.interactive:
-            yield
             return
-        file = history_file()
         readline.set_completer(self.complete)
         readline.set_completer_delims(" \t\n")
-        readline.parse_and_bind("bind ^I rl_complete" if "libedit" in (readline.__doc__ or "") else "tab: complete")
-        readline.set_auto_history(False)
-        readline.set_history_length(HISTORY_LINES)
-        with contextlib.suppress(OSError):
-            readline.read_history_file(file)
-        before = readline.get_current_history_length()
-        try:
-            yield
-        finally:
-            new = readline.get_current_history_length() - before
-            with contextlib.suppress(OSError):
-                file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-                file.touch(0o600)
-                readline.append_history_file(max(new, 0), file)
+        is_libedit = getattr(readline, "backend", "") == "editline" or "libedit" in (readline.__doc__ or "")
+        readline.parse_and_bind("bind ^I rl_complete" if is_libedit else "tab: complete")
+        if hasattr(readline, "set_auto_history"):  # the stand-ins for Windows lack it
+            readline.set_auto_history(False)
+        with contextlib.suppress(OSError, ValueError):  # ValueError: the locale can't spell a line
+            lines = [line for line in ddb.text.read(history_file(), "surrogateescape").split("\n") if line]
+            if len(lines) > HISTORY_LINES:
+                lines = lines[-HISTORY_LINES:]
+                _write_history(lines, "w")
+            for line in lines:
+                readline.add_history(line)
 
     def _keep(self, line: str) -> None:
         """Add a line to the history, unless it begins with a blank or repeats the last one."""
@@ -237,6 +242,8 @@ class Shell:
         count = readline.get_current_history_length()
         if count == 0 or readline.get_history_item(count) != line:
             readline.add_history(line)
+            with contextlib.suppress(OSError):
+                _write_history([line], "a")
 
 
 def _read(line: str) -> tuple[list[str], list[str]]:
@@ -259,6 +266,14 @@ def history_file() -> Path:
     return base / "ddb" / "history"
 
 
+def _write_history(lines: Sequence[str], mode: str) -> None:
+    file = history_file()
+    file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    file.touch(0o600)
+    with file.open(mode, encoding="utf-8", errors="surrogateescape") as out:
+        out.writelines(f"{line}\n" for line in lines)
+
+
 @command(
     examples=("ddb shell", "ddb shell < script"),
     json=False,
@@ -271,10 +286,10 @@ def shell(client: Client, args: argparse.Namespace) -> int:
     In a transaction and with -t json, JSON needs no quotes, and may take several lines. `help` lists the shell's own
     commands.
 
-    A line that begins with # is a comment. Tab completes commands, options and keys. Ctrl-C cancels the line or the
-    command, Ctrl-D leaves the shell. It keeps your lines in ~/.local/state/ddb/history, except those that begin with a
-    blank.
+    A # begins a comment if it stands alone or first in a line. Tab completes commands, options and keys. Ctrl-C
+    cancels the line or the command, Ctrl-D leaves the shell. It keeps your lines in ~/.local/state/ddb/history, except
+    those that begin with a blank.
     """
-    if not sys.stdin.isatty():
+    if not sys.stdin.isatty() and not isinstance(sys.stdin, Script):
         sys.stdin = Script(sys.stdin)
     return Shell(client, lambda words: main.guarded(lambda: main.run(words, client))).run()

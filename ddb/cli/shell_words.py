@@ -2,6 +2,8 @@
 
 Words are quoted as in a POSIX shell. But JSON needs no quotes in a command that takes JSON, or that would be wrong
 otherwise. There, an object or a list is one word as it is typed, and may take several lines.
+
+A `#` that stands alone begins a comment. Unlike in a POSIX shell, `#ff0000` is a word.
 """
 
 from __future__ import annotations
@@ -29,11 +31,24 @@ class Unfinished(Exception):
 
 def words_of(line: str) -> list[str]:
     """The words of `line`. Raises Unfinished."""
+    line = _without_comments(line)
     with contextlib.suppress(Unfinished):  # the open quote may stand within JSON
         words = _split(line)
         if not _wants_json(words):
             return words
     return _split(_with_json_quoted(line))
+
+
+def _without_comments(line: str) -> str:
+    """`line`, which may be several lines, without its comments. A string of JSON hides a `#` as any quotes do."""
+    kept, at = [], 0
+    while found := _WORD_OR_BLANKS.match(line, at):
+        if found[0] == "#":
+            at = f"{line}\n".index("\n", at)
+        else:
+            kept.append(found[0])
+            at = found.end()
+    return "".join(kept) + line[at:]  # a quote may be open up to the end
 
 
 def _split(line: str) -> list[str]:
