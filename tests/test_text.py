@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import io
+import os
 
 import pytest
 
@@ -27,6 +29,25 @@ def test_marks_encodings_and_line_ends_make_no_difference(tmp_path, mark, encodi
     path = tmp_path / "saved.txt"
     path.write_bytes(mark + line_end.join(LINES).encode(encoding))
     assert text.read(path) == "\n".join(LINES)
+    assert text.stream(Trickle(path.read_bytes())).read() == "\n".join(LINES)
+    assert list(text.stream(Trickle(path.read_bytes()), keep_ends=True))[:2] == [LINES[0] + line_end, line_end]
+
+
+class Trickle(io.BytesIO):
+    """A pipe through which each byte comes alone."""
+
+    def read1(self, size=-1):
+        return self.read(1)
+
+
+@pytest.mark.parametrize("data", [b"\n", b"?\r\n", "?\r\n".encode("utf-16")])
+def test_a_line_from_a_pipe_is_there_before_the_next_one_and_the_pipe_stays_open(data):
+    reading, writing = os.pipe()
+    with open(reading, "rb") as source, open(writing, "wb", buffering=0) as sink:
+        sink.write(data)
+        with text.stream(source) as lines:
+            assert lines.readline() == text.decode(data)
+        assert not source.closed
 
 
 def test_bytes_that_are_no_text_are_refused():

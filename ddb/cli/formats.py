@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import csv
-import io
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -67,12 +66,10 @@ class Sheet:
         return "  ".join(cells).rstrip()
 
     def _show_csv(self, rows: Sequence[Row]) -> None:
-        lines = io.StringIO()
-        writer = csv.writer(lines)  # its default dialect is RFC 4180
+        writer = csv.writer(sys.stdout)  # its default dialect is RFC 4180
         if not self._has_heading:
             writer.writerow(self._columns)
         writer.writerows([_text(row.get(name, "")) for name in self._columns] for row in rows)
-        write(lines.getvalue().encode())  # as bytes, or Windows would put another CR before each LF
 
 
 def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> Sheet | None:

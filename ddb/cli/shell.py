@@ -228,11 +228,7 @@ class Shell:
         if hasattr(readline, "set_auto_history"):  # the stand-ins for Windows lack it
             readline.set_auto_history(False)
         with contextlib.suppress(OSError, ValueError):  # ValueError: the locale can't spell a line
-            lines = [line for line in ddb.text.read(history_file(), "surrogateescape").split("\n") if line]
-            if len(lines) > HISTORY_LINES:
-                lines = lines[-HISTORY_LINES:]
-                _write_history(lines, "w")
-            for line in lines:
+            for line in _read_history():
                 readline.add_history(line)
 
     def _keep(self, line: str) -> None:
@@ -264,6 +260,18 @@ def history_file() -> Path:
     place = os.environ.get("XDG_STATE_HOME", "")
     base = Path(place) if os.path.isabs(place) else Path.home() / ".local" / "state"  # "must be absolute", it says
     return base / "ddb" / "history"
+
+
+def _read_history() -> list[str]:
+    """The last lines of the history. The file is shortened to these."""
+    saved = [line for line in ddb.text.read(history_file(), "surrogateescape").split("\n") if line]
+    lines = saved
+    if saved[:1] == ["_HiStOrY_V2_"]:  # libedit has written it for an earlier version
+        lines = [line.replace(r"\040", " ").replace(r"\134", "\\") for line in saved[1:]]
+    lines = lines[-HISTORY_LINES:]
+    if lines != saved:
+        _write_history(lines, "w")
+    return lines
 
 
 def _write_history(lines: Sequence[str], mode: str) -> None:

@@ -12,7 +12,6 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from ddb.cli.arguments import suggestion
 from ddb.cli.console import UsageError, parse_json, printable_json
 from ddb.state.commands import CONDITION_FIELDS, OPERATION_FIELDS
 
@@ -36,14 +35,13 @@ ELSEWHERE: Final = {
     "else": ("failure", "onfailure", "fail", "otherwise", "orelse"),
     "op": ("verb", "result", "type", "action", "operation", "operator"),
     "rev": ("revision", "modrevision", "mod", "index", "modifyindex", "previndex", "cas"),
-    "value": ("prevvalue", "equals"),
     "exists": ("prevexist", "prevexists", "createrevision", "absent"),
     "end": ("rangeend",),
     "lease": ("ttl", "session"),
     "by": ("amount", "delta"),
 }
 """What other programs and people call our fields, in lower case and without underscores."""
-CONDITIONAL: Final = ("if", "rev", "version", "value", "exists")
+CONDITIONAL: Final = ("if", "rev", "version", "value", "prevvalue", "exists")
 
 
 class _Fields(tuple[tuple[str, Any], ...]):
@@ -98,6 +96,7 @@ def _advice(name: str, known: Sequence[str]) -> str:
         return f"Did you mean `{word}`?"
     if word in CONDITIONAL:
         return 'A condition belongs in the `if` of the transaction, like {"if":[{"key":"a","rev":12}],"then":[…]}.'
-    if close := suggestion(word, known):
-        return close
-    return f"It may have {', '.join(f'`{one}`' for one in known)}."
+    import difflib  # slow to load, and only for mistakes
+
+    close = difflib.get_close_matches(word, known, 1, 0.5)
+    return f"Did you mean `{close[0]}`?" if close else f"It may have {', '.join(f'`{one}`' for one in known)}."

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -142,6 +143,35 @@ def test_a_script_runs_without_a_prompt_and_ends_with_what_failed(client: Client
     assert script(client, "ddb get city\nexit\nget nothing\n").stdout == "<city>\n"  # as people copy it from the docs
 
 
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("del f/x # keep f/y", ["del", "f/x"]),
+        ("del f/x\t#", ["del", "f/x"]),
+        ("del f/x # it's {\\", ["del", "f/x"]),
+        ("put colour #ff0000", ["put", "colour", "#ff0000"]),
+        (r"""del '#' \# "a # b" a\ # c#""", ["del", "#", "#", "a # b", "a #", "c#"]),
+        ('put k -t json [ # it\'s one\n"\\" # \'"] # two', ["put", "k", "-t", "json", '[ \n"\\" # \'"]']),
+    ],
+)
+def test_a_hash_that_stands_alone_begins_a_comment(line: str, words: list[str]) -> None:
+    assert words_of(line) == words
+
+
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\n"), ("utf-8", "\r"), ("utf-16", "\r\n")])
+def test_a_script_runs_however_it_was_saved(client: Client, encoding: str, end: str) -> None:
+    lines = ["put f/x 1", "# seed", "put f/y '🌊", "'", "put f/a \\", "  Oslo", "del f/x # keep f/y", ""]
+    ran = ddb(client.servers[0], "shell", stdin=end.join(lines).encode(encoding))
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert {item.key: item.value for item in client.scan_all("f/")} == {"f/a": "Oslo", "f/y": "🌊\n"}
+
+
+def test_a_script_that_was_cut_within_a_character_does_not_run_its_last_line(client: Client) -> None:
+    ran = ddb(client.servers[0], "shell", stdin="del cityx".encode("utf-16")[:-1])
+    assert ran.returncode == 2 and "not valid UTF-16" in ran.stderr
+    assert client.get("city") is not None
+
+
 def test_input_that_ends_in_the_middle_of_a_command_runs_nothing(client: Client) -> None:
     ran = script(client, '# one\nget city\nput half \'{"a":\nget city\n')
     assert (ran.returncode, ran.stdout) == (2, "<city>\n")
@@ -264,6 +294,28 @@ def test_without_readline_all_else_works(client: Client, tmp_path: Path) -> None
         terminal.type("count user/" + ENTER)
         terminal.wait_for("3")
         terminal.leave("ddb>")
+
+
+@pytest.mark.parametrize("sign", [{"__doc__": "editing using libedit readline."}, {"backend": "editline"}])
+def test_libedit_completes_with_tab_and_keeps_the_history(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: dict[str, str]
+) -> None:
+    history, bound = [], []
+    libedit = SimpleNamespace(
+        **sign, parse_and_bind=bound.append, add_history=history.append, get_current_history_length=history.__len__,
+        get_history_item=lambda number: history[number - 1], set_completer=id, set_completer_delims=id,
+    )  # fmt: skip
+    monkeypatch.setattr(shell, "readline", libedit)
+    monkeypatch.setattr(shell, "HISTORY_LINES", 2)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(sys, "stdin", io.StringIO("get 🌊\n"))
+    (tmp_path / "ddb").mkdir()
+    shell.history_file().write_text("_HiStOrY_V2_\nold\nget\\040a\ncount\n")
+    one = shell.Shell(client, lambda words: 0)
+    one.interactive = True
+    assert one.run() == 0
+    assert bound == ["bind ^I rl_complete"]
+    assert history == shell.history_file().read_text("utf-8").splitlines() == ["get a", "count", "get 🌊"]
 
 
 def test_the_shell_starts_where_nobody_answers(tmp_path: Path) -> None:

@@ -17,30 +17,32 @@ from typing import Final, NamedTuple
 from ddb.cli.import_formats.documents import Document, Entry, Refused, listed, shown
 
 TITLE_LINES_MAX: Final = 100
+USUAL: Final = ",;\t|"
 EXAMPLE: Final = "Begin it with the line key,value and go on with lines like city,Oslo."
-_SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *([^\w"\r\n])', re.IGNORECASE)
+_SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)  # not YAML's, nor TOML's
 _HINT: Final = re.compile(r'"?sep=."?\s*', re.IGNORECASE)  # a first line by which Excel learns the separator
 
 
 class Heading(NamedTuple):
-    """The `cells` of the heading in lower case, its `line`, and the `separator`, which `is_padded` with blanks."""
+    """The `cells` of the heading in lower case, its `line` and its `text`, and the `separator`."""
 
     cells: list[str]
     line: int
+    text: str
     separator: str
-    is_padded: bool
 
 
 def heading_of(text: str) -> Heading | None:
     """The heading of `text`, if it has one."""
+    found = []
     for number, line in enumerate(itertools.islice(_lines(text), TITLE_LINES_MAX + 1), 1):
         for separator in dict.fromkeys(_SEPARATOR.findall(line[:1000])):
             with contextlib.suppress(csv.Error):
                 row = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
                 cells = [cell.strip().lower() for cell in row]
-                if {"key", "value"} <= set(cells) and (separator != " " or len(list(filter(None, cells))) == 2):
-                    return Heading(cells, number, separator, f"{separator} " in line)
-    return None
+                if {"key", "value"} <= set(cells) and (separator in USUAL or len(list(filter(None, cells))) == 2):
+                    found.append(Heading(cells, number, line, separator))
+    return min(found, key=lambda heading: heading.separator not in USUAL, default=None)  # Key/Value may be a title
 
 
 def read(text: str) -> Document:
@@ -91,12 +93,14 @@ def _rows(text: str, heading: Heading) -> Iterator[tuple[list[str], int]]:
     """The rows below the heading that are not empty, each with the line in which it begins."""
     csv.field_size_limit(max(len(text), csv.field_size_limit()))
     lines = itertools.islice(_lines(text), heading.line, None)
-    rows = csv.reader(lines, delimiter=heading.separator, skipinitialspace=heading.is_padded, strict=True)
+    is_padded = heading.text.count(f"{heading.separator} ") == len(heading.cells) - 1  # like "key, value"
+    is_aligned = is_padded and f" {heading.separator}" in heading.text  # like "key | value"
+    rows = csv.reader(lines, delimiter=heading.separator, skipinitialspace=is_padded, strict=True)
     line = heading.line + 1
     try:
         for row in rows:
             if any(map(str.strip, row)):
-                yield row, line
+                yield [cell.rstrip(" ") for cell in row] if is_aligned else row, line
             line = heading.line + rows.line_num + 1
     except csv.Error:
         raise Refused(

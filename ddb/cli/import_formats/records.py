@@ -22,7 +22,6 @@ from ddb.client.results import to_wire
 
 ENCODED: Final = ("etcd", "consul")
 OURS: Final = ("key", "value", "deleted")
-CONSUL: Final = frozenset({"key", "value", "flags", "createindex", "modifyindex", "lockindex", "session", "namespace"})
 BOOKKEEPING: Final = frozenset(
     {"ok", "found", "rev", "created", "version"}
     | {"create_revision", "mod_revision"}
@@ -49,16 +48,16 @@ def origin_of(record: dict[str, Any]) -> str | None:
     names = fields_of(record)
     if {"key", "mod_revision"} <= names or {"key", "create_revision"} <= names:
         return "etcd"
-    return "consul" if {"key", "value", "flags"} <= names <= CONSUL and _has_number(record, "flags") else None
+    return "consul" if {"key", "value", "flags"} <= names else None
 
 
 def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
     """Whether lines with the fields of `origin` still have its base64, or somebody has decoded that. Many words are
     valid base64, but few of these decode to a text. Raises Refused if the `sample` does not tell."""
     kinds = Counter(_kind(origin, record) for record in sample)
-    if not kinds["plain"] and (kinds["text"] or not kinds["bytes"]):
+    if kinds["text"] and not kinds["plain"]:
         return True
-    if kinds["plain"] > kinds["text"]:
+    if kinds["plain"] > kinds["text"] or (origin == "consul" and not kinds["text"]):  # anybody may have "flags"
         return False
     raise Refused(
         f'The lines have the fields of {origin}, but it is not clear whether they are base64, like "T3Nsbw==" for '
@@ -112,6 +111,11 @@ class Records:
     def notes(self) -> list[str]:
         """What was left out so far."""
         notes = [f"These fields were left out: {listed(self._left_out)}."] if self._left_out else []
+        if self._is_guessed and self._first_origin and self._form not in ENCODED:
+            origin = self._first_origin
+            notes.append(
+                f"The lines have the fields of {origin}. If they are base64, import them with --format {origin}."
+            )
         if self._leased:
             notes.append(f"{self._leased:,} keys had a lease or a session. In ddb they stay until you delete them.")
         return notes
@@ -130,10 +134,6 @@ class Records:
 
 
 _AS_IT_IS: Final = "If it is plain text, add --format jsonl, or --format json for an array."
-
-
-def _has_number(record: dict[str, Any], field: str) -> bool:
-    return any(name.lower() == field and type(value) is int for name, value in record.items())
 
 
 def _decoded(text: Any, field: str) -> bytes:
