@@ -80,6 +80,7 @@ class Shell:
         self._execute = execute
         self._begun = ""  # the lines so far of a command that isn't finished
         self._candidates: list[str] = []
+        self._last_kept = ""  # in the history
         self._is_timing = False
         self._format: str | None = None
 
@@ -229,14 +230,15 @@ class Shell:
             readline.set_auto_history(False)
         with contextlib.suppress(OSError, ValueError):  # ValueError: the locale can't spell a line
             for line in _read_history():
+                self._last_kept = line
                 readline.add_history(line)
 
     def _keep(self, line: str) -> None:
         """Add a line to the history, unless it begins with a blank or repeats the last one."""
         if readline is None or not self.interactive or line[0].isspace() or "\n" in line:
             return
-        count = readline.get_current_history_length()
-        if count == 0 or readline.get_history_item(count) != line:
+        if line != self._last_kept:
+            self._last_kept = line
             readline.add_history(line)
             with contextlib.suppress(OSError):
                 _write_history([line], "a")

@@ -302,13 +302,12 @@ def test_libedit_completes_with_tab_and_keeps_the_history(
 ) -> None:
     history, bound = [], []
     libedit = SimpleNamespace(
-        **sign, parse_and_bind=bound.append, add_history=history.append, get_current_history_length=history.__len__,
-        get_history_item=lambda number: history[number - 1], set_completer=id, set_completer_delims=id,
-    )  # fmt: skip
+        **sign, parse_and_bind=bound.append, add_history=history.append, set_completer=id, set_completer_delims=id
+    )
     monkeypatch.setattr(shell, "readline", libedit)
     monkeypatch.setattr(shell, "HISTORY_LINES", 2)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(sys, "stdin", io.StringIO("get 🌊\n"))
+    monkeypatch.setattr(sys, "stdin", io.StringIO("count\nget 🌊\n"))
     (tmp_path / "ddb").mkdir()
     shell.history_file().write_text("_HiStOrY_V2_\nold\nget\\040a\ncount\n")
     one = shell.Shell(client, lambda words: 0)
