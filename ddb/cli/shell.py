@@ -56,7 +56,7 @@ class Script:
 
     def __init__(self, stream: TextIO) -> None:
         self.isatty = stream.isatty
-        self._lines = ddb.text.stream(stream.buffer, "surrogateescape")
+        self._lines = ddb.text.stream(stream.buffer, "surrogateescape") if hasattr(stream, "buffer") else stream
 
     def readline(self) -> str:
         """The next line. Raises UsageError."""
