@@ -4,7 +4,8 @@ Invariants:
 - Results go to standard output, everything else to standard error.
 - A failure is one sentence after `ddb: `, never a traceback, and its kind is the exit code.
 - Instead of a key or a value, `-` reads standard input, `@FILE` reads a file, and `@@…` is a text that begins with @.
-  A key that was read this way loses one line feed at its end, because editors add one. A value keeps every byte.
+  A key that was read this way loses one line end, because editors add one. A text or bytes as a value keep every byte.
+  Keys, JSON and base64 are parsed, so they are read as ddb/text.py says.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import IO, Any, Final, TextIO
 
+import ddb.text
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.operations.cluster_status import aligned, wants_colour
@@ -224,8 +226,8 @@ def value(argument: str, kind: str) -> Any:
     if kind == "bytes":
         return {"$b64": base64.b64encode(_content(argument)).decode()}
     if kind == "base64":
-        return {"$b64": base64.b64encode(_from_base64(text(argument))).decode()}
-    return parse_json(text(argument), "The value") if kind == "json" else text(argument)
+        return {"$b64": base64.b64encode(_from_base64(text_to_parse(argument))).decode()}
+    return parse_json(text_to_parse(argument), "The value") if kind == "json" else text(argument)
 
 
 def _from_base64(encoded: str) -> bytes:
@@ -237,7 +239,8 @@ def _from_base64(encoded: str) -> bytes:
 
 def key(argument: str) -> str:
     """Return the key of an argument, which may be `-` or `@FILE`."""
-    return text(argument).removesuffix("\n") if _elsewhere(argument) else text(argument)
+    found = text_to_parse(argument, keep_ends=True)
+    return found.removesuffix("\n").removesuffix("\r") if _elsewhere(argument) else found
 
 
 def keys(arguments: Sequence[str]) -> list[str]:
@@ -245,7 +248,7 @@ def keys(arguments: Sequence[str]) -> list[str]:
     found: list[str] = []
     for argument in arguments:
         if _elsewhere(argument):
-            lines = [line for line in text(argument).split("\n") if line]
+            lines = [line for line in text_to_parse(argument).split("\n") if line]
             found += [parse_json(line, f"The key {line}") if line.startswith('"') else line for line in lines]
         else:
             found.append(text(argument))
@@ -270,6 +273,17 @@ def _content(argument: str) -> bytes:
 def is_utf8(argument: str) -> bool:
     """Whether an argument was UTF-8. Python keeps other bytes as lone surrogates (PEP 383)."""
     return not any("\udc80" <= character <= "\udcff" for character in argument)
+
+
+def text_to_parse(argument: str, keep_ends: bool = False) -> str:
+    """Like `text`, but a file or standard input may have any encoding and line ends that ddb/text.py knows."""
+    if not _elsewhere(argument):
+        return text(argument)
+    try:
+        return ddb.text.decode(_content(argument), keep_ends=keep_ends)
+    except UnicodeDecodeError:
+        source = "Standard input" if argument == "-" else argument[1:]
+        raise UsageError(f"{source} is not UTF-8, nor UTF-16 with a byte order mark.") from None
 
 
 def text(argument: str) -> str:

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ddb import text
 from ddb.cli import console, txn_fields
 from ddb.cli.arguments import END, PREFIX, START, Argument, command, integer, key_range, positive, revision, utf8
 from ddb.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
@@ -303,7 +302,9 @@ def txn(client: Client, args: argparse.Namespace) -> int:
     """
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, and end it with Ctrl-D. `ddb txn --help` shows one.")
-    reply = client.call(txn_fields.request_in(_transaction(args.txn)))
+    is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
+    text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
+    reply = client.call(txn_fields.request_in(text))
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("rev", "result"), "result"):
@@ -313,15 +314,3 @@ def txn(client: Client, args: argparse.Namespace) -> int:
         for result in reply["results"]:
             say_json(result)
     return OK if reply["succeeded"] else CONDITION_NOT_MET
-
-
-def _transaction(argument: str) -> str:
-    """The text of the transaction that `argument` is or names."""
-    if argument == "-" or argument.startswith("@"):
-        return console.text(argument)
-    if argument.lstrip().startswith("{"):
-        return argument
-    try:
-        return text.read(argument)
-    except UnicodeDecodeError:
-        raise UsageError(f"{argument} is not UTF-8, nor UTF-16 with a byte order mark.") from None
