@@ -24,7 +24,7 @@ def read(text: str) -> Document:
         dated.append(name)
         if not isinstance(value, datetime.time | datetime.datetime):
             return value.isoformat()
-        if finer := re.search(rf"{value:%H:%M:%S\.%f}0*[1-9]\d*", text):  # tomllib drops these digits
+        if finer := re.search(re.escape(f"{value:%H:%M:%S.%f}") + r"0*[1-9]\d*", text):  # tomllib drops these digits
             raise Refused(f'ddb can\'t read the time {finer[0]} exactly. Put it in quotes, like "{finer[0]}".')
         return value.isoformat()
 
