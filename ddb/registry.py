@@ -21,6 +21,7 @@ from ddb.bootstrap import Bootstrap, GrantFile
 from ddb.config import end_on_signals, registry_settings
 from ddb.errors import BadRequest, DdbError, Overloaded, StartupError, WrongCluster
 from ddb.messages import Contact
+from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.http_api import Routes, registry_routes
 from ddb.net.loop import Loop
 from ddb.net.replies import Responder
@@ -232,7 +233,7 @@ class Registry:
 
 def _shown(host: str, port: int) -> str:
     """The address that others are told."""
-    return wire.format_address(socket.gethostname() if host in ("0.0.0.0", "::") else host, port)
+    return wire.format_address(socket.gethostname() if host in ALL_ADDRESSES else host, port)
 
 
 def _word(request: Request, field: str) -> str:
@@ -269,20 +270,21 @@ def main(arguments: list[str] | None = None) -> int:
             limits = Limits(frame_bytes_max=settings.frame_bytes_max, allow_hosts=settings.allow_hosts)
             server = Server(loop, registry, settings.host, settings.port, limits, Access(settings.data_dir / SOCKET))
             stack.callback(server.close)
-            registry.security.address = _shown(*server.address)
+            registry.security.address = _shown(settings.host, server.address[1])
             is_secured = settings.secure or (settings.data_dir / AUTHORITY).exists()
             if not is_secured and not settings.insecure and is_exposed(settings.host):
                 if registry.cluster is not None:
                     raise unsecured("registry", arguments, NOT_SECURED.format(settings.host), "--secure")
                 is_secured = True
             if is_secured:
-                issuer = registry.security.begin(hosts_of(settings.host, *settings.allow_hosts))
+                issuer = registry.security.begin(hosts_of(settings.host, *server.addresses, *settings.allow_hosts))
                 server.access = Access(
                     encrypt=issuer.certificate.accept,
                     is_closed=lambda: registry.security.is_closed,
                     admits=registry.security.admits,
                 )
-            log.info("registry listening on %s, data in %s", wire.format_address(*server.address), settings.data_dir)
+            where = wire.format_address(settings.host or server.address[0], server.address[1])
+            log.info("registry listening on %s, data in %s", where, settings.data_dir)
             if registry.cluster is not None:
                 log.info("serves the cluster %s", registry.cluster)
             loop.every(min(0.1, settings.ttl / 10), registry.tick)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import DdbError, Fatal, Unauthorized
+from ddb.errors import BadRequest, DdbError, Fatal, Unauthorized, WrongCluster
 from ddb.messages import Contact
 from ddb.net.connection import Connection, Encrypt
 from ddb.net.loop import Loop, Timer
@@ -59,6 +59,8 @@ class Discovery:
         self._channel: Connection | None = None  # until it breaks
         self._timer: Timer | None = None
         self._logged = ""  # what was logged last, so that it is not repeated
+        self._reasons: set[str] = set()  # of failed connections, that were logged since the node was last registered
+        self._was_refused = False  # on the present connection
         self._closed = False
         self._connect()
 
@@ -93,16 +95,21 @@ class Discovery:
 
     def _on_close(self, channel: Connection) -> None:
         self._channel = None
-        was_registered, self.registered = self.registered, False
+        self.registered = False
+        was_refused, self._was_refused = self._was_refused, False
         self._waiting.clear()
         if self._closed:
             return
-        if was_registered or self._logged in ("", "unreachable"):  # else it has refused this node, and said why
+        if not was_refused:  # else the registry has said why
+            where = wire.format_address(*self._address)
+            if self._reasons and channel.reason not in self._reasons:
+                log.info("The registry at %s still can't be reached (%s).", where, channel.reason)
             self._warn(
-                f"The registry at {wire.format_address(*self._address)} can't be reached ({channel.reason}). New nodes "
-                "can't join until it is back; if they are given another registry, they begin a second cluster.",
-                kind="unreachable",  # for whichever reason
+                f"The registry at {where} can't be reached ({channel.reason}). New nodes can't join until it is back; "
+                "if they are given another registry, they begin a second cluster.",
+                is_new=not self._reasons,
             )
+            self._reasons.add(channel.reason)
         self._schedule(RETRY_S, self._connect)
 
     def _schedule(self, delay_s: float, fn: Callable[[], None]) -> None:
@@ -115,7 +122,7 @@ class Discovery:
         try:
             reply = wire.decode(payload)
         except DdbError:
-            self._not_ours(NOT_A_REGISTRY)
+            self._refused(NOT_A_REGISTRY)
             return
         if self._waiting:
             self._waiting.pop(0)(reply)
@@ -124,7 +131,8 @@ class Discovery:
         if reply.get("error") == Unauthorized.code and self._encrypt is None and self._introduce()["cluster"] is None:
             raise Fatal("The registry is secured; start this node with --join and a code from `ddb invite`.")
         if reply.get("ok") is not True:
-            self._not_ours(str(reply.get("message", NOT_A_REGISTRY)))
+            is_ours = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
+            self._refused(str(reply.get("message", NOT_A_REGISTRY)), is_ours)
             if reply.get("replaced") is True and self._on_replaced is not None:
                 self._on_replaced(str(reply["message"]))
             return
@@ -140,9 +148,11 @@ class Discovery:
             if not (cluster is None or type(cluster) is str) or not ttl_s > 0:
                 raise ValueError("a cluster's id, and seconds")
         except (KeyError, TypeError, ValueError, DdbError):
-            self._not_ours(NOT_A_REGISTRY)
+            self._refused(NOT_A_REGISTRY)
             return
         self.was_asked = self.registered = True
+        self._was_refused = False
+        self._reasons.clear()
         self._on_replaced = None
         self.removed = tuple(map(str, reply.get("removed", ())))
         if type(warning := reply.get("warning")) is str:
@@ -156,16 +166,21 @@ class Discovery:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)
 
-    def _not_ours(self, why: str) -> None:
-        """Whoever listens there is no registry, or has another cluster."""
-        self._warn(f"{wire.format_address(*self._address)} is not the registry of this node: {why}")
+    def _refused(self, why: str, is_ours: bool = False) -> None:
+        """The registry does not take this node. Unless it `is_ours`, it has another cluster, or is no registry."""
+        self._was_refused = True
+        where = wire.format_address(*self._address)
+        if is_ours:
+            self._warn(f"The registry at {where} refuses this node: {why}")
+        else:
+            self._warn(f"{where} is not the registry of this node: {why}")
         self._schedule(1.0, self.register)
 
-    def _warn(self, message: str, kind: str = "") -> None:
-        """Log `message`, unless the last one was the same, or of the same `kind`."""
+    def _warn(self, message: str, is_new: bool = True) -> None:
+        """Make `message` the warning. Log it if it `is_new`, unless the last one was the same."""
         self.warning = message
-        if self._logged != (kind or message):
-            self._logged = kind or message
+        if is_new and self._logged != message:
+            self._logged = message
             log.warning("%s", message)
         if not self.was_asked:
             self.was_asked = True

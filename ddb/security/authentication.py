@@ -7,15 +7,19 @@ Rights are checked against the state from which a request is answered, or to whi
   then its data are from before that, too. A watch is checked again whenever the rights of any user change.
 - What only administrators may do is checked once this node has everything that was acknowledged before.
 
+A node that has restarted applies its log only when there is a leader. Until then it can't vouch for users that the log
+adds, changes or removes. It tells them that it runs and has no leader, and nothing else: `ready` tells everybody that.
+
 While plain access is not closed, clients without credentials may do everything: a running cluster is being secured.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
+from ddb import wire
 from ddb.errors import BadRequest, NoLeader, Unauthorized
 from ddb.messages import Command
 from ddb.net.client_connection import PLAIN_REFUSED
@@ -33,6 +37,13 @@ WITHOUT_CREDENTIALS: Final = frozenset({"auth", "peer", "ready"})
 """Members show a certificate instead."""
 BY_USER: Final = WRITES | READS | {"history", "watch", "lease_keepalive", "lease_list", "status", "trace"}
 """The service tells these for which user they are done, and they check the rights."""
+AT_ONCE: Final = frozenset({"auth", "status", "metrics"})
+"""These don't wait for a leader to confirm a token, because a node that does not answer them looks dead."""
+NEW: Final = "This node is new, and waits to join a cluster. Its log says why if that takes long."
+LEADERLESS: Final = "This node runs, but has no leader. It can't check these credentials before it has one."
+LEADERLESS_METRICS: Final = (
+    "# HELP ddb_has_leader Whether this node knows a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"
+)
 
 
 class Authentication:
@@ -49,7 +60,7 @@ class Authentication:
         if op in WITHOUT_CREDENTIALS or connection.is_local or asks_as_machine:
             self._begin(kind, begin, request, responder, None)
         else:
-            self._identify(responder, partial(self._begin, kind, begin, request, responder))
+            self._identify(op, responder, partial(self._begin, kind, begin, request, responder))
 
     def _admits(self, machine: str) -> bool:
         """Whether `machine` has a certificate, and was not removed. It may join, also if it is no member now."""
@@ -90,7 +101,7 @@ class Authentication:
             responder.connection.belong_to(user.id)
             responder.reply(b'{"ok":true}')
 
-        self._find(request["token"], responder, known)
+        self._find(request["token"], "auth", responder, known)
 
     def is_stranger(self, responder: Responder) -> bool:
         """Whether the client of `responder` lacks the credentials that it would need for `status`."""
@@ -103,8 +114,8 @@ class Authentication:
             return responder.token is None or users.with_token(hash_token(responder.token)) is None
         return connection.user not in users.by_id
 
-    def _identify(self, responder: Responder, then: Callable[[User | None], None]) -> None:
-        """Call `then` with the user who has sent the request of `responder`, or with None if it is nobody, and that is
+    def _identify(self, op: str, responder: Responder, then: Callable[[User | None], None]) -> None:
+        """Call `then` with the user who asks for `op` at `responder`, or with None if it is nobody, and that is
         allowed. Raises Unauthorized."""
         connection, is_closed = responder.connection, self._node.is_closed
 
@@ -116,7 +127,7 @@ class Authentication:
             raise Unauthorized(PLAIN_REFUSED)
         if type(responder) is HttpResponder:  # a proxy may send the requests of several users on one connection
             if responder.token is not None:
-                self._find(responder.token, responder, known)
+                self._find(responder.token, op, responder, known)
                 return
             connection.belong_to(None)
         if connection.user is not None:
@@ -133,17 +144,12 @@ class Authentication:
         else:
             then(None)
 
-    def _find(self, token: str, responder: Responder, then: Callable[[User], None]) -> None:
-        """Call `then` with the user who has this `token`. Raises Unauthorized."""
-
-        if self._node.cluster is None:
-            raise NoLeader("This node is new, and waits to join a cluster. Its log says why if that takes long.")
+    def _find(self, token: str, op: str, responder: Responder, then: Callable[[User], None]) -> None:
+        """Call `then` with the user who has this `token`, and asks for `op`. Raises Unauthorized and NoLeader."""
 
         def look_up() -> User:
             users = self._node.replica.machine.users
             user = users.with_token(hash_token(token))
-            if user is None:
-                responder.connection.belong_to(None)
             if user is None and not users.by_id:  # the data are those of a cluster that was not secured
                 raise Unauthorized(
                     "This cluster has no users yet. Make an administrator on the host of a node: "
@@ -153,13 +159,34 @@ class Authentication:
                 raise Unauthorized("Nobody has this token (any more); ask an administrator for new credentials.")
             return user
 
-        try:
-            user = look_up()
-        except Unauthorized:  # the user may be so new that this node does not know it yet
-            responder.connection.await_reply(responder)
-            self._node.replica.reads.confirm(responder, lambda: attempt(lambda: then(look_up()), responder))
-        else:
+        replica, is_new = self._node.replica, self._node.cluster is None
+        user = replica.machine.users.with_token(hash_token(token))
+        if user is not None and self._changed_in_log.get(user.name, 0) <= replica.machine.applied:
             then(user)
+            return
+        responder.connection.belong_to(None)
+        if not is_new and (op not in AT_ONCE or replica.raft.leader is not None):
+            responder.connection.await_reply(responder)  # the user may be so new that this node does not know it yet
+            replica.reads.confirm(responder, lambda: attempt(lambda: then(look_up()), responder))
+        elif op == "metrics":
+            responder.reply(wire.encode({"ok": True, "text": LEADERLESS_METRICS}))
+        else:
+            raise NoLeader(NEW if is_new else LEADERLESS)
+
+    @cached_property
+    def _changed_in_log(self) -> dict[str, int]:
+        """The users that the log changes or removes, each with the last revision that does, as far as that was not
+        applied when the first user came. The snapshot alone would give them back their rights after a restart."""
+        log, changed = self._node.replica.raft.log, {}
+        for batch in log.batches(self._node.replica.machine.applied):
+            data = batch.data or log.bytes_of(batch.first)
+            entries = wire.decode_trusted(data).get("entries", ()) if b'["user_' in data else ()
+            for revision, command in enumerate(entries, batch.first):
+                while command[0] in ("as", "once"):
+                    command = command[-1]
+                if command[0] in ("user_allow", "user_remove"):
+                    changed[command[1]] = revision
+        return changed
 
     # --- what they may do ---------------------------------------------------------------------------------------
 

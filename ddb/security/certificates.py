@@ -184,8 +184,23 @@ def fingerprint(certificate: str) -> bytes:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate)).digest()
 
 
+def key_in(certificate: bytes) -> bytes:
+    """The public key in a `certificate`, in DER, that an authority has issued."""
+    return certificate.partition(_PUBLIC_KEY + b"\3\x42\0")[2][:65]
+
+
+def is_host(name: str) -> bool:
+    """Whether a certificate can be for `name`."""
+    try:
+        return len(_alternative(name)) > 2
+    except UnicodeError:
+        return False
+
+
 def is_for(certificate: str, host: str) -> bool:
     """Whether clients that reach a server at `host` take this `certificate`, in PEM. Raises ValueError."""
+    if not is_host(host):
+        return False
     wanted, certified = _alternative(host), ssl.PEM_cert_to_DER_cert(certificate)
     return wanted in certified or (wanted[0] == 0x82 and wanted.lower() in certified.lower())  # the name of a host
 

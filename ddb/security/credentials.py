@@ -19,6 +19,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from ddb import text
 from ddb.errors import BadRequest
 from ddb.wire import encode
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 ADMIN: Final = "admin.ddb"
 """The registry's file with the first administrator's credentials."""
+USES_MAX: Final = 1000
+"""One join code lets at most so many nodes join."""
 CURVE: Final = "prime256v1"
 """OpenSSL 3.0 takes several milliseconds to choose among all curves. Every program knows this one (RFC 8446 §9.1)."""
 
@@ -53,10 +56,10 @@ class Credentials:
     def load(cls, path: str | os.PathLike[str]) -> Credentials:
         """Read the file `path`. Raises BadRequest."""
         try:
-            found = json.loads(Path(path).read_text(encoding="utf-8"))
+            found = json.loads(text.read(path))
             credentials = cls(tuple(found["servers"]), found["authority"], found["token"])
-            texts = [*credentials.servers, credentials.authority, credentials.token]
-            if not credentials.servers or not all(type(text) is str for text in texts):
+            fields = [*credentials.servers, credentials.authority, credentials.token]
+            if not credentials.servers or not all(type(one) is str for one in fields):
                 raise ValueError
             return credentials
         except OSError as error:

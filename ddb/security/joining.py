@@ -1,12 +1,16 @@
 """How a machine gets its certificate.
 
-The registry has the authority. It makes *join codes*: the fingerprint of the authority, and a secret that works once,
-for one hour. A newcomer makes a key, and sends the secret only to a registry whose authority has that fingerprint. So
-nobody between them learns the secret, and nobody else can pose as the registry. A newcomer that missed the answer asks
-again with the same key, and gets the same certificate. Nobody gets one for a machine that has joined with another key.
+The registry has the authority. It makes *join codes*: the fingerprint of the authority, and a secret that works for one
+hour, once or as often as the operator says. A newcomer makes a key, and sends the secret only to a registry whose
+authority has that fingerprint. So nobody between them learns the secret, and nobody else can pose as the registry.
+
+Invariants:
+- Each certificate takes one use of a code, also one for new names. A node that missed the answer asks again, and gets
+  the same certificate.
+- A machine keeps its key. Nobody gets a certificate for a machine that has joined or registered with another key.
 
     authority.pem     of the registry: the authority's key and certificate. Only joining needs it
-    codes.json        of the registry: the hashes of the secrets, and what they were used for
+    codes.json        of the registry: the hashes of the secrets, what they were used for, and the machines' keys
     certificate.pem   of every machine: its key, its certificate, and that of the authority
 """
 
@@ -16,6 +20,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import secrets
 import shlex
 import socket
@@ -29,9 +34,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import text, wire
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
-from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_of
+from ddb.net.addresses import ALL_ADDRESSES, dial, why
+from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
 from ddb.security.tls import BEGIN, Certificate, machine_of, name_in, reason_of
 from ddb.storage.disk import Disk, replace_durably
 
@@ -46,12 +52,16 @@ PATIENCE_S: Final = 10.0  # for a registry that is being started at the same tim
 REGISTRY: Final = "registry"  # the name in its certificate
 AUTHORITY: Final = "authority.pem"
 CERTIFICATE: Final = "certificate.pem"
+CODE: Final = re.compile(r"(?<![\w-])(?:[A-Z2-7]{4}-?){10}(?![\w-])", re.ASCII | re.IGNORECASE)
+END: Final = "-----END CERTIFICATE-----"
+EXPIRED: Final = "This join code is not from this registry, or has expired; `ddb invite` makes a new one."
+USED: Final = "This join code was used by another node; `ddb invite` makes a new one."
 
 
 def hosts_of(host: str, *others: str) -> list[str]:
     """The names and addresses at which clients may reach a server that listens on `host`."""
     own = [socket.gethostname(), "localhost", "127.0.0.1", "::1"]
-    return sorted({name for name in (host, *others, *own) if name not in ("", "0.0.0.0", "::")})
+    return sorted({name for name in (host, *others, *own) if name not in ALL_ADDRESSES and is_host(name)})
 
 
 def command_of(server: str) -> str:
@@ -76,10 +86,10 @@ def is_exposed(host: str) -> bool:
         return False  # nobody can listen there
 
 
-def _save(path: Path, text: str) -> None:
+def _save(path: Path, content: str) -> None:
     """Write a file that only its owner may read."""
     os.close(os.open(path.with_suffix(".new"), os.O_WRONLY | os.O_CREAT, 0o600))
-    replace_durably(Disk(), path, text.encode())
+    replace_durably(Disk(), path, content.encode())
 
 
 # --- the registry's side ------------------------------------------------------------------------------------------
@@ -102,11 +112,11 @@ class Issuer:
         try:
             if authority is not None:
                 _save(path, authority.key.pem + authority.certificate)
-            key, _, certificate = path.read_text(encoding="ascii").partition(BEGIN)
-            self.authority = Authority(Key.from_pem(key), BEGIN + certificate)
+            key, _, certificate = text.read(path, "replace").partition(BEGIN)
+            self.authority = Authority(Key.from_pem(key), BEGIN + certificate.rstrip() + "\n")
             self._codes: dict[str, dict[str, Any]] = {}
             if self._codes_path.exists():
-                self._codes = json.loads(self._codes_path.read_text(encoding="utf-8"))
+                self._codes = json.loads(text.read(self._codes_path))
             own = Key.new()
             issued = self.authority.issue(REGISTRY, own.public, hosts)
             with contextlib.suppress(OSError):  # on a full disk, the certificate of the last start has to do
@@ -117,13 +127,13 @@ class Issuer:
             raise StartupError(f"The authority in {directory} can't be used ({error}); restore its files.") from None
         self.certificate = Certificate(directory / CERTIFICATE)
 
-    def invite(self) -> str:
-        """Make a join code."""
+    def invite(self, uses: int = 1) -> str:
+        """Make a join code that gives so many certificates."""
         secret, now_s = secrets.token_bytes(SECRET_BYTES), self._now()
         codes = {hash: code for hash, code in self._codes.items() if "key" in code or now_s < code["until"]}
-        self._keep({**codes, sha256(secret).hexdigest(): {"until": now_s + VALID_S}})
-        text = b32encode(fingerprint(self.authority.certificate)[:FINGERPRINT_BYTES] + secret).decode()
-        return "-".join(text[at : at + 4] for at in range(0, len(text), 4))
+        self._keep({**codes, sha256(secret).hexdigest(): {"until": now_s + VALID_S, "uses": uses}})
+        letters = b32encode(fingerprint(self.authority.certificate)[:FINGERPRINT_BYTES] + secret).decode()
+        return "-".join(letters[at : at + 4] for at in range(0, len(letters), 4))
 
     def _keep(self, codes: dict[str, dict[str, Any]]) -> None:
         try:
@@ -137,35 +147,53 @@ class Issuer:
         BadRequest."""
         hash = sha256(_bytes(request, "secret")).hexdigest()
         code = self._codes.get(hash)
-        if code is None or ("certificate" not in code and self._now() >= code["until"]):
-            raise Forbidden("This join code is not from this registry, or has expired; `ddb invite` makes a new one.")
-        asked = {"id": request.get("id"), "key": request.get("key")}
-        if "certificate" in code:
-            if asked != {"id": code["id"], "key": code["key"]}:
-                raise Forbidden("This join code was used by another node; `ddb invite` makes a new one.")
-            return str(code["certificate"]), False
-        certificate = self._issue(request)
-        machine = machine_of(request["id"])
-        keys = {known["key"] for known in self._codes.values() if "key" in known and machine_of(known["id"]) == machine}
-        if not keys <= {asked["key"]}:
+        if code is None:
+            raise Forbidden(EXPIRED)
+        id, public, hosts = _wanted(request)
+        asked = {"id": id, "key": public.hex()}
+        is_valid = "certificate" not in code and self._now() < code["until"]
+        for name, use in reversed(self._codes.items()):
+            is_own = name.startswith(hash) and asked.items() <= use.items()
+            if is_own and (not is_valid or all(is_for(use["certificate"], host) for host in hosts)):
+                return str(use["certificate"]), False
+        if not is_valid:
+            raise Forbidden(USED if "certificate" in code else EXPIRED)
+        if not self.keys_of(id) <= {asked["key"]}:
             raise Forbidden(
                 "A node with this id has joined with another key. Start this one with the certificate.pem that it had, "
                 "or with an empty data directory, and it joins as a new member."
             )
-        self._keep({**self._codes, hash: {**code, **asked, "certificate": certificate}})
+        certificate = self.authority.issue(machine_of(id), public, hosts)
+        codes = {name: other for name, other in self._codes.items() if name != hash}
+        use, left = {"until": code["until"], **asked, "certificate": certificate}, code.get("uses", 1) - 1
+        # The last use takes the place of the code. Version 5.0.0 knows that form, and counts no `uses`.
+        self._keep(codes | ({f"{hash}/{left}": use, hash: {**code, "uses": left}} if left else {hash: use}))
         return certificate, True
 
-    def _issue(self, request: dict[str, Any]) -> str:
-        """The certificate that `request` asks for: `id`, `key` and `hosts`. Raises BadRequest."""
-        id, hosts, public = request.get("id"), request.get("hosts"), _bytes(request, "key")
-        if len(public) != 65 or type(id) is not str or not 1 <= len(id) <= 50 or not id.isprintable():
-            raise BadRequest("`id` must be that of a node, and `key` an uncompressed point of the curve P-256.")
-        try:
-            if type(hosts) is not list or not 1 <= len(hosts) <= HOSTS_MAX or not all(type(h) is str for h in hosts):
-                raise BadRequest(f"`hosts` must be a list of 1 to {HOSTS_MAX} names or addresses.")
-            return self.authority.issue(machine_of(id), public, hosts)
-        except UnicodeError:
-            raise BadRequest("One of `hosts` is not the name of a host.") from None
+    def keys_of(self, id: str) -> set[str]:
+        """The public keys with which the machine of the node `id` is known."""
+        machine = machine_of(id)
+        return {use["key"] for use in self._codes.values() if "key" in use and machine_of(use["id"]) == machine}
+
+    def has_shown(self, id: str, public: bytes) -> None:
+        """The machine of the node `id` has shown a certificate for the key `public`. The file of the codes may be lost,
+        or an old copy, and then any code would do to take the identity of this machine."""
+        if not self.keys_of(id):
+            self._codes[machine_of(id)] = {"id": id, "key": public.hex()}
+            with contextlib.suppress(ReadOnly):  # it is saved with the next code
+                self._keep(self._codes)
+
+
+def _wanted(request: dict[str, Any]) -> tuple[str, bytes, list[str]]:
+    """The `id`, `key` and `hosts` of the certificate that `request` asks for. Raises BadRequest."""
+    id, hosts, public = request.get("id"), request.get("hosts"), _bytes(request, "key")
+    if len(public) != 65 or type(id) is not str or not 1 <= len(id) <= 50 or not id.isprintable():
+        raise BadRequest("`id` must be that of a node, and `key` an uncompressed point of the curve P-256.")
+    if type(hosts) is not list or not 1 <= len(hosts) <= HOSTS_MAX or not all(type(host) is str for host in hosts):
+        raise BadRequest(f"`hosts` must be a list of 1 to {HOSTS_MAX} names or addresses.")
+    if not all(map(is_host, hosts)):
+        raise BadRequest("One of `hosts` is not the name of a host.")
+    return id, public, hosts
 
 
 def _bytes(request: dict[str, Any], field: str) -> bytes:
@@ -178,103 +206,162 @@ def _bytes(request: dict[str, Any], field: str) -> bytes:
 # --- the newcomer's side ------------------------------------------------------------------------------------------
 
 
-def unsecured(server: str, arguments: Sequence[str] | None, why: str, secure: str) -> StartupError:
+def unsecured(server: str, arguments: Sequence[str] | None, cause: str, secure: str) -> StartupError:
     """The refusal of a server that other machines reach. The option `secure` would secure it."""
     command = f"{command_of(server)} {shlex.join(sys.argv[1:] if arguments is None else arguments)}"
     return StartupError(
-        f"{why}\n  {command} {secure}\n"
+        f"{cause}\n  {command} {secure}\n"
         f"If everybody who reaches it may read and change everything:\n  {command} --insecure"
     )
 
 
 def own_certificate(
-    directory: Path, registry: tuple[str, int] | None, code: str | None, id: str, hosts: list[str]
+    directory: Path,
+    registry: tuple[str, int] | None,
+    code: str | Path | None,
+    id: str,
+    hosts: Sequence[str],
+    addresses: Sequence[str] = (),
 ) -> Certificate:
-    """The certificate of the node `id` in its data `directory`. The `registry` issues it for the join `code`, unless
-    there is a good one for this node from its authority. Raises StartupError."""
+    """The certificate of the node `id` in its data `directory`. Raises StartupError.
+
+    The `registry` issues it for the join `code`, which may be in a file, unless there is one from its authority for
+    this node and all its `hosts`. A new one is for the `addresses` of these, too.
+    """
     path = directory / CERTIFICATE
-    if code is not None:
-        prefix, secret = _parts(code)
-        with contextlib.suppress(StartupError, ValueError):  # it is missing or damaged
-            known = Certificate(path)
-            if fingerprint(known.authority).startswith(prefix) and is_of(_issued(path), machine_of(id)):
-                return known
+    if isinstance(code, Path) and not os.path.lexists(code) and BEGIN in _content(path):
+        code = None  # it has done its work, and somebody has tidied up
+    if code is None:
+        return Certificate(path)
+    prefix, secret = _parts(_code_in(code) if isinstance(code, Path) else code)
+    hosts = [host for host in hosts if host not in ALL_ADDRESSES and is_host(host)]
+    known = None
+    with contextlib.suppress(StartupError, ValueError):  # it is missing or damaged
+        found = Certificate(path)
+        if fingerprint(found.authority).startswith(prefix) and is_of(_issued(path), machine_of(id)):
+            known = found
+    if known is not None and all(is_for(_issued(path), host) for host in hosts):
+        return known
+    try:
         if registry is None:
             raise StartupError("A join code is for a registry; give its address with -ra.")
-        _join(path, registry, prefix, {"op": "join", "secret": secret.hex(), "id": id, "hosts": hosts})
+        key = _own_key(path)
+        request = {"op": "join", "secret": secret.hex(), "id": id, "hosts": hosts_of("", *hosts, *addresses)}
+        issued, authority = _join(registry, prefix, {**request, "key": key.public.hex()})
+        if known is not None and not all(is_for(issued, host) for host in hosts):
+            raise StartupError("This join code was used already, and can't give a certificate for other names.")
+        _save_own(path, key.pem + issued + authority)
+    except StartupError as error:
+        if known is None:
+            raise
+        # Codes stay in files of settings. `check_certificate` says whether the node can do with what it has.
+        log.warning("The certificate stays as it is. %s", error.message)
     return Certificate(path)
 
 
-def expect_certificate_for(host: str, directory: Path) -> None:
-    """Raise StartupError if clients that reach the node at `host` would refuse the certificate in its `directory`."""
+def check_certificate(directory: Path, told: str, others: Iterable[str]) -> list[str]:
+    """Raise StartupError unless the certificate in `directory` is for the host that clients are `told`. Returns a
+    warning if it lacks some of the node's `others` names."""
     path = directory / CERTIFICATE
-    if not is_for(_issued(path), host):
+    issued = _issued(path)
+    remedy = "Start the node with --join and a new code from `ddb invite`. It keeps its identity and its data."
+    if not is_for(issued, told):
         raise StartupError(
-            f"The certificate in {path} is for another address than {host}, so clients would refuse it. Keep only the "
-            f"key in that file, and start the node with --join and a new code from `ddb invite`:\n"
-            f"  sed -i '/BEGIN CERTIFICATE/,$d' {shlex.quote(str(path))}"
+            f"The certificate in {path} is for another address than {told}, so clients would refuse it. {remedy}"
         )
+    log.info("the certificate has the SHA-256 fingerprint %s", fingerprint(issued).hex())
+    if lacking := ", ".join(host for host in others if not is_for(issued, host)):
+        return [f"The certificate of {told} is not for {lacking}, so clients that use this name refuse it. {remedy}"]
+    return []
+
+
+def _content(path: Path) -> str:
+    """The text of a file, which is empty if there is no such file. Raises StartupError."""
+    try:
+        return text.read(path, "replace")  # a key may be whole though the certificate beside it is damaged
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise StartupError(f"{path} can't be read: {why(error)}.") from None
 
 
 def _issued(path: Path) -> str:
     """The certificate in the file `path` that is not the authority's."""
-    return BEGIN + path.read_text(encoding="ascii").split(BEGIN)[1]
+    return BEGIN + _content(path).split(BEGIN)[1].partition(END)[0] + END
+
+
+def _code_in(path: Path) -> str:
+    """The join code in a file, which may have all that `ddb invite` prints. Raises StartupError."""
+    content = _content(path)
+    # The name of a host may look like a code, and stands before it in a command.
+    codes = CODE.findall(content.partition("--join ")[2] or content)
+    if len(set(codes)) != 1:
+        what = "several join codes" if codes else "no join code"
+        found = f"{path} has {what}" if path.exists() else f"There is no file {path}"
+        raise StartupError(f"{found}. Make it on the registry's host: ddb invite > {shlex.quote(path.name)}")
+    return str(codes[0])
 
 
 def _parts(code: str) -> tuple[bytes, bytes]:
     """How the authority's fingerprint begins, and the secret, from a join `code`. Raises StartupError."""
     with contextlib.suppress(ValueError):
-        raw = b32decode(code.upper().replace("-", "").strip())
+        raw = b32decode(text.decode(os.fsencode(code)).upper().replace("-", "").strip())  # it may be "$(cat FILE)"
         if len(raw) == FINGERPRINT_BYTES + SECRET_BYTES:
             return raw[:FINGERPRINT_BYTES], raw[FINGERPRINT_BYTES:]
-    raise StartupError("This is not a join code; copy all of what the registry shows.")
+    raise StartupError("This is not a join code; copy all of what the registry shows. For a file, write --join-file.")
 
 
-def _join(path: Path, registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> None:
-    """Get the certificate that `request` asks for, and write it to `path`. The fingerprint of the registry's authority
-    must begin with `prefix`. Raises StartupError."""
+def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> tuple[str, str]:
+    """The certificate that `request` asks for, and that of the registry's authority, whose fingerprint must begin with
+    `prefix`. Raises StartupError."""
     where = wire.format_address(*registry)
     deadline_s = time.monotonic() + PATIENCE_S
-    is_waiting = False
+    logged = ""
     while True:
         try:
-            key = _own_key(path)
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-            text = str(ask(registry, context, {"op": "authority"})["authority"])
-            authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(text))  # what follows in `text` is not hashed
+            pem = str(ask(registry, context, {"op": "authority"})["authority"])
+            authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))  # what follows in `pem` is not hashed
             if not fingerprint(authority).startswith(prefix):
                 raise StartupError(f"The server at {where} is not the registry that has made this join code.")
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.load_verify_locations(cadata=authority)
-            reply = ask(registry, context, {**request, "key": key.public.hex()}, REGISTRY)
-            _save(path, key.pem + str(reply["certificate"]) + authority)
-            return
+            return str(ask(registry, context, request, REGISTRY)["certificate"]), authority
         except (OSError, ValueError, LookupError) as error:
-            why = reason_of(error) if isinstance(error, ssl.SSLError) else error
-            if isinstance(error, ssl.SSLError) or time.monotonic() > deadline_s:
-                raise StartupError(f"The registry at {where} can't be asked for a certificate: {why}.") from None
-            if not is_waiting:
-                log.warning("waiting for the registry at %s: %s", where, why)
-                is_waiting = True
+            cause = reason_of(error) if isinstance(error, ssl.SSLError) else why(error)
+            if isinstance(error, ssl.SSLError | ConnectionAbortedError) or time.monotonic() > deadline_s:
+                raise StartupError(f"The registry at {where} can't be asked for a certificate: {cause}.") from None
+            if cause != logged:
+                log.warning("waiting for the registry at %s: %s", where, cause)
+                logged = cause
             time.sleep(0.2)
 
 
 def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[str, Any], machine: str = "") -> Any:
     """The reply of the server at `address`, which must be `machine` if that is given. `context` is for TLS. Raises
     OSError, or a DdbError, also if the server answers with an error."""
-    with contextlib.ExitStack() as stack:
-        connection = stack.enter_context(socket.create_connection(address, ANSWER_S))
-        if context is not None:
-            connection = encrypted = stack.enter_context(context.wrap_socket(connection))
-            if machine and name_in(encrypted.getpeercert()) != machine:
-                raise StartupError(f"{wire.format_address(*address)} has no certificate of a {machine}.")
+
+    def encrypt(sock: socket.socket) -> socket.socket:
+        assert context is not None
+        try:
+            encrypted = context.wrap_socket(sock)
+        except ssl.SSLError as error:
+            raise ConnectionAbortedError(reason_of(error)) from None
+        if machine and (found := name_in(encrypted.getpeercert())) != machine:
+            encrypted.close()
+            raise ConnectionAbortedError(f"{found} answers there, not the {machine}")
+        return encrypted
+
+    with dial(address, ANSWER_S, None, None if context is None else encrypt) as connection:
         connection.sendall(wire.frame(wire.encode(request)))
         parser = wire.FrameBuffer(1 << 20)
         while not (payloads := parser.feed(connection.recv(1 << 16) or b"?")) and parser.error is None:
             pass
-    reply = wire.decode(payloads[0]) if payloads else {"message": "It does not answer like ddb."}
+    if not payloads:
+        raise StartupError(f"{wire.format_address(*address)} does not answer like ddb.")
+    reply = wire.decode(payloads[0])
     if reply.get("ok") is not True:
         raise StartupError(str(reply.get("message")))
     return reply
@@ -282,14 +369,19 @@ def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[
 
 def _own_key(path: Path) -> Key:
     """The key in `path`. It is written before it is used, so that a node that was killed asks with the same one."""
+    if not path.exists():
+        _save_own(path, Key.new().pem)
     try:
-        return Key.from_pem(path.read_text("ascii", "replace"))  # only the certificate may be damaged
-    except FileNotFoundError:
-        key = Key.new()
-        _save(path, key.pem)
-        return key
+        return Key.from_pem(_content(path))
     except ValueError:
         raise StartupError(
             f"The key in {path} is damaged. Restore that file, or start the node with an empty data directory and a "
             "new code, and it joins as a new member."
         ) from None
+
+
+def _save_own(path: Path, pem: str) -> None:
+    try:
+        _save(path, pem)
+    except OSError as error:
+        raise StartupError(f"{path} can't be written: {why(error)}.") from None

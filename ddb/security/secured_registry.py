@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import sys
@@ -16,14 +17,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from ddb import wire
 from ddb.config import REGISTRY_DATA_DIR
 from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized, WrongCluster
 from ddb.messages import Contact
 from ddb.net.client_connection import ClientConnection
 from ddb.security.certificates import Authority
-from ddb.security.credentials import ADMIN, Credentials, hash_token, new_token
+from ddb.security.credentials import ADMIN, USES_MAX, Credentials, hash_token, new_token
 from ddb.security.joining import AUTHORITY, Issuer, join_command
-from ddb.security.tls import machine_of
+from ddb.security.tls import ServedSocket, machine_of
 
 if TYPE_CHECKING:
     from ddb.bootstrap import Bootstrap
@@ -73,7 +75,15 @@ class SecuredRegistry:
             say("Restart each node of the running cluster so, too. Then close plain access with `ddb secure`.")
         elif (directory / ADMIN).exists():
             say(f"The administrator's credentials are in {directory / ADMIN}.")
+            self._check_credentials(directory / ADMIN)
         return issuer
+
+    def _check_credentials(self, path: Path) -> None:
+        """Tell if the registry has moved since it wrote the credentials in `path`."""
+        with contextlib.suppress(BadRequest):  # whoever uses them is told what is wrong
+            servers = Credentials.load(path).servers
+            if len(servers) == 1 and servers[0] != f"registry={self.address}":
+                say(f'They name "{servers[0]}". If that does not work, write "registry={self.address}" there.')
 
     @property
     def is_closed(self) -> bool:
@@ -109,6 +119,8 @@ class SecuredRegistry:
                 f"Only {machine_of(id)} may say that, with its certificate. To get one, start the node with --join "
                 "CODE."
             )
+        if isinstance(connection.sock, ServedSocket):
+            self._issuer.has_shown(id, connection.sock.key)
         if self._is_removed(id) and op != "unregister" and not self.wants_cluster_of(id):
             raise Forbidden(
                 "This machine was removed from the cluster. To let it join again, start it with an empty data "
@@ -187,20 +199,26 @@ class SecuredRegistry:
 
     def join(self, request: Request) -> Request:
         """The certificate for a node with a join code."""
-        certificate, is_new = self._secured().join(request)
+        issuer = self._secured()
+        had_joined = bool(issuer.keys_of(str(request.get("id"))))
+        certificate, is_new = issuer.join(request)
         if is_new:
+            log.info("Node %s has a new certificate, for %.3000a", request["id"], request["hosts"])
+        if is_new and not had_joined:
             self._show_code(f"Node {request['id']} has joined. To add another one, run on its host")
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:
-        """A new join code. Or let the cluster of the node `cluster_of` replace the present one."""
+        """A new join code for so many `uses`. Or let the cluster of the node `cluster_of` replace the present one."""
         if (node := request.get("cluster_of")) is not None:
             if type(node) is not str or len(node) < ID_CHARACTERS_MIN:
                 raise BadRequest("The id of a node is wanted, as in the message that showed this command.")
             self._successor, self._consent_ends_s = node, self._now() + CONSENT_S
             return {"cluster_of": node}
-        issuer = self._secured()
-        return {"code": issuer.invite(), "address": self.address}
+        uses = wire.optional(request, "uses", 1)
+        if type(uses) is not int or not 1 <= uses <= USES_MAX:
+            raise BadRequest(f"`uses` must be a whole number from 1 to {USES_MAX}.")
+        return {"code": self._secured().invite(uses), "address": self.address, "uses": uses}
 
 
 def say(text: str) -> None:

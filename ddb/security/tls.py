@@ -15,10 +15,14 @@ import contextlib
 import errno
 import socket
 import ssl
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from ddb import text
 from ddb.errors import StartupError
+from ddb.security.certificates import key_in
 from ddb.security.credentials import CURVE
 
 RECORD_BYTES: Final = 1 << 14  # the largest (RFC 8446 §5.1)
@@ -32,6 +36,7 @@ _REASONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority of this cluster",
     "TLSV1_ALERT_UNKNOWN_CA": "it refuses this machine's certificate, which is from another authority",
     "WRONG_VERSION_NUMBER": NO_TLS,
+    "UNEXPECTED_EOF_WHILE_READING": "it closed the connection during the TLS handshake",
 }
 _OTHER_HOST: Final = (62, 64)  # OpenSSL's codes: X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
@@ -172,6 +177,11 @@ class ServedSocket(socket.socket):
             return name_in(self._tls.getpeercert())  # type: ignore[union-attr]
         return ""
 
+    @property
+    def key(self) -> bytes:
+        """The public key of the `machine`, if there is one."""
+        return key_in(self._tls.getpeercert(binary_form=True) or b"") if self._tls is not None else b""
+
 
 def _record_size(received: bytes, start: int) -> int:
     """The size of the record that begins at `start`. OpenSSL refuses a longer one than it may be, so that does not wait
@@ -220,11 +230,12 @@ class Certificate:
     def __init__(self, path: Path) -> None:
         """Raises StartupError."""
         try:
-            self.authority = BEGIN + path.read_text(encoding="ascii").rpartition(BEGIN)[2]
-            self._server, self.client = (
-                self._context(protocol, path) for protocol in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
-            )
-        except (OSError, ValueError) as error:
+            pem = text.read(path, "replace")
+            self.authority = BEGIN + pem.rpartition(BEGIN)[2].rstrip() + "\n"
+            with _for_openssl(path, pem) as plain:
+                self._server = self._context(ssl.PROTOCOL_TLS_SERVER, plain)
+                self.client = self._context(ssl.PROTOCOL_TLS_CLIENT, plain)
+        except (OSError, TypeError, ValueError) as error:
             raise StartupError(
                 f"The certificate in {path} can't be used ({error}). Restore that file, or start the node with --join "
                 "and a new code from `ddb invite`."
@@ -255,6 +266,18 @@ class Certificate:
             encrypted.close()
             raise ConnectionAbortedError(errno.ECONNABORTED, f"{found} answers there, not {machine}")
         return encrypted
+
+
+@contextlib.contextmanager
+def _for_openssl(path: Path, pem: str) -> Iterator[Path]:
+    """A file with the text `pem` of `path`. OpenSSL takes a key only from a file, and knows no UTF-16."""
+    if path.read_bytes() == pem.encode("ascii"):
+        yield path
+    else:
+        with tempfile.NamedTemporaryFile(dir=path.parent, prefix=path.name) as copy:  # only its owner may read it
+            copy.write(pem.encode())
+            copy.flush()
+            yield Path(copy.name)
 
 
 def machine_of(node: str) -> str:

@@ -119,7 +119,7 @@ def test_the_commands_of_the_guide_do_what_it_says(hosts: dict[str, Host]) -> No
         for file in (first.home / "ddb.pyz", *(REPOSITORY / "systemd").iterdir()):
             if file.parent != host.home:
                 shutil.copy(file, host.home)
-    before = ""
+    before = code = ""
     for heading, name, command, expected in sessions():
         if heading != before:
             before = heading
@@ -129,9 +129,9 @@ def test_the_commands_of_the_guide_do_what_it_says(hosts: dict[str, Host]) -> No
                 for file in ("authority.pem", "codes.json", "registry.json"):
                     shutil.copy(first.root / "var/lib/ddb-registry" / file, hosts["host2"].home)
                 first.stop("ddb-registry")
-        if "CODE" in command:
+        if "CODE" in command and not heading.startswith("Install"):
             code = ask(f"{first.root}/var/lib/ddb-registry/ddb.sock", op="invite")["code"]
-            command = re.sub(r"CODE\d?", code, command)
+        command = command.replace("CODE", code)
         command, expected = (re.sub(r"\bID\b", "1" * 36, text) for text in (command, expected))
         is_for_all = heading.startswith("Install") and command.startswith(("install", "useradd"))
         for host in hosts.values() if is_for_all else [hosts[name]]:
@@ -140,5 +140,6 @@ def test_the_commands_of_the_guide_do_what_it_says(hosts: dict[str, Host]) -> No
                 continue
             said = host.run(command)
             assert matches(expected, said), f"{name}$ {command}\nsays\n{said}"
+            code = said.split()[-1] if "--uses" in command else code
     with connect("10.0.0.2:8050") as db, pytest.raises(DdbError, match="only encrypted connections"):
         db.get("config/city")

@@ -45,7 +45,7 @@ def ask(number: int, **more: Any) -> dict[str, Any]:
 class FakeResponder:
     """Keeps the reply."""
 
-    connection = SimpleNamespace(is_local=True, is_encrypted=True)
+    connection = SimpleNamespace(is_local=True, is_encrypted=True, sock=None)
 
     def __init__(self) -> None:
         self.reply_json: dict[str, Any] = {}

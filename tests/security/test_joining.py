@@ -1,7 +1,9 @@
-"""Join codes: each works once, for an hour, for one machine, and only with the registry that made it."""
+"""Join codes: each works for an hour, as often as it was made for, and only with the registry that made it."""
 
 from __future__ import annotations
 
+import codecs
+import json
 import os
 import ssl
 import time
@@ -16,7 +18,8 @@ import pytest
 from ddb.bootstrap import Bootstrap, GrantFile
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.security import joining
-from ddb.security.certificates import Authority, Key, fingerprint
+from ddb.security.certificates import Authority, Key, fingerprint, is_for
+from ddb.security.credentials import Credentials
 from ddb.security.joining import BEGIN, FINGERPRINT_BYTES, VALID_S, Issuer, is_exposed
 from ddb.security.secured_registry import SecuredRegistry
 
@@ -104,6 +107,86 @@ def test_nobody_gets_a_certificate_for_a_machine_that_has_joined(begin: Callable
     assert issuer.join(request(issuer.invite(), hosts=["10.0.0.3"]))[1], "a node that has moved keeps its key"
 
 
+def test_a_code_gives_as_many_certificates_as_it_has_uses(begin: Callable[..., Issuer], clock: Clock) -> None:
+    issuer = begin(Authority.new())
+    code, late = issuer.invite(3), issuer.invite(3)
+    first = issuer.join(request(code))[0]
+    assert issuer.join(request(code)) == (first, False), "to ask again takes no use"
+    with pytest.raises(Forbidden, match="has joined with another key"):
+        issuer.join(request(code, key=Key(8).public.hex()))
+    renewed, is_new = begin().join(request(code, hosts=["db.example"]))
+    assert is_new and is_for(renewed, "db.example")
+    issuer = begin()
+    assert issuer.join(request(code, id="n-2"))[1] and issuer.join(request(late, id="n-3"))[1]
+    with pytest.raises(Forbidden, match="was used by another node"):
+        issuer.join(request(code, id="n-4"))
+    assert issuer.join(request(code, hosts=["bank.example"])) == (renewed, False), "a used code gives no new names"
+    clock.now_s += VALID_S
+    with pytest.raises(Forbidden, match="has expired"):
+        issuer.join(request(late, id="n-4"))
+    issuer.invite()  # forgets expired codes, but not who has used them
+    assert all(begin().keys_of(id) == {PUBLIC} for id in ("n-1", "n-2", "n-3"))
+
+
+def saved_forms(content: str) -> list[bytes]:
+    """How editors and shells save `content`."""
+    windows = content.replace("\n", "\r\n")
+    return [
+        windows.encode("utf-8-sig"), windows.encode("utf-16"), codecs.BOM_UTF16_BE + content.encode("utf-16-be"),
+        content.replace("\n", "\r").encode(), content.rstrip().encode(),
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize("form", range(5))
+def test_files_are_read_as_people_save_them(
+    form: int, begin: Callable[..., Issuer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def save_again(path: Path) -> None:
+        path.write_bytes(saved_forms(path.read_text())[form])
+
+    issuer = begin(Authority.new())
+    authority, code = issuer.authority.certificate, issuer.invite(3)
+    credentials = Credentials(("bücher.example:1",), authority, "secret")
+    credentials.save(tmp_path / "a.ddb")
+    for name in ("authority.pem", "codes.json", "a.ddb"):
+        save_again(tmp_path / name)
+    assert Credentials.load(tmp_path / "a.ddb") == credentials
+    issuer = begin()
+    assert issuer.authority.certificate == authority
+
+    def ask(registry: Any, context: ssl.SSLContext, request: dict[str, Any], machine: str = "") -> dict[str, Any]:
+        return {"authority": authority} if request["op"] == "authority" else {"certificate": issuer.join(request)[0]}
+
+    monkeypatch.setattr(joining, "ask", ask)
+    node, file = tmp_path / "n1", tmp_path / "join.txt"
+    node.mkdir()
+    contents = code.lower(), joining.join_command(f"{'a' * 40}:1", code), json.dumps({"code": code})
+    for number, content in enumerate(contents):  # each time, the node has a new name
+        file.write_bytes(saved_forms(content + "\n")[form])
+        joining.own_certificate(node, ("registry", 1), file, "n-1", [f"name-{number}"])
+        save_again(node / joining.CERTIFICATE)
+        assert joining.own_certificate(node, None, None, "n-1", []).authority == authority
+        assert joining.check_certificate(node, f"name-{number}", ()) == []
+    assert [path.name for path in node.iterdir()] == [joining.CERTIFICATE], "no copy of the key is left"
+
+
+def test_a_file_without_one_code_is_named(begin: Callable[..., Issuer], tmp_path: Path) -> None:
+    issuer, file = begin(Authority.new()), tmp_path / "join 😀.txt"
+    (tmp_path / "n1").mkdir()
+    for content, said in (
+        (None, "There is no file"),
+        (b"", "has no join code"),
+        (b"\xff\0" + issuer.invite()[:-1].encode(), "has no join code"),
+        (f"{issuer.invite()}\n{issuer.invite()}".encode(), "has several join codes"),
+    ):
+        if content is not None:
+            file.write_bytes(content)
+        with pytest.raises(StartupError, match=f"{said}.*ddb invite > 'join 😀.txt'"):
+            joining.own_certificate(tmp_path / "n1", ("registry", 1), file, "n-1", HOSTS)
+    with pytest.raises(StartupError, match="can't be read: Is a directory"):
+        joining.own_certificate(tmp_path / "n1", ("registry", 1), tmp_path, "n-1", HOSTS)
+
+
 def test_a_newcomer_trusts_only_the_authority_that_its_code_names(
     begin: Callable[..., Issuer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,10 +211,10 @@ def test_a_newcomer_trusts_only_the_authority_that_its_code_names(
         certificate = joining.own_certificate(tmp_path / "n1", ("registry", 1), code, "n-1", HOSTS)
     assert certificate.authority == true.certificate
     for host in ("node-1", "10.0.0.1", "10.0.0.97", "0:0::1"):
-        joining.expect_certificate_for(host, tmp_path / "n1")
+        joining.check_certificate(tmp_path / "n1", host, ())
     for host in ("node-2", "node", "10.0.0.11", "10.0.0.65", "::"):  # 97 is "a", and 65 is "A"
         with pytest.raises(StartupError, match=f"is for another address than {host}, .* a new code"):
-            joining.expect_certificate_for(host, tmp_path / "n1")
+            joining.check_certificate(tmp_path / "n1", host, ())
     path = tmp_path / "n1" / joining.CERTIFICATE
     good = path.read_text()
     for id, is_known in (("n-1+7", True), ("n-2", False), ("n-1", False)):  # the other data may have been removed

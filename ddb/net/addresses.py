@@ -1,0 +1,163 @@
+"""Host names and their addresses: where a server listens, and how it connects to another one.
+
+A name may stand for several addresses, IPv4 and IPv6, and each machine may try them in another order.
+
+Invariants:
+- A server listens on every address of its name that this machine has, with one port. It names those that it leaves out.
+- A connection is tried at every address of a name. If none works, the error says what happened at each.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+import socket
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Any, Final
+
+from ddb.errors import StartupError
+from ddb.wire import format_address
+
+if TYPE_CHECKING:
+    from ddb.net.connection import Encrypt
+
+log = logging.getLogger(__name__)
+
+ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")
+BACKLOG: Final = 1024
+PORTS_TRIED: Final = 10  # for port 0: one that is free at the first address may be taken at the next
+NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+
+Place = tuple[socket.AddressFamily, Any]
+"""A family of sockets, and an address as those take it."""
+
+
+def _look_up(host: str, port: int) -> list[Place]:
+    """The addresses of `host`, each once. Raises OSError."""
+    try:
+        found = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)
+    except UnicodeError:
+        raise socket.gaierror(socket.EAI_NONAME, "no host has such a name") from None
+    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+
+
+def _is_loopback(place: Place) -> bool:
+    return ip_address(place[1][0]).is_loopback
+
+
+def why(error: Exception) -> str:
+    """The cause of `error` in a few words, without its number."""
+    if isinstance(error, TimeoutError):
+        return "no answer in time"
+    return str(getattr(error, "strerror", None) or error).partition(" (while")[0]  # Python repeats the address there
+
+
+# --- listen -------------------------------------------------------------------------------------------------------
+
+
+def listen_at(host: str, port: int) -> list[socket.socket]:
+    """A listening socket for each address of `host`, first those that other machines reach. Raises StartupError."""
+    listeners, left_out = _listeners(host, port)
+    own = [listener.getsockname()[0] for listener in listeners]
+    if left_out:
+        log.warning(
+            "%s also stands for %s, which this machine does not have. This server can only be reached at %s.",
+            host, ", ".join(left_out), ", ".join(own),
+        )  # fmt: skip
+    elif ip_address(own[0]).is_loopback and not _is_number(host) and "localhost" not in host.lower():
+        log.warning(
+            "On this machine, %s stands for %s, so other machines can't reach this server. If they should, correct "
+            "/etc/hosts, or give --host an address that they reach.", host, ", ".join(own),
+        )  # fmt: skip
+    return listeners
+
+
+def addresses_at(host: str, port: int) -> list[str]:
+    """The addresses on which `listen_at` would listen now. Raises StartupError."""
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(listener).getsockname()[0] for listener in _listeners(host, port)[0]]
+
+
+def _listeners(host: str, port: int) -> tuple[list[socket.socket], list[str]]:
+    """The sockets, and the addresses of `host` that belong to other machines. Raises StartupError."""
+    try:
+        places = sorted(_look_up(host, port), key=_is_loopback)
+        for _ in range(0 if port else PORTS_TRIED - 1):
+            with contextlib.suppress(OSError):
+                return _bind(places, port)
+        return _bind(places, port)
+    except (OSError, OverflowError) as error:
+        if getattr(error, "errno", None) == errno.EADDRINUSE:
+            advice = "Stop the program that listens there, or choose another host or port (0: any free one)."
+        elif isinstance(error, OverflowError | PermissionError):
+            advice = "Choose another port (0: any free one)."
+        else:
+            advice = "Give --host an address of this machine, or a name for one."
+        raise StartupError(f"Nothing can listen at {format_address(host, port)}: {why(error)}. {advice}") from None
+
+
+def _bind(places: list[Place], port: int) -> tuple[list[socket.socket], list[str]]:
+    listeners: list[socket.socket] = []
+    left_out: list[Place] = []
+    with contextlib.ExitStack() as undo:
+        for family, address in places:
+            is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # [::] takes IPv4, too
+            try:
+                at = (address[0], port, *address[2:])
+                listener = socket.create_server(at, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
+            except OSError as error:
+                left_out.append((family, address))
+                # A port that is taken at one address is an error: some clients would talk to the other program.
+                if error.errno not in NOT_HERE or len(left_out) == len(places):
+                    raise
+                continue
+            listeners.append(undo.enter_context(listener))
+            listener.setblocking(False)
+            port = listener.getsockname()[1]
+        undo.pop_all()
+    return listeners, [place[1][0] for place in left_out if not _is_loopback(place)]  # many containers lack ::1
+
+
+def _is_number(host: str) -> bool:
+    """Whether `host` is an address and not a name."""
+    return ":" in host or host.replace(".", "").isdigit()
+
+
+# --- connect ------------------------------------------------------------------------------------------------------
+
+
+def dial(address: tuple[str, int], timeout_s: float, source: str | None, encrypt: Encrypt | None) -> socket.socket:
+    """A connection to the first address of a host that answers within `timeout_s`, and that `encrypt` accepts.
+
+    It comes from the address `source`, if that can reach the other one. Raises OSError: ConnectionAbortedError if all
+    addresses have answered, but TLS has failed.
+    """
+    failures: dict[str, OSError] = {}
+    for place in _look_up(*address):
+        try:
+            return _connect(place, timeout_s, source, encrypt)
+        except OSError as error:
+            failures[place[1][0]] = error.with_traceback(None)
+    reasons = (why(error) if at == address[0] else f"{at}: {why(error)}" for at, error in failures.items())
+    is_tls = all(isinstance(error, ConnectionAbortedError) for error in failures.values())
+    raise (ConnectionAbortedError if is_tls else ConnectionError)("; ".join(reasons))
+
+
+def _connect(place: Place, timeout_s: float, source: str | None, encrypt: Encrypt | None) -> socket.socket:
+    family, address = place
+    sock = socket.socket(family)
+    try:
+        sock.settimeout(timeout_s)
+        for own in _look_up(source, 0) if source else ():
+            if own[0] == family and _is_loopback(own) <= _is_loopback(place):
+                sock.bind(own[1])
+                break
+        sock.connect(address)
+        if sock.getsockname() == sock.getpeername():  # possible if nobody listens on an ephemeral port
+            raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+        return sock if encrypt is None else encrypt(sock)
+    except BaseException:
+        sock.close()
+        raise

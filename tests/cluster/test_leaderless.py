@@ -1,0 +1,68 @@
+"""A secured node that restarts without a majority says that it runs, and tells nothing else to unconfirmed users."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from pathlib import Path
+
+from ddb.security.authentication import LEADERLESS_METRICS
+from ddb.security.credentials import Credentials, hash_token
+from tests.support import processes
+from tests.support.harness import Cluster, wait
+
+
+def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 3, secure=True) as cluster:
+        assert cluster.registry
+        file, node = cluster.registry.directory / "admin.ddb", cluster.nodes[0]
+        context, db = Credentials.load(file).context(), cluster.client(timeout_s=30)
+
+        def get(path: str, token: str = "") -> tuple[int, str]:
+            connection = http.client.HTTPSConnection(node.address, context=context, timeout=30)
+            try:
+                connection.request("GET", path, headers={"Authorization": f"Bearer {token}"} if token else {})
+                response = connection.getresponse()
+                return response.status, response.read().decode()
+            finally:
+                connection.close()
+
+        def add(name: str) -> None:
+            db.call({"op": "user_add", "name": name, "hash": hash_token(name), "allow": {"": "admin"}})
+
+        def restart_alone() -> None:
+            cluster.wait_equal()
+            for one in cluster.nodes:
+                one.kill()
+            node.start()
+
+        db.put("secret", "hidden")
+        restart_alone()
+        done = processes.run("ddb.cli.main", "--credentials", file, "--server", node.address, "status")
+        assert done.returncode == 5 and b"no leader" in done.stdout, done
+        assert f"the nodes that run can't check credentials: {node.address}. Start".encode() in done.stderr
+
+        cluster.start_nodes()
+        for name in ("saved", "removed", "limited"):
+            add(name)
+        cluster.wait_equal()
+        assert node.ask(30, op="snapshot", timeout=30)["ok"]
+        add("new")
+        db.call({"op": "user_remove", "name": "removed"})
+        db.call({"op": "user_allow", "name": "limited", "allow": {"": ""}})
+        restart_alone()
+
+        status, metrics = get("/metrics", "saved")
+        assert status == 200 and LEADERLESS_METRICS in metrics and "ddb_keys" in metrics
+        assert get("/kv/secret?read=stale", "saved") == (200, "hidden")
+        assert get("/metrics")[0] == 401
+        for token in ("new", "removed", "limited", "nobody"):
+            assert get("/metrics", token) == (200, LEADERLESS_METRICS)
+            status, body = get("/status", token)
+            assert status == 503 and json.loads(body)["message"].startswith("This node runs, but has no leader.")
+            assert json.loads(get("/kv/secret?read=stale&timeout=0.05", token)[1])["error"] == "no_leader"
+
+        cluster.start_nodes()
+        wait(lambda: "ddb_keys" in get("/metrics", "new")[1], 30, "the node knows its users again")
+        for token, status in (("removed", 401), ("limited", 403), ("nobody", 401)):
+            wait(lambda: get("/metrics", token)[0] == status, 30, f"{token} is refused")  # noqa: B023

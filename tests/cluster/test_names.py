@@ -1,0 +1,161 @@
+"""Secured clusters that are set up with names and by scripts, and nodes whose names change."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from ddb import connect
+from ddb.errors import StartupError
+from ddb.security.credentials import Credentials
+from ddb.security.joining import own_certificate
+from ddb.wire import parse_address
+from tests.support import processes
+from tests.support.harness import Cluster, RegistryServer, hold_port, wait
+from tests.support.names.sitecustomize import resolver
+
+VALUE = {"ü": ['"\\\0', 10**30, "😀"]}
+NAMES = {
+    "registry.example": ["::1", "127.0.0.20"],
+    "n1.example": ["127.0.0.21", "127.0.0.31"],
+    "n2.example": ["::1"],
+    "n3.example": ["127.0.0.23", "::1"],
+    "db.example": ["127.0.0.1"],
+}
+
+
+@pytest.fixture(autouse=True)
+def names(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", resolver(NAMES))
+
+
+def invite(registry: RegistryServer, *flags: object) -> str:
+    done = processes.run("ddb.cli.main", "invite", "--data-dir", registry.directory, *flags)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.decode()
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="there is no IPv6 here")
+def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path: Path) -> None:
+    cluster, file = Cluster(tmp_path, 3, secure=True), tmp_path / "join.txt"
+    registry = cluster.registry
+    assert registry
+    path = f"{processes.REPOSITORY / 'tests/support/names'}:{processes.REPOSITORY}"
+    for server in cluster.servers:
+        server.address = f"{server.name}.example:{hold_port(server, '::')}"
+        server.environment = processes.environment(PYTHONPATH=path, DDB_TEST_NAMES=json.dumps(NAMES))
+    try:
+        registry.start()
+        file.write_text(invite(registry, "--uses", 3), encoding="utf-16")
+        assert f"-ra registry.example:{registry.port} " in file.read_text(encoding="utf-16")
+        for node in cluster.nodes:
+            node.registry, node.is_secured = None, True  # so that it gets no code of its own
+            node.flags += ["-ra", registry.address, "--join-file", str(file)]
+        cluster.start_nodes()
+        cluster.wait_ready(60)
+        admin = Credentials.load(registry.directory / "admin.ddb")
+        assert admin.servers == (f"registry=registry.example:{registry.port}",)
+        replace(admin, servers=[f"registry=127.0.0.20:{registry.port}"]).save(tmp_path / "old.ddb")  # as 5.0.0 wrote it
+        for credentials in (registry.directory / "admin.ddb", tmp_path / "old.ddb"):
+            with connect(credentials=credentials, timeout_s=30) as db:
+                assert db.put("k", VALUE).applied
+        for node in cluster.nodes:
+            for host in NAMES[node.host]:
+                address = f"[{host}]:{node.port}" if ":" in host else f"{host}:{node.port}"
+                with connect(address, credentials=tmp_path / "old.ddb", discover=False, timeout_s=30) as db:
+                    assert db.status()["node"] == node.name
+        (tmp_path / "n4").mkdir()
+        with pytest.raises(StartupError, match="was used by another node"):
+            own_certificate(tmp_path / "n4", parse_address(registry.address), file, "n4", ["n4.example"])
+    except BaseException:
+        cluster.print_logs()
+        raise
+    finally:
+        cluster.close()
+
+
+def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        (node,), registry, file = cluster.nodes, cluster.registry, tmp_path / "join.txt"
+        assert registry
+        id = node.status()["id"]
+        assert cluster.client(timeout_s=30).put("k", VALUE).applied
+
+        def serves_at(host: str) -> bool:
+            credentials = registry.directory / "admin.ddb"
+            with connect(f"{host}:{node.port}", credentials=credentials, discover=False, timeout_s=30) as db:
+                return bool(db.get("k").value == VALUE and db.status()["id"] == id)
+
+        def lacks(name: str) -> bool:
+            return any(f"is not for {name}, " in one and "--join" in one for one in node.status()["warnings"])
+
+        node.flags += ["--allow-host", "db.example", "--join-file", str(file)]
+        node.restart()  # there is no such file yet
+        assert lacks("db.example")
+        file.write_text(invite(registry))
+        node.restart()
+        assert serves_at("db.example") and not lacks("db.example")
+
+        node.flags += ["--allow-host", "other.example"]
+        node.restart()  # the code stays in its settings
+        assert "This join code was used already" in node.log and lacks("other.example")
+
+        node.kill()
+        node.address = "127.0.0.24:0"
+        node.spawn()
+        assert node.wait_ended(30) == 1
+        assert re.search("for another address than 127.0.0.24, .* --join and a new code", node.log)
+        file.write_text(invite(registry, "--json"))
+        node.start()
+        assert serves_at("127.0.0.24") and not lacks("other.example")
+        wait(lambda: [m["address"] for m in node.status()["members"]] == [node.address], 30, "the cluster knows")
+
+
+def test_a_code_takes_no_identity_after_the_registry_has_lost_who_joined(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        (node,), registry = cluster.nodes, cluster.registry
+        assert registry
+        id = node.status()["id"]
+        registry.kill()
+        (registry.directory / "codes.json").unlink()
+        registry.start()
+        wait(lambda: registry.ask(op="nodes")["nodes"], 30, "the node registers again")
+        code = registry.ask(op="invite")["code"]
+        (tmp_path / "other").mkdir()
+        with pytest.raises(StartupError, match="has joined with another key"):
+            own_certificate(tmp_path / "other", parse_address(registry.address), code, id, ["db.example"])
+        node.flags += ["--allow-host", "db.example", "--join", code]
+        node.restart()
+        assert "has a new certificate" in registry.log and "is not for" not in node.log
+        for uses in (0, 1001, 1.5, True, "3"):
+            assert registry.ask(op="invite", uses=uses)["error"] == "bad_request"
+
+
+def test_a_node_tells_each_new_cause_why_it_can_not_reach_its_registry(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        (node,), registry = cluster.nodes, cluster.registry
+        assert registry
+
+        def tells(cause: str) -> None:
+            wait(lambda: cause in node.log and cause in str(node.status()["warnings"]), 30, cause)
+
+        registry.kill()
+        tells("Connection refused")
+        registry.wipe()
+        registry.start()
+        tells("its certificate is not from the authority of this cluster")
+
+
+def test_a_node_tells_why_it_can_not_reach_a_member(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        told = f"127.0.0.1:{hold_port(cluster, '127.0.0.1')}"
+        cluster.new_node(advertise=told).start()
+        said = f"be reached at {told} (Connection refused)"
+        wait(lambda: said in str(node.status()["warnings"]), 30, "status tells it")
+        assert node.log.count(f"Node n2 at {told} can't be reached (Connection refused)") == 1
