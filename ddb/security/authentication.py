@@ -40,7 +40,7 @@ BY_USER: Final = WRITES | READS | {"history", "watch", "lease_keepalive", "lease
 AT_ONCE: Final = frozenset({"auth", "status", "metrics"})
 """These don't wait for a leader to confirm a token, because a node that does not answer them looks dead."""
 NEW: Final = "This node is new, and waits to join a cluster. Its log says why if that takes long."
-LEADERLESS: Final = "This node runs, but has no leader. It can't check these credentials before it has one."
+LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check credentials. Start the other nodes."
 LEADERLESS_METRICS: Final = (
     "# HELP ddb_has_leader Whether this node knows a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"
 )
@@ -171,7 +171,7 @@ class Authentication:
         elif op == "metrics":
             responder.reply(wire.encode({"ok": True, "text": LEADERLESS_METRICS}))
         else:
-            raise NoLeader(NEW if is_new else LEADERLESS)
+            raise NoLeader(NEW if is_new else LEADERLESS.format(self._node.address), unchecked=True)
 
     @cached_property
     def _changed_in_log(self) -> dict[str, int]:

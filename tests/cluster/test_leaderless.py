@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 from pathlib import Path
+from subprocess import CompletedProcess
 
 from ddb.security.authentication import LEADERLESS_METRICS
 from ddb.security.credentials import Credentials, hash_token
@@ -31,18 +32,25 @@ def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path)
             db.call({"op": "user_add", "name": name, "hash": hash_token(name), "allow": {"": "admin"}})
 
         def restart_alone() -> None:
-            cluster.wait_equal()
+            revision = cluster.wait_equal()
+            wait(lambda: node.status(30)["log"]["persisted"] >= revision, 30, "its disk has everything")
             for one in cluster.nodes:
                 one.kill()
             node.start()
 
         db.put("secret", "hidden")
         restart_alone()
-        done = processes.run("ddb.cli.main", "--credentials", file, "--server", node.address, "status")
-        assert done.returncode == 5 and b"no leader" in done.stdout, done
+
+        def shown() -> CompletedProcess[bytes] | None:  # `status` gives each node only a second
+            done = processes.run("ddb.cli.main", "--credentials", file, "--server", node.address, "status")
+            return done if b"no leader" in done.stdout else None
+
+        done = wait(shown, 30, "status shows the node")
+        assert done and done.returncode == 5
         assert f"the nodes that run can't check credentials: {node.address}. Start".encode() in done.stderr
 
         cluster.start_nodes()
+        cluster.wait_ready(30)
         for name in ("saved", "removed", "limited"):
             add(name)
         cluster.wait_equal()
@@ -59,7 +67,7 @@ def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path)
         for token in ("new", "removed", "limited", "nobody"):
             assert get("/metrics", token) == (200, LEADERLESS_METRICS)
             status, body = get("/status", token)
-            assert status == 503 and json.loads(body)["message"].startswith("This node runs, but has no leader.")
+            assert status == 503 and f"{node.address} runs, but has no leader" in json.loads(body)["message"]
             assert json.loads(get("/kv/secret?read=stale&timeout=0.05", token)[1])["error"] == "no_leader"
 
         cluster.start_nodes()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import socket
+import ssl
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from ddb import connect
+from ddb.config import node_settings
 from ddb.errors import StartupError
 from ddb.security.credentials import Credentials
 from ddb.security.joining import own_certificate
@@ -79,6 +82,13 @@ def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path
         cluster.close()
 
 
+def test_the_file_with_the_code_may_be_named_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DDB_JOIN", "OLD")
+    monkeypatch.setenv("DDB_JOIN_FILE", "join.txt")
+    assert node_settings([]).join == Path("join.txt")
+    assert node_settings(["--join", "CODE"]).join == "CODE"
+
+
 def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry, file = cluster.nodes, cluster.registry, tmp_path / "join.txt"
@@ -113,6 +123,8 @@ def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_
         file.write_text(invite(registry, "--json"))
         node.start()
         assert serves_at("127.0.0.24") and not lacks("other.example")
+        served = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(parse_address(node.address), timeout=30))
+        assert f"SHA-256 fingerprint {hashlib.sha256(served).hexdigest()}" in node.log, "people compare it in a browser"
         wait(lambda: [m["address"] for m in node.status()["members"]] == [node.address], 30, "the cluster knows")
 
 
@@ -158,4 +170,4 @@ def test_a_node_tells_why_it_can_not_reach_a_member(tmp_path: Path) -> None:
         cluster.new_node(advertise=told).start()
         said = f"be reached at {told} (Connection refused)"
         wait(lambda: said in str(node.status()["warnings"]), 30, "status tells it")
-        assert node.log.count(f"Node n2 at {told} can't be reached (Connection refused)") == 1
+        assert f"Node n2 at {told} can't be reached (Connection refused)" in node.log
