@@ -94,7 +94,7 @@ def _listeners(host: str, port: int) -> tuple[list[socket.socket], list[str]]:
         elif isinstance(error, OverflowError | PermissionError):
             advice = "Choose another port (0: any free one)."
         else:
-            advice = "Give --host an address of this machine, or a name for one."
+            advice = "That is no address of this machine, so choose another host."
         raise StartupError(f"Nothing can listen at {format_address(host, port)}: {why(error)}. {advice}") from None
 
 

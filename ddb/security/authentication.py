@@ -150,6 +150,8 @@ class Authentication:
         def look_up() -> User:
             users = self._node.replica.machine.users
             user = users.with_token(hash_token(token))
+            if not users.by_id and self._awaits_administrator:
+                raise NoLeader("This cluster is new, and its first node has yet to add the administrator; try again.")
             if user is None and not users.by_id:  # the data are those of a cluster that was not secured
                 raise Unauthorized(
                     "This cluster has no users yet. Make an administrator on the host of a node: "
@@ -172,6 +174,13 @@ class Authentication:
             responder.reply(wire.encode({"ok": True, "text": LEADERLESS_METRICS}))
         else:
             raise NoLeader(NEW if is_new else LEADERLESS.format(self._node.address), unchecked=True)
+
+    @property
+    def _awaits_administrator(self) -> bool:
+        """Whether the founder has yet to add the first user (bootstrap.py). Other nodes only see that the log has
+        nothing but the entry with which each term begins."""
+        replica, founding = self._node.replica, self._node.data.identity.founding or {}
+        return founding.get("admin") is not None or replica.machine.applied <= replica.raft.term
 
     @cached_property
     def _changed_in_log(self) -> dict[str, int]:

@@ -50,7 +50,7 @@ def test_a_server_says_where_nobody_reaches_it(stack: ExitStack, caplog: pytest.
     listen(stack, "two.example")  # as Debian does with the name of the machine
     assert "two.example stands for 127.0.0.21, 127.0.0.22, so other machines can't reach this server" in caplog.text
     for name, cause in (("other.example", "Cannot assign|Can't assign"), ("no.example", "Name or service not known")):
-        with pytest.raises(StartupError, match=f"({cause}).* Give --host an address of this machine"):
+        with pytest.raises(StartupError, match=f"({cause}).* no address of this machine"):
             listen(stack, name)
 
 

@@ -29,6 +29,15 @@ def test_a_machine_with_a_certificate_sees_the_status_until_it_is_removed(secure
     assert status_for(f"node {ID}")["error"] == "unauthorized"
 
 
+def test_a_client_that_comes_before_the_first_administrator_is_told_to_try_again(secured_nodes: None) -> None:
+    """A script uses admin.ddb as soon as it has started the nodes."""
+    three = Simulated(3, expect=3)
+    three.settle()
+    assert {Talk(three, name, "admin").greeting["error"] for name in three.cluster.nodes} == {"no_leader"}
+    assert Talk(three, three.leader, None).ask(op="put", key="k", value=1)["ok"]
+    assert "has no users yet" in Talk(three, three.leader, "admin").greeting["message"]
+
+
 def test_a_node_warns_while_other_machines_need_no_credentials() -> None:
     one = Simulated(1)
     one.settle()
