@@ -100,7 +100,7 @@ class NodeSettings:
     repair: bool = False
     accept_outdated: bool = False
     insecure: bool = False  # whoever reaches the node may do everything
-    join: str | None = None  # the code for which the registry gives a certificate
+    join: str | Path | None = None  # the code for which the registry gives a certificate, or a file that has it
 
 
 def node_settings(arguments: list[str] | None) -> NodeSettings:
@@ -153,7 +153,8 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
         "--ballast", dest="ballast_bytes", type=_mebibytes, metavar="MIB",
         help="space on the disk that is kept so that a full one still takes deletions and restarts, 32 MiB by default",
     )  # fmt: skip
-    add("--join", metavar="CODE", help="join a secured cluster, with the code that its registry shows")
+    add("--join", metavar="CODE", help="join a secured cluster, or get a certificate for new names")
+    add("--join-file", type=Path, metavar="FILE", help="the same, with the code in this file")
     parser.add_argument(
         "--accept-outdated", action="store_true",
         help="take part with data that is older than what this node acknowledged. Only if there is no newer data",
@@ -163,6 +164,8 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
     )
     found = vars(parser.read(arguments))
     policy = {name: found.pop(name) for name in ("entries", "retain_entries", "retain_bytes") if name in found}
+    if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):
+        found["join"] = file  # unless the command line has a code
     found.setdefault("data_dir", Path(f"ddb-data-{found['port']}"))
     return NodeSettings(policy=CheckpointPolicy(**policy), **found)
 

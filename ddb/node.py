@@ -46,10 +46,11 @@ from ddb.errors import (
 )
 from ddb.membership import Standing, Timeouts, next_change
 from ddb.messages import Call, CallReply, Configuration, Contact, Leaving, Message, Newcomer
+from ddb.net.addresses import ALL_ADDRESSES, addresses_at
 from ddb.net.connection import Encrypt
 from ddb.net.discovery import Discovery
 from ddb.net.peers import Peers
-from ddb.net.server import SOCKET, Access, Limits, listen_at, raise_descriptor_limit
+from ddb.net.server import SOCKET, Access, Limits, raise_descriptor_limit
 from ddb.operating_system import OperatingSystem
 from ddb.operations import node_status, upgrades
 from ddb.operations.administration import best_successor
@@ -60,15 +61,7 @@ from ddb.raftlog import HELD_BYTES_MAX, RaftLog
 from ddb.replica import Replica
 from ddb.replication import Sending
 from ddb.security.admission import PATIENCE_S, REMOVED, Admission
-from ddb.security.joining import (
-    CERTIFICATE,
-    REGISTRY,
-    expect_certificate_for,
-    hosts_of,
-    is_exposed,
-    own_certificate,
-    unsecured,
-)
+from ddb.security.joining import CERTIFICATE, REGISTRY, check_certificate, is_exposed, own_certificate, unsecured
 from ddb.security.tls import NO_TLS, machine_of
 from ddb.service import NodeService
 from ddb.state.kv import StateMachine
@@ -93,7 +86,6 @@ STAY_S: Final = 2.0  # at most, until the others can do without this node
 STOP_TOGETHER_S: Final = 0.2  # voters that leave keep their votes if the leader is told to stop within this time, too
 DRAIN_S: Final = 2.0
 LINGER_S: Final = 0.2
-ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")
 NOT_SECURED: Final = (
     "Other machines reach {}, so this node must be secured. Its registry shows a join code when it starts, and "
     "`ddb invite` makes another one there:"
@@ -144,11 +136,16 @@ class Node:
         self.id = self.data.identity.id
         self.losses = {folder: why for folder, why in self.data.reasons_set_aside().items() if why.startswith(LOST)}
         names = () if settings.advertise is None else (wire.parse_address(settings.advertise)[0],)
-        hosts = hosts_of(settings.host, *names, *settings.allow_hosts)
         self.certificate = None
+        self.certificate_warnings: list[str] = []
         if settings.join or system.disk.exists(self.data.path / CERTIFICATE):
-            listen_at(settings.host, settings.port).close()  # if that fails, the join code remains unused
-            self.certificate = own_certificate(self.data.path, settings.registry, settings.join, self.id, hosts)
+            addresses = addresses_at(settings.host, settings.port)  # if that fails, the join code remains unused
+            told = names[0] if names else socket.gethostname() if settings.host in ALL_ADDRESSES else settings.host
+            hosts = [told, settings.host, *settings.allow_hosts]
+            self.certificate = own_certificate(
+                self.data.path, settings.registry, settings.join, self.id, hosts, addresses
+            )
+            self.certificate_warnings = check_certificate(self.data.path, told, settings.allow_hosts)
         self.service = NodeService(self)
         limits = Limits(frame_bytes_max=settings.frame_bytes_max, host_names=names, allow_hosts=settings.allow_hosts)
         encrypt = self.certificate.accept if self.certificate else None
@@ -158,12 +155,10 @@ class Node:
         port = self.server.address[1]
         self.name = settings.name or f"{socket.gethostname().partition('.')[0][:40]}-{port}-{self.id[:4]}"
         self.address = settings.advertise or _advertised(settings.host, port)
-        if self.certificate:
-            expect_certificate_for(wire.parse_address(self.address)[0], self.data.path)
         log.info("listening on %s", wire.format_address(settings.host, port))
         self._open_replica(settings)
         self._closing.append(self.server.close)  # before the workers, which may need long: clients should go elsewhere
-        self.peers = Peers(self.loop, self, self.id, None if settings.host in ALL_ADDRESSES else settings.host)
+        self.peers = Peers(self.loop, self, self.id, None if settings.host in ALL_ADDRESSES else self.server.address[0])
         self._closing.append(self.peers.close)
         self.admission = Admission(self)
         for id, (_, address) in self.data.identity.seen.items():
@@ -304,7 +299,7 @@ class Node:
 
     def encryption(self, peer: str, failure: str) -> Encrypt | None:
         """How to connect to `peer`, or None for a plain connection. `failure` is why the last one ended."""
-        if self.certificate is None or (failure == NO_TLS and not self.is_closed):  # that one has no certificate yet
+        if self.certificate is None or (NO_TLS in failure and not self.is_closed):  # that one has no certificate yet
             return None
         return partial(self.certificate.dial, machine=machine_of(peer))
 

@@ -216,7 +216,7 @@ def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch:
     sim.cluster.join()
     sim.wait(lambda: warnings(sim.node("n1")))
     assert warnings(sim.node("n1")) == [
-        "Node n2 can't join: it can't be reached at operator:1. Start it with another --advertise."
+        "Node n2 can't join: it can't be reached at operator:1 (Connection refused). Start it with another --advertise."
     ]
 
 

@@ -28,7 +28,7 @@ def status(client: Client, args: argparse.Namespace) -> int:
     """Show the state of every member, and what is wrong."""
     views = ask_members(client, args)
     trouble, warnings = cluster_status.trouble(views), cluster_status.warnings(views)
-    answered = [view for view in views if view.status is not None]
+    answered = [view for view in views if view.status is not None or view.lacks_leader]
     if args.output == "json":
         for view in views:
             say_json(_shown(view))
@@ -84,6 +84,8 @@ def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
             row.update(view.status["log"], role=view.status["role"], term=view.status["term"])
             if leader and leader.status:
                 row["lag"] = max(0, leader.status["log"]["commit"] - row["applied"])
+        elif view.lacks_leader:
+            row["role"] = "no leader"
         rows.append(row)
     columns = ("name", "role", "term", "address", "last", "commit", "applied")
     Sheet(args.output, (*columns, "lag") if args.output == "table" else columns, "name").show(rows)

@@ -214,7 +214,8 @@ class Call:
         is no time left."""
         pause_s = self.rng.uniform(0, self.pause_s)
         end_s = self.deadline_s
-        if not self.again:  # without time for an answer, nobody would know whether it was done
+        # Without time for an answer, nobody would know whether a write was done, and a node would look dead.
+        if not self.again or self.request.get("op") == "status":
             end_s -= min(LAST_S, (end_s - self.began_s) / 10)
         if not any(_has_answered(self.failures[address]) for address in self.tried):
             end_s = min(end_s, self.began_s + (0 if self.at is not None else self.knowledge.unreachable_s))

@@ -10,9 +10,7 @@ come, so no connection starves the others.
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
-import os
 import secrets
 import socket
 import sys
@@ -21,6 +19,7 @@ from collections.abc import Callable
 from selectors import EVENT_READ, EVENT_WRITE
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from ddb.net.addresses import dial, why
 from ddb.wire import FrameBuffer
 
 if TYPE_CHECKING:
@@ -116,16 +115,9 @@ class Connection:
 
         def connect() -> None:
             try:
-                sock = socket.create_connection(address, timeout_s, (bind_host, 0) if bind_host else None)
-                if sock.getsockname() == sock.getpeername():  # possible if nobody listens on an ephemeral port
-                    sock.close()
-                    raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-                if encrypt is not None:
-                    sock = encrypt(sock)
-            except TimeoutError:
-                post(self.end, "no answer in time")
-            except (OSError, UnicodeError) as error:
-                post(self.end, getattr(error, "strerror", None) or str(error))
+                sock = dial(address, timeout_s, bind_host, encrypt)
+            except OSError as error:
+                post(self.end, why(error))
             else:
                 post(connected, sock)
 

@@ -75,6 +75,10 @@ class Peers:
         """The replies of the members that refuse us now, by id."""
         return {id: out.refusal for id, out in self._outbound.items() if out.refusal and not out.is_settled}
 
+    def failure(self, id: str) -> str:
+        """Why the last connection to the member `id` ended, or did not open."""
+        return self._outbound[id].failure if id in self._outbound else ""
+
     def sending(self) -> list[str]:
         """The members from which a part of a long message has come since the last call."""
         before = self._partial_bytes
@@ -189,7 +193,8 @@ class _Outbound:
         self._peer = peer
         self._address = address
         self._failures = 0
-        self._failure = ""  # why the last connection ended
+        self.failure = ""  # why the last connection ended
+        self._logged: set[str] = set()  # such reasons, since a connection last worked
         self._closed = False
         self._retry: Timer | None = None
         self._connect()
@@ -212,7 +217,7 @@ class _Outbound:
         self.channel = channel = self._peers.loop.connect(
             wire.parse_address(self._address),
             bind_host=self._peers.bind_host,
-            encrypt=self._peers.node.encryption(self._peer, self._failure),
+            encrypt=self._peers.node.encryption(self._peer, self.failure),
         )
         channel.on_open, channel.on_close, channel.on_payload = self._on_open, self._on_close, self._on_refused
 
@@ -242,11 +247,16 @@ class _Outbound:
         if was_settled:
             self._failures = 0
             self.refusal = {}
+            self._logged.clear()
+        elif self.channel.reason not in {*self._logged, "closed here"}:
+            self._logged.add(self.channel.reason)
+            name = self._peers.contacts[self._peer].name
+            log.warning("Node %s at %s can't be reached (%s).", name, self._address, self.channel.reason)
         if not self.finds_member:
             self._address = self._peers.contacts[self._peer].address
         delay_s = RETRY_S[min(self._failures, len(RETRY_S) - 1)]
         self._failures += 1
-        self._failure = self.channel.reason
+        self.failure = self.channel.reason
         self._retry = self._peers.loop.call_later(delay_s, self._connect)
         if was_open:
             self._peers.node.disconnected(self._peer)

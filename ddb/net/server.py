@@ -25,7 +25,7 @@ from selectors import EVENT_READ
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-from ddb.errors import StartupError
+from ddb.net.addresses import BACKLOG, listen_at
 from ddb.net.client_connection import ClientConnection
 from ddb.net.connection import RECV_BYTES, Connection
 from ddb.net.http_api import Routes
@@ -39,7 +39,6 @@ SOCKET: Final = "ddb.sock"
 """The name of the Unix socket in a server's data directory."""
 ACCEPTS_A_TURN: Final = 64
 ACCEPT_PAUSE_S: Final = 0.25
-BACKLOG: Final = 1024
 SWEEP_S: Final = 10.0
 STRANGER_S: Final = 10.0  # for so long a client of a closed server may keep back who it is
 SURPLUS_MAX: Final = 16  # connections above the maximum, which are accepted to be told so in their dialect
@@ -117,9 +116,9 @@ class Server:
         self._warned_at: dict[str, float] = {}
         self._listening: set[socket.socket] = set()  # the listeners that don't pause
         self._closed = False
-        sock = listen_at(host, port)
-        self.address: tuple[str, int] = sock.getsockname()[:2]
-        self._listeners = [sock]
+        self._listeners = listen_at(host, port)
+        self.addresses: list[str] = [sock.getsockname()[0] for sock in self._listeners]
+        self.address: tuple[str, int] = self._listeners[0].getsockname()[:2]
         if self.access.socket_path is not None and (local := _unix_listener(self.access.socket_path)):
             self._listeners.append(local)
         for listener in self._listeners:
@@ -288,23 +287,6 @@ def raise_descriptor_limit() -> None:
     with contextlib.suppress(OSError, ValueError):
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-
-
-def listen_at(host: str, port: int) -> socket.socket:
-    """A listening socket. Raises StartupError."""
-    try:
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        family, _, _, _, address = found[0]
-        is_dual = family == socket.AF_INET6  # [::] takes IPv4, too
-        sock = socket.create_server(address, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
-    except (OSError, UnicodeError, OverflowError) as error:
-        why = str(getattr(error, "strerror", None) or error).partition(" (while")[0]
-        raise StartupError(
-            f"Nothing can listen at {format_address(host, port)}: {why}. Stop the program that listens there, or "
-            "choose another host or port (0: any free one)."
-        ) from None
-    sock.setblocking(False)
-    return sock
 
 
 def _unix_listener(path: Path) -> socket.socket | None:

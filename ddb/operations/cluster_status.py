@@ -43,6 +43,11 @@ class View:
         return self.status is not None and self.status.get("role") == "leader"
 
     @property
+    def lacks_leader(self) -> bool:
+        """Whether it runs, but needs a leader to check the credentials of those who ask for its status."""
+        return self.error is not None and "unchecked" in self.error.fields
+
+    @property
     def wants_credentials(self) -> bool:
         """Whether it runs, but does not show its status to strangers."""
         return isinstance(self.error, Unauthorized)
@@ -126,6 +131,12 @@ def survives(leader: View | None) -> int | None:
 def trouble(views: Sequence[View]) -> str:
     """Say why the cluster has no leader, and what to do. Returns an empty text if it has one, or if nobody answers."""
     answers = [view.status for view in views if view.status is not None]
+    running = [view.address for view in views if view.lacks_leader]
+    if running and not answers:
+        return (
+            f"There is no leader, so the nodes that run can't check credentials: {', '.join(running)}. Start the other "
+            "nodes. On a node's host, `ddb --server DATA-DIR/ddb.sock status` tells more."
+        )
     if not answers or leader_of(views) is not None or unreached_leader(views) is not None:
         return ""
     closed = {view.address for view in views if view.is_hidden}
@@ -138,7 +149,7 @@ def trouble(views: Sequence[View]) -> str:
             "new cluster begins. A secured node needs a new join code for that."
         )
     there = {status.get("id") for status in answers}
-    missing = [m for m in voters if m["id"] not in there and m["address"] not in closed]
+    missing = [m for m in voters if m["id"] not in there and m["address"] not in {*closed, *running}]
     if 2 * len(missing) < len(voters) or not voters:
         return "There is no leader now. The cluster elects one, so try again in a moment."
     used = {view.address for view in views if view.status is not None}
@@ -194,6 +205,9 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
     rows = [["NAME", "ROLE", "TERM", "ADDRESS", "VERSION", "REVISION", "LAG"]]
     stalled = {m["name"] for view in views for m in (view.status or {}).get("members") or () if m.get("stalled")}
     for view in views:
+        if view.lacks_leader:
+            rows.append([view.name, paint("no leader", _RED, colour), "-", view.address, "-", "-", "-"])
+            continue
         disk = paint(", disk stalled", _RED, colour) if view.name in stalled else ""
         if view.status is None:
             told = known.get(view.address) if view.is_hidden else None

@@ -88,7 +88,9 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
     for view in views:
         if view.is_hidden:
             continue
-        if view.status is None and view.address in reached:
+        if view.lacks_leader:
+            yield f"{view.name} at {view.address} runs, but has no leader. Its log says why."
+        elif view.status is None and view.address in reached:
             yield (
                 f"{view.name} at {view.address} does not answer here, but others are connected to it. It may still "
                 "fetch its data. Else look whether it hangs, and at the firewalls and routes from this host."

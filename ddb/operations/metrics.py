@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb import __version__
-from ddb.histogram import Histogram
+from ddb.histogram import BOUNDS_S, Histogram
 from ddb.operations import node_status
 from ddb.security.joining import is_exposed
 from ddb.tracing.health import memory_bytes
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from ddb.registry import Registry
 
 STARTED_S: Final = time.time()
-SHORTEST: Final = 6  # buckets below 64 µs are shown as one
 
 Metric = tuple[str, str, Any]
 """The name, what it tells, and a number, a Histogram, or numbers by their labels."""
@@ -108,8 +107,8 @@ def _lines(name: str, help: str, value: Any) -> Iterator[str]:
     yield f"# TYPE {name} {kind}"
     if isinstance(value, Histogram):
         counts = value.counts.copy()  # another thread may be counting
-        for n in range(SHORTEST, len(counts) - 1):
-            yield f'{name}_bucket{{le="{2**n / 1e6:g}"}} {sum(counts[: n + 1])}'
+        for n, bound_s in enumerate(BOUNDS_S):
+            yield f'{name}_bucket{{le="{bound_s:g}"}} {sum(counts[: n + 1])}'
         yield f'{name}_bucket{{le="+Inf"}} {sum(counts)}'
         yield f"{name}_sum {value.sum_s}"
         yield f"{name}_count {sum(counts)}"

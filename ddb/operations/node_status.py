@@ -111,7 +111,7 @@ def warnings(node: Node) -> list[str]:
     """Tell the people who run `node` what is wrong, and what to do."""
     replica = node.replica
     found = [why for why in (node.discovery and node.discovery.warning, node.checkpoints.failure) if why]
-    found += node.admission.too_old().values()
+    found += [*node.certificate_warnings, *node.admission.too_old().values()]
     for folder, loss in node.losses.items():
         if node.system.disk.exists(folder):
             found.append(
@@ -135,8 +135,8 @@ def warnings(node: Node) -> list[str]:
             found.append(f"Node {seen.name} at {seen.address} refuses this node's connections: {why}")
         else:
             found.append(
-                f"Node {seen.name} can't join: it can't be reached at {seen.address}. Start it with another "
-                "--advertise."
+                f"Node {seen.name} can't join: it can't be reached at {seen.address} "
+                f"({node.peers.failure(id) or 'no answer yet'}). Start it with another --advertise."
             )
     if node.is_secured and not node.is_closed and is_exposed(node.server.address[0]):
         found.append(
