@@ -246,7 +246,7 @@ def parse_head(head: bytes) -> Request:
     if minor and "host" not in headers:
         raise HttpError(400, "HTTP/1.1 requires a Host header.")
     if absolute := _ABSOLUTE.fullmatch(target):  # its host counts instead of the header (RFC 9112 §3.2.2)
-        headers["host"], target = absolute[1], absolute[2]
+        headers["host"], target = absolute[1], "/" + absolute[2].removeprefix("/")
     path, query = _split_target(target)
     tokens = {token.strip() for token in headers.get("connection", "").lower().split(",")}
     keep_alive = "close" not in tokens and (minor > 0 or "keep-alive" in tokens)

@@ -9,6 +9,9 @@ native protocol. The service knows nothing of HTTP.
 - `If-Match` and `If-None-Match` become the condition of the write, so they are checked in the order of the log.
 - An error has the native reply as its body, and a status from `STATUS`. If waiting helps, it has `Retry-After`.
   `not_leader`, which only `forward=false` gives, leads to the leader with `Location`.
+- 503 says that nothing was done, because clients repeat such a request by themselves. A write that may have been done
+  gets 504.
+- A write is refused if ddb would ignore a part of it that changes what it means.
 """
 
 from __future__ import annotations
@@ -23,10 +26,19 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from ddb.errors import BadRequest, DdbError, Forbidden
+from ddb.net.foreign_fields import ddb_word
 from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpError, NotFound, Request, Response
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')
+_ANY_ETAGS = re.compile(r'(?:[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
+_FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # in JSON or in a form
+_CHARSET = re.compile(r';\s*charset="?([^";\s]+)')
+ANY_REV: Final = "any_rev"
+"""The field in which a write has the revisions of an `If-Match` with several. The first condition names one of them,
+and the service puts the right one there. No JSON gives a tuple, so only this module can ask for that."""
+NO_VALUES: Final = ("multipart/form-data", "application/merge-patch+json", "application/json-patch+json")
+"""A body of these types is an envelope or a change, and not the value itself."""
 
 STATUS: Final = {
     "bad_frame": 400,
@@ -39,10 +51,10 @@ STATUS: Final = {
     "too_large": 413,
     "not_leader": 503,
     "no_leader": 503,
-    "timeout": 503,
     "overloaded": 503,
     "read_only": 503,
     "shutting_down": 503,
+    "timeout": 504,
 }
 HEADERS: Final = {401: (("WWW-Authenticate", "Bearer"),), 503: (("Retry-After", "1"),)}
 
@@ -64,6 +76,8 @@ class NativeRequest:
             # Without a scheme, the client uses that of its request: http or https (RFC 3986 §4.2).
             return Response(307, reply, headers=(("Location", f"//{content['leader']}{self.source.target}"),))
         status = STATUS.get(content["error"], 500)
+        if status == 504 and self.source.method in ("GET", "HEAD"):
+            status = 503  # a read does nothing
         if status == 503 and self.source.path == "/watch" and EVENTS_TYPE in self.source.headers.get("accept", ""):
             # After any status but 200, a browser's EventSource never connects again.
             return Response(200, b"event: error\ndata: %b\n\n" % reply, EVENTS_TYPE)
@@ -140,6 +154,10 @@ def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = (
         return Response(405, failure(error), headers=(("Allow", _allowed(methods)),))
     if method != "GET":
         _refuse_foreign_origin(request, allow_hosts)
+        if request.headers.get("content-encoding", "").lower() not in ("", "identity"):  # RFC 9110 §12.5.3
+            error = HttpError(415, "ddb does not unpack a body; send it without Content-Encoding.")
+            return Response(415, failure(error), headers=(("Accept-Encoding", "identity"),))
+        _refuse_ignored(request)
     elif request.method == "HEAD" and path in ("/watch", "/trace"):
         return Response(200, b"", EVENTS_TYPE)
     return handler(request)
@@ -159,6 +177,27 @@ def _refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> No
     host = host_of(origin)
     if host != request.headers.get("host") and not {host, host.partition(":")[0]} & set(map(str.lower, allow_hosts)):
         raise Forbidden(f"A page of {host[:260]!r} may change nothing here; if it should, use --allow-host NAME.")
+
+
+def _refuse_ignored(request: Request) -> None:
+    """Raise BadRequest if the write `request` has a condition that ddb would ignore, or is about a part of a value."""
+    headers = request.headers
+    if "content-range" in headers or "range" in headers:  # RFC 9110 §14.5
+        raise BadRequest("ddb writes only whole values; send the request without Content-Range and Range.")
+    is_rpc = request.path == "/rpc"
+    harmless = {"if-modified-since"}  # only about reads (RFC 9110 §13.1.3)
+    if not is_rpc:
+        harmless |= {"if-match", "if-none-match"}
+    if "if-match" in headers:
+        harmless.add("if-unmodified-since")  # If-Match takes its place (RFC 9110 §13.1.4)
+    ignored = [f"The header {name[:60]}" for name in headers.keys() - harmless if re.match(r"if\b|if_", name)]
+    ignored += [f"`{name}` in the query" for name in request.query if ddb_word(name)]
+    if request.method == "DELETE":  # its body means nothing (RFC 9110 §9.3.5)
+        names = _FIELD_NAME.findall(request.body[:4096].decode("latin-1"))
+        ignored += [f"`{name}` in the body" for name in names if ddb_word(name)]
+    if ignored:
+        instead = "`if` in the body" if is_rpc else 'the header If-Match: "REV" or If-None-Match: *'
+        raise BadRequest(f"{min(ignored)} has no effect here, so nothing was done; for a condition, use {instead}.")
 
 
 def host_of(origin: str) -> str:
@@ -268,12 +307,14 @@ def _write(
     conditions: list[dict[str, Any]] = []
     if (tag := request.headers.get("if-match")) is not None:
         revisions = _revisions(tag)
-        if tag != "*" and len(revisions) != 1:
+        if tag != "*" and not revisions:
             raise HttpError(412, 'No key has this ETag. It is a revision in double quotes: If-Match: "7".')
         conditions.append({"exists": True} if tag == "*" else {"rev": revisions[0]})
+        if len(revisions) > 1:
+            content[ANY_REV] = tuple(revisions)
     if (tag := request.headers.get("if-none-match")) is not None:
-        revisions = _revisions(tag)
-        if tag != "*" and not revisions:
+        revisions = _revisions(tag.replace('W/"', '"'))  # here a weak tag matches, too (RFC 9110 §13.1.2)
+        if tag != "*" and not (revisions and _ANY_ETAGS.fullmatch(tag)):
             raise BadRequest('If-None-Match is * for a write, or revisions in double quotes: If-None-Match: "7".')
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
@@ -283,16 +324,23 @@ def _write(
 
 def _value(request: Request) -> Any:
     """The value in the body: JSON if its Content-Type says so, otherwise text."""
-    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    content_type = request.headers.get("content-type", "").lower()
+    kind = content_type.partition(";")[0].strip()
+    if kind in NO_VALUES:
+        raise HttpError(415, f"A PUT stores its body as the whole value; send the value itself, not {kind}.")
     if kind == JSON_TYPE or kind.endswith("+json"):
         return decode_value(request.body)
     try:
-        return request.body.decode()
+        text = request.body.decode()
     except UnicodeDecodeError:
         raise BadRequest(
             'The body is not UTF-8. To store bytes, send {"$b64":"…"}, with their base64, as Content-Type: '
             "application/json."
         ) from None
+    charset = found[1] if (found := _CHARSET.search(content_type)) else "utf-8"
+    if charset not in ("utf-8", "utf8") and (charset.startswith(("utf", "ucs")) or not text.isascii()):
+        raise HttpError(415, f"ddb reads text as UTF-8, not as {charset[:60]}; send it with charset=utf-8.")
+    return text
 
 
 # ------------------------------------------------------- headers and queries

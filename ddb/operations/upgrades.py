@@ -21,8 +21,10 @@ from ddb import __version__
 from ddb.errors import BadRequest
 from ddb.messages import Configuration
 
-LEVELS: Final = (1, 1)
-"""The first and the last level that this version knows."""
+LEVELS: Final = (1, 2)
+"""The first and the last level that this version knows. A new cluster begins with the last one."""
+LEASE_TIME_LEVEL: Final = 2
+"""Since 5.1.0: the entry `lease_time` and its records (state/leases.py)."""
 
 
 def is_without_levels(introduction: Mapping[str, Any]) -> bool:

@@ -6,6 +6,10 @@ answered, and compare the end of the lease with that.
 
 A leader counts on its own steady clock. The simulator lets clocks run up to 3 % fast and jump forward, so a lease may
 end that much earlier than its ttl, and no more.
+
+A lease must also end in time, however often the leader changes. Only time in which a leader could commit counts for
+that: a term counts up to the last moment at which its leader had applied its whole log and was free to propose, if an
+entry that it proposed after that moment was committed.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from ddb.tracing.observer import Observer, hook
 ONCE: Final = "a write of a session is applied once (dissertation §6.3)"
 SAME_REPLY: Final = "all replies to one write are the same (dissertation §6.3)"
 NOT_EARLY: Final = "a lease lives for its ttl after the last keep-alive that was answered (state/lease_expiry.py)"
+NOT_LATE: Final = "a lease without keep-alives ends after about twice its ttl with a leader (state/lease_expiry.py)"
 COUNTED: Final = "a keep-alive that is answered counts with the current leader (dissertation §6.4)"
 BY_LOG: Final = "sessions are used and leases end by entries of the log (state/leases.py)"
 COVERED: Final = "the digest covers all rows, sessions and leases (state/system_records.py)"
@@ -35,6 +40,8 @@ ENDS: Final = "a lease ends when nobody keeps it alive, and its keys with it (st
 HELD: Final = "a key stays as it is while its lease is alive (state/leases.py)"
 RATE_MAX: Final = 1.03  # of a fast clock
 EPSILON_S: Final = 1e-6
+TERM_LOSS_S: Final = 0.5  # of each term: a step of the lease clock, and a tick
+LATE_S: Final = 2.0  # that a lease may outlive twice its ttl
 
 
 @dataclass(slots=True)
@@ -59,6 +66,11 @@ class LeaseInvariants(Observer):
         self._first_replies: dict[tuple[int, int], bytes] = {}  # (session, seq) -> the reply to the write
         self._ended: dict[int, tuple[float, _Lease]] = {}  # lease -> when it expired
         self._leads_since: list[tuple[float, int]] = []  # when the leader of each term began to count
+        self._able_at: dict[
+            int, float
+        ] = {}  # by term: when its leader was last free to propose, with nothing under way
+        self._proposed: dict[tuple[int, int], float] = {}  # (term, index) -> `_able_at` when that batch was proposed
+        self._led_until: dict[int, float] = {}  # by term: the same for its last batch that was committed
         self._renewed: dict[int, list[tuple[float, int, float]]] = {}
         """Lease -> for each keep-alive: when, the leader's term, and how far the clocks had jumped."""
 
@@ -71,6 +83,22 @@ class LeaseInvariants(Observer):
                 (self._now(), node.replica.raft.term, self._jumped_s())
             ),
         )  # fmt: skip
+        expiry, replica, raft = node.lease_expiry, node.replica, node.replica.raft
+        was_idle = False
+
+        def ticked(_: None, now: float) -> None:
+            if was_idle and expiry.leads(now) and expiry.may_propose(now):
+                self._able_at[raft.term] = self._now()
+
+        def ticking(now: float) -> None:
+            nonlocal was_idle
+            was_idle = replica.machine.applied == raft.log.last_index
+
+        def proposed(batch: Batch, *_: object) -> None:
+            self._proposed[batch.term, batch.first] = self._able_at.get(batch.term, 0.0)
+
+        hook(expiry, "tick", before=ticking, after=ticked)
+        hook(raft, "propose", after=proposed)
 
     def check_digest(self, host: str, node: Node) -> None:
         """Compute the digest of `node` from its rows, and compare."""
@@ -130,6 +158,22 @@ class LeaseInvariants(Observer):
             if set(machine.leases.ttl_ms) != set(self.leases):
                 evidence = f"it knows the leases {sorted(machine.leases.ttl_ms)}, and the log {sorted(self.leases)}"
                 raise Violation(BY_LOG, "a member", evidence)
+            self._led_until[batch.term] = self._proposed.pop((batch.term, batch.first), 0.0)
+            for lease, known in self.leases.items():
+                self._check_not_late(lease, known)
+
+    def _check_not_late(self, lease: int, known: _Lease) -> None:
+        renewed = self._renewed.get(lease)  # also by keep-alives whose answers were lost
+        since = renewed[-1][0] if renewed else known.since
+        most_s = 2 * known.ttl_s + LATE_S
+        if self._now() - since > most_s:
+            spans_s = [self._led_until.get(term, 0.0) - max(began, since) for began, term in self._leads_since]
+            led_s = sum(max(0.0, span_s - TERM_LOSS_S) for span_s in spans_s)
+            if led_s > most_s:
+                evidence = (
+                    f"lease {lease} of {known.ttl_s:g} s lives, though leaders had {led_s:.3f} s since {since:.6f}"
+                )
+                raise Violation(NOT_LATE, "a member", evidence)
 
     def _apply(self, rev: int, command: Command, reply: bytes) -> None:
         op, ok = command[0], reply.startswith(b'{"ok":true')
@@ -155,6 +199,10 @@ class LeaseInvariants(Observer):
         elif op == "lease_revoke" and ok:
             del self.leases[command[1]]
             self._count("lease revoked")
+        elif op == "lease_time":
+            for event, leases in (("lease overdue", command[2]), ("overdue lease renewed", command[3])):
+                if leases:
+                    self._count(event)
         elif op == "lease_expire":
             self._expire(command[1])
 

@@ -23,7 +23,8 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
 
 Invariants:
 - A request is checked as a whole before anything is proposed. Whether a command succeeds depends on the data alone.
-- `client`, `seq` and `lease` are refused where they have no effect, so that nobody relies on them there.
+- `client`, `seq` and `lease` are refused where they have no effect, so that nobody relies on them there. So is a field
+  that means a condition or a branch (net/foreign_fields.py).
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb.errors import BadRequest, TooLarge
+from ddb.net.foreign_fields import refuse_foreign
 from ddb.wire import check_own, encode, encode_string, optional
 
 if TYPE_CHECKING:
@@ -67,6 +69,8 @@ OPERATION_FIELDS: Final = frozenset(
     | {"if", "client", "seq", "rev"}  # refused, with a better reason
 )
 """An operation within a batch or txn may have these fields."""
+_PLAIN_IN_OPERATION: Final = OPERATION_FIELDS - {"rev"}
+_HARMLESS: Final = _PLAIN_IN_OPERATION | {"id", "timeout", "forward", "ttl"}  # none is a misnamed condition or branch
 
 Prepared = tuple[bytes, "Command"]
 
@@ -78,6 +82,8 @@ def prepare(request: dict[str, Any], user: int = 0) -> Prepared:
     prepare_op = _PREPARE.get(op) if type(op) is str else None
     if prepare_op is None:
         raise BadRequest(f"{_shown(op)} is not a write; the writes are {_listed(sorted(WRITES))}.")
+    if not _HARMLESS.issuperset(request):
+        refuse_foreign(request, request.keys() - _HARMLESS)
     if op != "put" and not _UNUSUAL.isdisjoint(request):  # a put takes them all
         _refuse_useless(request)
     prepared = prepare_op(request)
@@ -339,6 +345,8 @@ def _operations(
                 if any(operation.get(name) is not None for name in ("if", "client", "seq")):
                     raise BadRequest("`if`, `client` and `seq` belong to the whole request; use the `if` of a txn.")
                 _refuse_useless(operation)
+            if op not in READS and not _PLAIN_IN_OPERATION.issuperset(operation):
+                refuse_foreign(operation, operation.keys() - _PLAIN_IN_OPERATION)
             _refuse_unknown(operation, OPERATION_FIELDS)
             prepared = prepare_op(operation)
         except BadRequest as error:

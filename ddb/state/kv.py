@@ -100,6 +100,7 @@ class StateMachine:
             "lease_grant": self._lease_grant,
             "lease_revoke": self._lease_revoke,
             "lease_expire": self._lease_expire,
+            "lease_time": self._lease_time,
             "as": self._as,
             "user_add": self._user_add,
             "user_allow": self._user_allow,
@@ -134,8 +135,9 @@ class StateMachine:
             invariant(False, f"batches are applied in order: {batch} does not follow {self.applied}")
         if batch.config is not None:
             self.applied = batch.last
-            if begins_cluster(batch):  # the old one may have answered later writes of these sessions
+            if begins_cluster(batch):  # the old one may have answered later writes of sessions, and later keepalives
                 self.sessions.expire(list(self.sessions.last_uses()))
+                self.leases.renew(list(self.leases.overdue))
                 self._digest_records()
             return [b'{"ok":true,"rev":%d}' % rev]
         commands = batch.commands if batch.commands is not None else decode_batch(batch.data).commands
@@ -460,6 +462,10 @@ class StateMachine:
     def _lease_expire(self, rev: int, command: Command) -> bytes:
         there = [lease for lease in command[1] if lease in self.leases.ttl_ms]
         return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, there), rev)
+
+    def _lease_time(self, rev: int, command: Command) -> bytes:
+        self.leases.note_time(*command[1:])
+        return b'{"ok":true,"rev":%d}' % rev
 
     def _end_leases(self, rev: int, leases: list[int]) -> int:
         """End `leases`, and delete their keys. Returns how many keys that were."""

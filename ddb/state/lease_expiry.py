@@ -4,24 +4,38 @@ If the owner of a lease dies, the keepalives stop. When the ttl is over, the lea
 node that applies that entry deletes the lease with its keys (state/leases.py). Sessions that nobody uses end in the
 same way.
 
+A new leader can't know of the last keepalive, so it gives a lease its full ttl again. If that were all, a lease would
+live as long as the leader keeps changing. So a leader logs the end of each *overdue* lease, and from then on how its
+clock advances (`lease_time`, from feature level 2 on). The next leader goes on counting from there. A lease is overdue
+after two fifths of its ttl without a keepalive. If the last leader did not stay long enough to notice that, this one
+may not either, so it calls all leases overdue as it begins.
+
 Invariants:
 - Only an entry of the log ends a lease. A leader that was paused or cut off may propose one, but no majority accepts
   it.
 - A lease lives for its ttl after the client sent the last keepalive that was answered. To be sure of that, the leader
   answers only after a majority has confirmed it (ReadIndex, Raft dissertation §6.4). Any new leader was elected later
-  than that, and gives every lease its full ttl again.
+  than that, and gives the lease its full ttl again, unless the log calls it overdue.
+- A keepalive is answered only when no entry, applied or proposed, holds an end from before it. So the keepalive of an
+  overdue lease waits for an entry that takes this back. Any other keepalive writes nothing.
+- The lease clock never runs ahead: a leader logs only time that has passed, and the next one begins at that reading.
+- A lease without keepalives ends after about twice its ttl with a leader. At most two leaders lose two fifths each
+  before it is overdue, and each later one loses one step of the clock.
 - Only the leader's steady clock counts, never the time of day.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb.errors import BadRequest, Forbidden, NoLeader
 from ddb.messages import Command, Room
+from ddb.operations.upgrades import LEASE_TIME_LEVEL
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
 from ddb.state.sessions import SESSIONS_MAX
@@ -39,12 +53,29 @@ SESSIONS_EVERY_S: Final = 10.0  # between two searches for unused sessions
 EXPIRED_AT_ONCE_MAX: Final = 1000  # leases or sessions in one entry
 LOOK_EVERY_S: Final = 2e-5  # for each lease: so much time is between two looks at all deadlines
 
+OVERDUE_SHARE: Final = 0.4  # of the ttl; a holder renews after a third
+OVERDUE_MIN_S: Final = 1.0  # less is within the jitter of a busy holder
+NOTICE_S: Final = 1.0  # that a leader may need to begin, to notice an overdue lease, and to commit that
+NOTED_AT_ONCE_MAX: Final = 10_000  # overdue leases in one entry
+STEP_MIN_S: Final = 0.25  # of the lease clock
+STEP_SHARE: Final = 1 / 8  # of the time that the leader has led, so that one that stays seldom logs the clock
+
 LATE_S: Final = 0.25
 """A tick that comes so much later than the one before followed a pause of the process."""
 GRACE_S: Final = 0.25
 """For so long after a pause no lease ends: first the leader reads the keepalives that waited in its sockets."""
 GRACE_EVERY_S: Final = 1.0
 """A process that is always late must end leases all the same, so it gets no second grace period before this."""
+
+
+@dataclass(slots=True)
+class _Renewal:
+    """The keepalive of an overdue `lease`. `reader` gets `reply` when the entry that renews it is applied."""
+
+    lease: int
+    reader: Waiter
+    reply: bytes
+    is_proposed: bool = False
 
 
 class LeaseExpiry:
@@ -70,6 +101,16 @@ class LeaseExpiry:
         self._deadlines: dict[int, float] = {}  # by lease, without those whose end was proposed
         self._newest = 0  # the last lease that is in them
         self._look_at = 0.0  # when to look at them again
+        self._heard = (0, 0.0, 0.0)  # the term of the latest leader, and when this member first and last heard it
+        self._last_led_s = 0.0  # for how long it heard the leader before that one
+        self._began_at = 0.0
+        self._began_ms = 0  # the lease clock at that moment
+        self._doubted: set[int] = set()  # leases that are overdue because the last leader did not stay
+        self._search_at = 0.0  # when to look for overdue leases again
+        self._step_at = 0.0  # when to log the lease clock again
+        self._noting_index = 0  # of the latest `lease_time`; only one is under way at a time
+        self._noting: dict[int, int] = {}  # the ends in it, until it is applied
+        self._renewals: list[_Renewal] = []
         self._used: dict[int, tuple[int, float]] = {}  # by session: its last revision, and when that was noticed
         self._sessions_at = 0.0
 
@@ -79,13 +120,17 @@ class LeaseExpiry:
         """The op `lease_keepalive`, at the leader. Raises BadRequest."""
         lease = whole(request, "lease")
 
-        def confirmed() -> bytes:
+        def confirmed() -> bytes | None:
             now = self._now()
             if not self.leads(now):
                 raise NoLeader("The leader has changed meanwhile; ask again.")
             machine = self._replica.machine
             machine.leases.require(lease, machine.lease_owner(user))
-            return b'{"ok":true,"lease":%d,"ttl":%b}' % (lease, encode(seconds(self.keep_alive(lease, now))))
+            reply = b'{"ok":true,"lease":%d,"ttl":%b}' % (lease, encode(seconds(self.keep_alive(lease, now))))
+            if lease in machine.leases.overdue or lease in self._noting:
+                self._renewals.append(_Renewal(lease, reader, reply))
+                return None
+            return reply
 
         self._replica.reads.confirm(reader, confirmed)
 
@@ -132,14 +177,22 @@ class LeaseExpiry:
         if now - self._ticked_at > LATE_S and now - self._paused_at > GRACE_EVERY_S:
             self._paused_at = now
         self._ticked_at = now
+        self._note_leader(now)
         if not self.leads(now):
+            self._give_up_renewals(math.inf)
             return
         self._note_granted(now)
-        may_propose = self._replica.raft.transfer_to is None and self._replica.room_for_writes is not Room.NOTHING
-        if now < self._paused_at + GRACE_S or not may_propose:
+        is_noted = self._replica.machine.applied >= self._noting_index
+        if is_noted:
+            self._noting = {}
+            self._answer_renewals()
+        self._give_up_renewals(now)
+        if not self.may_propose(now):
             return
         if now >= self._look_at:
             self._expire_leases(now)
+        if is_noted and self._replica.raft.config.level >= LEASE_TIME_LEVEL:
+            self._log_time(now)
         if now >= self._sessions_at:
             self._sessions_at = now + min(SESSIONS_EVERY_S, self._session_unused_s / 10)
             self._expire_sessions(now)
@@ -155,6 +208,12 @@ class LeaseExpiry:
             self._begin(raft.term, now)
         return True
 
+    def may_propose(self, now: float) -> bool:
+        """Whether this leader may propose an entry now."""
+        replica = self._replica
+        has_room = replica.room_for_writes is not Room.NOTHING
+        return has_room and replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
+
     def keep_alive(self, lease: int, now: float) -> int:
         """Give `lease` its full ttl again, and return that in milliseconds. Raises BadRequest.
 
@@ -165,6 +224,7 @@ class LeaseExpiry:
         if ttl_ms is None or lease not in self._deadlines:  # an end that was proposed may still be committed
             raise unknown_lease(lease)
         self._deadlines[lease] = now + ttl_ms / 1000
+        self._doubted.discard(lease)
         return ttl_ms
 
     def remaining_s(self, lease: int, now: float) -> float | None:
@@ -178,13 +238,24 @@ class LeaseExpiry:
         self._term = term
         self._deadlines, self._newest = {}, 0
         self._used.clear()
-        self._look_at = self._sessions_at = now
+        self._look_at = self._sessions_at = self._search_at = now
+        leases = self._replica.machine.leases
+        self._began_at, self._began_ms, self._step_at = now, leases.clock_ms, now + STEP_MIN_S
+        self._noting_index, self._noting = 0, {}
+        self._give_up_renewals(math.inf)
+        self._note_leader(now)
+        stayed_s = self._last_led_s - NOTICE_S
+        self._doubted = {lease for lease, ttl_ms in leases.ttl_ms.items() if _patience_s(ttl_ms) > stayed_s}
 
     def _note_granted(self, now: float) -> None:
         """Begin to count the leases that were granted since the last call, or all of them in a new term."""
-        ttl_ms = self._replica.machine.leases.ttl_ms
+        leases = self._replica.machine.leases
+        ttl_ms = leases.ttl_ms
         for lease in takewhile(lambda lease: lease > self._newest, reversed(ttl_ms)):
-            self._deadlines[lease] = now + ttl_ms[lease] / 1000
+            if lease in leases.overdue:
+                self._deadlines[lease] = self._began_at + (leases.overdue[lease] - self._began_ms) / 1000
+            else:
+                self._deadlines[lease] = now + ttl_ms[lease] / 1000
         self._newest = next(reversed(ttl_ms), 0)
 
     def _expire_leases(self, now: float) -> None:
@@ -220,7 +291,68 @@ class LeaseExpiry:
             log.info("%r: %d sessions were not used for long", self._replica, len(ending))
             self._propose(["session_expire", [[client, rev] for client, rev in ending]])
 
+    # --- what the next leader must know -------------------------------------------------------------------------
+
+    def _note_leader(self, now: float) -> None:
+        """Measure how long each leader stays. A member that has just started knows of none that stayed."""
+        raft = self._replica.raft
+        if raft.hears_leader(now):
+            term, first, last = self._heard
+            if term != raft.term:
+                self._last_led_s, first = last - first, now
+            self._heard = (raft.term, first, now)
+
+    def _log_time(self, now: float) -> None:
+        """Propose an entry if leases have become overdue, if overdue ones were renewed, or if the clock is due."""
+        ends = self._newly_overdue(now) if now >= self._search_at else {}
+        if ends or self._renewals or (self._replica.machine.leases.overdue and now >= self._step_at):
+            renewed = sorted({renewal.lease for renewal in self._renewals})
+            self._propose(["lease_time", math.floor(self._clock_ms(now)), [*map(list, ends.items())], renewed])
+            self._noting_index, self._noting = self._replica.raft.log.last_index, ends
+            self._step_at = now + max(STEP_MIN_S, STEP_SHARE * (now - self._began_at))
+            for renewal in self._renewals:
+                renewal.is_proposed = True
+
+    def _newly_overdue(self, now: float) -> dict[int, int]:
+        """The ends of overdue leases that the log does not have yet, by the lease clock."""
+        leases = self._replica.machine.leases
+        ends: dict[int, int] = {}
+        for lease, due in self._deadlines.items():
+            ttl_ms = leases.ttl_ms.get(lease)
+            if ttl_ms is None or lease in leases.overdue:
+                continue
+            if lease in self._doubted or now >= due - ttl_ms / 1000 + _patience_s(ttl_ms):
+                ends[lease] = math.ceil(self._clock_ms(due))
+                if len(ends) == NOTED_AT_ONCE_MAX:
+                    return ends  # and search again at once
+        self._search_at = now + max(STEP_MIN_S, LOOK_EVERY_S * len(self._deadlines))
+        return ends
+
+    def _clock_ms(self, at: float) -> float:
+        """What the lease clock reads when the steady clock reads `at`."""
+        return self._began_ms + 1000 * (at - self._began_at)
+
+    def _answer_renewals(self) -> None:
+        """Answer the keepalives whose entry is applied."""
+        for renewal in self._renewals:
+            if renewal.is_proposed and renewal.lease in self._deadlines:
+                renewal.reader.reply(renewal.reply)
+            elif renewal.is_proposed:  # the entry took longer than the ttl
+                renewal.reader.fail(unknown_lease(renewal.lease))
+
+    def _give_up_renewals(self, until: float) -> None:
+        """Fail the keepalives whose deadlines are not after `until`, and forget all that have their answer."""
+        for renewal in self._renewals:
+            if renewal.reader.deadline <= until and not renewal.reader.done:
+                renewal.reader.fail(NoLeader("No majority has noted the keepalive yet; ask again."))
+        self._renewals = [renewal for renewal in self._renewals if not renewal.reader.done]
+
     def _propose(self, command: Command) -> None:
         """Propose `command` without the queue of the clients' writes. Writes in that queue are proposed again by the
         next leader, which must not happen here: the next leader counts for itself."""
         self._replica.raft.propose([encode(command)], [command], self._wall_ms())
+
+
+def _patience_s(ttl_ms: int) -> float:
+    """After how long without a keepalive a lease is overdue."""
+    return max(OVERDUE_MIN_S, OVERDUE_SHARE * ttl_ms / 1000)

@@ -1,7 +1,9 @@
 """Leases: a key attached to a lease is deleted when the lease ends.
 
 This is the part that every node agrees on: which leases exist, the ttl that each was granted with, and the keys
-attached to it. Only the leader knows how much time a lease has left (state/lease_expiry.py).
+attached to it. Only the leader knows how much time a lease has left (state/lease_expiry.py). If the keepalives have
+stopped, the lease is *overdue*, and the leader logs its end: `["lease_time", CLOCK, [[LEASE, END], …], [RENEWED, …]]`.
+These times are by the *lease clock*, which only runs while a leader counts. So one number ages all overdue leases.
 
 Invariants:
 - A lease ends only by an entry of the log, `lease_revoke` or `lease_expire`, which deletes all its keys, too.
@@ -26,13 +28,15 @@ KEYS_MAX: Final = 10_000  # attached to one lease, because one entry deletes the
 
 _KIND: Final = "lease/"
 _KEY_KIND: Final = "leased/"
+_OVERDUE_KIND: Final = "overdue/"
+_CLOCK: Final = "lease_clock"
 
 
 class Leases:
     """All leases, kept in `records`.
 
     `ttl_ms` is each lease's time to live, in the order of the ids. `owner` is the user of each, or 0. `of` is the lease
-    of each attached key.
+    of each attached key. `overdue` says when each overdue lease ends, by the lease clock, which stands at `clock_ms`.
     """
 
     def __init__(self, records: SystemRecords) -> None:
@@ -41,6 +45,8 @@ class Leases:
         self.ttl_ms: dict[int, int] = {}
         self.owner: dict[int, int] = {}
         self.of: dict[str, int] = {}
+        self.overdue: dict[int, int] = {}
+        self.clock_ms = int(records.by_name.get(_CLOCK, 0))
         for name, value in records.by_name.items():
             if name.startswith(_KIND):
                 lease, said = int(name[len(_KIND) :]), decode_trusted(value)
@@ -49,6 +55,8 @@ class Leases:
                 key, lease = name[len(_KEY_KIND) :], int(value)
                 self.of[key] = lease
                 self._keys.setdefault(lease, set()).add(key)
+            elif name.startswith(_OVERDUE_KIND):
+                self.overdue[int(name[len(_OVERDUE_KIND) :])] = int(value)
         self.ttl_ms = dict(sorted(self.ttl_ms.items()))
         self._counts = Counter(self.owner.values())
 
@@ -71,6 +79,22 @@ class Leases:
         if lease not in self.ttl_ms or owner not in (self.owner[lease], None):
             raise unknown_lease(lease)
 
+    def note_time(self, clock_ms: int, overdue: list[list[int]], renewed: list[int]) -> None:
+        """Apply an entry `lease_time`. Some of its leases may have been revoked since it was proposed."""
+        self.clock_ms = clock_ms
+        self._records.set(_CLOCK, b"%d" % clock_ms)
+        for lease, end_ms in overdue:
+            if lease in self.ttl_ms:
+                self.overdue[lease] = end_ms
+                self._records.set(f"{_OVERDUE_KIND}{lease}", b"%d" % end_ms)
+        self.renew(renewed)
+
+    def renew(self, leases: list[int]) -> None:
+        """`leases` are not overdue any more, so the next leader gives them their full ttl."""
+        for lease in leases:
+            if self.overdue.pop(lease, None) is not None:
+                self._records.set(f"{_OVERDUE_KIND}{lease}", None)
+
     def take_away(self, owner: int, may_write: Callable[[str], bool]) -> None:
         """`owner` may write fewer keys than before. Its leases with other keys run out, and nobody can keep them."""
         for lease in [lease for lease, of in self.owner.items() if of == owner]:
@@ -87,6 +111,7 @@ class Leases:
     def end(self, lease: int) -> list[str]:
         """Forget `lease`. Returns the keys that were attached to it, in order. The caller deletes them."""
         del self.ttl_ms[lease]
+        self.renew([lease])
         self._counts[self.owner.pop(lease)] -= 1
         self._records.set(f"{_KIND}{lease}", None)
         keys = self.keys(lease)

@@ -6,6 +6,8 @@ A record is a short compact JSON text under a name that begins with its kind:
     session/12/5     the reply to write 5 of session 12
     lease/14         its ttl in milliseconds, or [TTL, ID OF ITS USER]
     leased/KEY       the lease that KEY is attached to
+    overdue/14       when lease 14 ends, by the lease clock
+    lease_clock      the milliseconds that leaders have counted
     user/NAME        [ID, HASH OF THE TOKEN, {PREFIX: RIGHT, …}]
 
 There is one record for each fact, so a write costs the same however many replies a session keeps, or keys a lease has.

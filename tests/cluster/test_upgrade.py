@@ -1,6 +1,6 @@
 """Upgrades, with the real code of earlier releases: node by node from 5.0.0 and back, and all together from 4.0.0.
 
-No release has a second feature level yet. So the last test gives today's code other levels.
+The last test gives today's code other feature levels, to try a version that has left the oldest one behind.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 
 from ddb import __version__
+from ddb.operations.upgrades import LEVELS
 from ddb.verify.hostile_values import marked
 from tests.support import releases
 from tests.support.harness import Cluster, NodeServer, Server, wait
 from tests.support.load import Load, Register
 from tests.support.processes import ddb
 
-OLD, NEXT, LATER = ("1", "1"), ("1", "2"), ("2", "2")
+OLD, NEXT, LATER = ("1", "2"), ("1", "3"), ("3", "3")
 TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
@@ -55,6 +56,7 @@ def test_5_0_0_is_upgraded_node_by_node_under_writes_and_can_go_back(cluster: Ca
     n1, n2, n3 = three.nodes
     releases.install("5.0.0", *three.servers)
     three.start()
+    assert three.leader().ask(10, op="lease_grant", ttl=3600)["ok"]  # at level 2, it would be overdue soon
 
     with Load(three, writers=2) as load, Register(three):
 
@@ -84,8 +86,10 @@ def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
 ) -> None:
     one = cluster(1, start=False, secure=True, retain=0)
-    releases.install(sender, *one.servers)
+    releases.install("5.0.0", *one.servers)  # a cluster that today's version founds has today's level
     one.start()
+    if sender is None:
+        replace(None, *one.nodes)
     leader = one.leader()
     for number in range(20):
         assert leader.ask(op="put", key=f"k{number}", value=marked("v", number))["ok"]
@@ -96,6 +100,42 @@ def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     agreed(one)
     assert newcomer.status()["snapshot"]["rev"] >= rev
     assert newcomer.ask(op="scan")["items"] == leader.ask(op="scan")["items"]
+
+
+def test_a_new_cluster_has_the_newest_level(alone: Cluster) -> None:
+    assert alone.leader().status(10)["level"] == LEVELS[-1]
+
+
+@pytest.mark.slow
+def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_refused(
+    cluster: Callable[..., Cluster],
+) -> None:
+    one = cluster(1, start=False)
+    (node,) = one.nodes
+    releases.install("5.0.0", node)
+    one.start()
+    lease = node.ask(10, op="lease_grant", ttl=3600)["lease"]
+
+    def remaining_s() -> float:
+        told = wait(lambda: node.ask(10, op="lease_list", lease=lease).get("leases"), 30, "the lease is listed")
+        return float(told[0].get("remaining", 3600))
+
+    replace(None, node)
+    wait(lambda: remaining_s() < 3599, 30, "a second has passed")
+    assert node.status(10)["level"] == 1
+    rev = node.ask(10, op="upgrade")["rev"]
+    wait(lambda: node.status(10)["log"]["applied"] > rev, 30, "the log has the lease's time")
+    assert node.ask(10, op="snapshot")["ok"]
+    node.kill()
+    node.start()
+    one.leader(30)
+    assert remaining_s() < 3599.001
+    assert node.ask(10, op="lease_keepalive", lease=lease)["ok"]
+
+    assert node.term() == 0
+    releases.install("5.0.0", node)
+    node.spawn()
+    assert node.wait_ended(30) == 1 and "too old for its cluster, which has feature level 2" in node.log
 
 
 def test_the_command_line_of_5_0_0_works_with_todays_server(alone: Cluster, tmp_path: Path) -> None:
@@ -197,18 +237,18 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
         n4 = cluster.new_node()
         become(n4, LATER)
         n4.wait_listening()
-        sentence = "The version of node 'n4' is too new for its cluster, which has feature level 1. "
+        sentence = "The version of node 'n4' is too new for its cluster, which has feature level 2. "
         wait(lambda: sentence in ddb(n4.address, "status").stderr, what=sentence)
 
         for _ in range(2):  # the second time, there is nothing left to do
             assert at(n1, "upgrade") == "the cluster uses all that its version brings\n"
-        assert {node.status()["level"] for node in nodes} == {2}
+        assert {node.status()["level"] for node in nodes} == {3}
         wait(lambda: len(n1.status()["members"]) == 4, what="n4 joins by itself")
         agree("upgraded")
 
         become(n3, OLD)
         assert n3.wait_ended() == 1
-        sentence = "The version of node 'n3' is too old for its cluster, which has feature level 2. "
+        sentence = "The version of node 'n3' is too old for its cluster, which has feature level 3. "
         assert sentence in n3.log
         n3.wipe()
         n3.start()

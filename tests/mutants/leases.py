@@ -173,6 +173,22 @@ LEASES: list[Mutant] = [
         claim="state/test_lease_expiry.py::test_after_a_pause_the_leader_reads_waiting_keepalives_first",
     ),
     mutant(
+        "each leader starts an overdue lease anew",
+        "a lease lives as long as the leader keeps changing",
+        EXPIRY + "_note_granted",
+        "if lease in leases.overdue:",
+        "if False:",
+        claim="state/test_overdue_leases.py::test_a_lease_of_15_s_ends_while_the_leader_changes_every_8_s",
+    ),
+    mutant(
+        "the keepalive of an overdue lease is not logged",
+        "the next leader goes on with the time from before the keepalive",
+        EXPIRY + "answer_keepalive",
+        "if lease in machine.leases.overdue or lease in self._noting:",
+        "if False:",
+        claim="state/test_overdue_leases.py::test_a_late_keepalive_is_in_the_log_when_it_is_answered",
+    ),
+    mutant(
         "a lease's keys stay",
         "a lease ends, but its keys stay",
         MACHINE + "_end_leases",

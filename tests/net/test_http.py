@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from ddb import wire
 from ddb.errors import (
+    BY_CODE,
     BadRequest,
     DdbError,
     Forbidden,
@@ -23,12 +24,13 @@ from ddb.errors import (
     NotLeader,
     Overloaded,
     ReadOnly,
+    Timeout,
     TooLarge,
     WrongCluster,
 )
 from ddb.net import http as ddb_http
 from ddb.net.http import CONTINUE, HttpError, HttpParser, Request, Response
-from ddb.net.http_api import NativeRequest, Routes, node_routes, refusal, registry_routes, translate
+from ddb.net.http_api import STATUS, NativeRequest, Routes, node_routes, refusal, registry_routes, translate
 from ddb.net.replies import Responder
 from ddb.net.server import Limits
 from tests.support.proving import examples
@@ -337,6 +339,8 @@ def test_each_path_asks_for_its_operation(method: str, target: str, expected: di
         (b" [1] ", "Application/JSON; charset=utf-8", [1]),
         (b"null", "application/vnd.thing+json", None),
         (b"", None, ""),
+        (b"ascii", "text/plain; charset=ISO-8859-1", "ascii"),
+        (b"\xc3\xa9", 'text/plain; charset="UTF-8"', "é"),
     ],
 )
 def test_a_body_is_json_if_the_client_says_so_and_otherwise_text(body: bytes, content_type: str, value: Any) -> None:
@@ -350,6 +354,9 @@ def test_a_body_is_json_if_the_client_says_so_and_otherwise_text(body: bytes, co
         ({"if_match": '"12"'}, [{"rev": 12}]),
         ({"if_match": "*"}, [{"exists": True}]),
         ({"if_none_match": "*"}, [{"exists": False}]),
+        ({"if_none_match": 'W/"12", "x,y",, "13"'}, [{"rev": 12, "op": "!="}, {"rev": 13, "op": "!="}]),
+        ({"if_match": '"12"', "if_unmodified_since": "Sat, 29 Oct 1994 19:43:31 GMT"}, [{"rev": 12}]),
+        ({"if_modified_since": "0", "content_encoding": "Identity"}, None),
         ({}, None),
     ],
 )
@@ -381,8 +388,23 @@ def test_a_foreign_etag_matches_nothing(tag: str) -> None:
         ("PUT", "/kv/a", b"\xff", {}, 400),
         ("PUT", "/kv/a", b"{", {"content_type": "application/json"}, 400),
         ("PUT", "/kv/a", b"NaN", {"content_type": "application/json"}, 400),
-        ("PUT", "/kv/a", b"v", {"if_match": '"1", "2"'}, 412),
-        ("PUT", "/kv/a", b"v", {"if_none_match": 'W/"1"'}, 400),
+        ("PUT", "/kv/a", b"v", {"if_match": 'W/"1", "x"'}, 412),
+        ("PUT", "/kv/a", b"v", {"if_none_match": '"x"'}, 400),
+        ("PUT", "/kv/a", b"v", {"if_none_match": '"1", 2'}, 400),
+        ("PUT", "/kv/a", b"v", {"content_range": "bytes 3-3/4"}, 400),
+        ("PUT", "/kv/a", b"v", {"range": "bytes=3-"}, 400),
+        ("PUT", "/kv/a", b"v", {"content_encoding": "br"}, 415),
+        ("POST", "/rpc", b"{}", {"content_encoding": "gzip"}, 415),
+        ("PUT", "/kv/a", "hi".encode("utf-16-le"), {"content_type": "text/plain; charset=UTF-16LE"}, 415),
+        ("PUT", "/kv/a", "Ã©".encode("latin-1"), {"content_type": 'text/plain;charset="ISO-8859-1"'}, 415),
+        ("PUT", "/kv/a", b'{"b":null}', {"content_type": "application/merge-patch+json"}, 415),
+        ("PUT", "/kv/a", b"--x", {"content_type": "multipart/form-data; boundary=x"}, 415),
+        ("PUT", "/kv/a", b"v", {"if_unmodified_since": "Sat, 29 Oct 1994 19:43:31 GMT"}, 400),
+        ("DELETE", "/kv/a", b"", {"if_not_match": "*"}, 400),
+        ("DELETE", "/kv/a", b"", {"if": '(["7"])'}, 400),
+        ("DELETE", "/kv/a", b'{"if" : {"rev": 7}}', {}, 400),
+        ("DELETE", "/kv/a", b"x=1&prevValue=v", {}, 400),
+        ("POST", "/rpc", b'{"op":"delete","key":"a"}', {"if_match": '"7"'}, 400),
         ("PUT", "/kv", b"v", {}, 405),
         ("POST", "/rpc", b"[]", {}, 400),
         ("POST", "/rpc", b"", {}, 400),
@@ -506,6 +528,26 @@ def test_a_failure_becomes_its_status(error: DdbError, status: int, header: tupl
         response = ask(method, "/kv/a?forward=false", b"v").show(wire.failure(error))
         assert response.status == status and response.body == wire.failure(error)
         assert response.headers == ((header,) if header else ())
+
+
+def test_a_write_that_may_have_been_done_does_not_invite_a_repetition() -> None:
+    unknown = wire.failure(Timeout("Perhaps."))
+    for method, target in (("PUT", "/kv/a"), ("DELETE", "/kv/a"), ("DELETE", "/kv?prefix=a"), ("POST", "/rpc")):
+        response = ask(method, target, b"{}").show(unknown)
+        assert (response.status, response.headers, response.body) == (504, (), unknown)
+    read = ask("GET", "/members").show(unknown)
+    assert (read.status, read.headers) == (503, (("Retry-After", "1"),))
+
+
+def test_only_errors_after_which_nothing_was_done_are_503() -> None:
+    assert all(BY_CODE[code].definite for code, status in STATUS.items() if status == 503)
+
+
+@pytest.mark.parametrize(
+    ("target", "path"), [("http://here", "/"), ("http://here?a=1", "/"), ("HTTP://here/kv", "/kv")]
+)
+def test_a_whole_url_needs_no_path(target: str, path: str) -> None:
+    assert one(b"GET %b HTTP/1.1\r\nHost: other\r\n\r\n" % target.encode()).path == path
 
 
 def test_a_browsers_watch_that_can_t_begin_now_is_told_so_in_a_way_that_lets_it_try_again() -> None:

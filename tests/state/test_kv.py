@@ -588,8 +588,8 @@ def test_a_misspelt_field_within_a_request_is_refused(db: Database) -> None:
     put = {"op": "put", "key": "k", "value": 1}
     assert 'no field "kye"' in error_of({**put, "if": {"kye": "a", "exists": False}})
     for name in ("ops", "then", "else"):
-        request = {"op": "batch" if name == "ops" else "txn", name: [put, {**put, "if_": {"exists": False}}]}
-        assert error_of(request) == f'`{name}`[1]: There is no field "if_" here.'
+        request = {"op": "batch" if name == "ops" else "txn", name: [put, {**put, "laese": 7}]}
+        assert error_of(request) == f'`{name}`[1]: There is no field "laese" here.'
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from ddb.errors import BadRequest, DdbError, NoLeader
-from ddb.messages import Room
+from ddb.messages import HardState, Room
+from ddb.operations.upgrades import LEVELS
 from ddb.state import lease_expiry, sessions
 from ddb.state.lease_expiry import LeaseExpiry
 from tests.support.replica_cluster import Asked, ReplicaCluster
@@ -17,15 +20,21 @@ COMMIT_S = 0.02  # how long it may take until that is applied here
 class LeaseCluster(ReplicaCluster):
     """Replicas with lease expiry."""
 
-    def __init__(self, names: str = "abc", session_unused_s: float = 3600.0) -> None:
-        super().__init__(names)
+    def __init__(self, names: str = "abc", session_unused_s: float = 3600.0, level: int = LEVELS[-1]) -> None:
         self.wall_ahead_ms = 0
-        self.expiries = {
-            name: LeaseExpiry(
-                replica, lambda: self.now, lambda: int(self.now * 1000) + self.wall_ahead_ms, session_unused_s
-            )
-            for name, replica in self.replicas.items()
-        }
+        self.expiries: dict[str, LeaseExpiry] = {}
+        self._session_unused_s, self._level = session_unused_s, level
+        super().__init__(names)
+
+    def start(self, name: str, hard_state: HardState | None = None) -> None:
+        self.config = replace(self.config, level=self._level)
+        super().start(name, hard_state)
+        self.expiries[name] = LeaseExpiry(
+            self.replicas[name],
+            lambda: self.now,
+            lambda: int(self.now * 1000) + self.wall_ahead_ms,
+            self._session_unused_s,
+        )
 
     def turn(self) -> None:
         super().turn()
@@ -228,6 +237,7 @@ def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
 
 def test_many_leases_that_are_due_end_in_few_entries() -> None:
     cluster = LeaseCluster("a")
+    cluster.leads()
     waiting = [cluster.write("a", "lease_grant", ttl=0.5) for _ in range(2500)]
     cluster.until(lambda: all(asked.done for asked in waiting))
     before = cluster.replicas["a"].machine.applied

@@ -1,0 +1,61 @@
+"""Fields of a write that plainly mean a condition or a branch, but not in ddb's words.
+
+The server ignores unknown fields (docs/protocol.md). If it ignored these, a write that was meant to be conditional
+would be done in any case. They are misspellings, and the words of etcd, Consul, Redis, ZooKeeper, DynamoDB and HTTP.
+
+Only requests are checked, never entries of the log. So this list may grow without a new feature level.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any, Final
+
+from ddb.errors import BadRequest
+
+NAME_MAX: Final = 60  # characters; a longer name is none of these
+
+_WORDS: Final = re.compile(
+    r"""(?P<if>
+        iff?|ifs|fi|if(not?|none|un)?(match|exist|absent|present|missing|modified|rev|ver|val|eq|ne$|index).*
+        |(pre)?cond(ition.*|s)?|compare.*|comparisons?|cmp|cas|casindex|checks?|guards?|when|where|unless|onlyif.*
+        |expect(ed)?(rev.*|ver.*|val.*|index)?|(prev|previous|old)(value|val|index|exists?|rev|revision|version)
+        |(mod|create|resource)?(rev|revision|version)|modifyindex|etag|match
+        |(not|must|mustnot)?exists?|absent|createonly|nx|xx|acquire|release
+    )|(?P<then>then|thn|thne|tehn|(on)?success)
+    |(?P<else>else|els|esle|elif|elseif|orelse|otherwise|(on)?fail(ure)?)""",
+    re.VERBOSE,
+)
+_BEGINS_WITH_IF: Final = re.compile(r"[Ii]f[-_A-Z]|IF[-_]")
+_NO_LETTER: Final = re.compile(r"[\W_]+")
+_LISTS: Final = {"txn": ("then", "else"), "batch": ("ops",)}  # the fields in which each op has its operations
+_ADVICE: Final = {
+    "if": 'ddb\'s word for a condition is `if`, on the whole request, as in "if":{"key":"a","rev":12}',
+    "then": "ddb's word for the operations that run if the conditions hold is `then`, in a txn",
+    "else": "ddb's word for the operations that run if a condition fails is `else`, in a txn",
+}
+
+
+def ddb_word(name: str) -> str | None:
+    """Which of `if`, `then` and `else` the field `name` means, if any. Letter case and punctuation don't count."""
+    if len(name) > NAME_MAX:
+        return None
+    if _BEGINS_WITH_IF.match(name):
+        return "if"
+    matched = _WORDS.fullmatch(_NO_LETTER.sub("", name).lower())
+    return matched.lastgroup if matched else None
+
+
+def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
+    """Raise BadRequest if one of the fields `names` of `write` means a condition or a branch, and would be ignored."""
+    op = write["op"]
+    own = _LISTS.get(op, ())
+    if "created" in write:  # a whole item of a scan is put back: these describe it
+        own += ("rev", "version")
+    for name in sorted(names):
+        if name in own or write[name] is None:
+            continue
+        word = "then" if (op, name) == ("txn", "ops") else ddb_word(name)
+        if word is not None:
+            raise BadRequest(f"`{name}` has no effect in this {op}, so nothing was done; {_ADVICE[word]}.")
