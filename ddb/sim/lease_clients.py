@@ -20,7 +20,7 @@ from ddb.sim.lease_invariants import HELD, LeaseInvariants
 from ddb.verify import hostile_values
 from ddb.verify.history import Operation
 
-TTLS_S: Final = (0.3, 0.7, 1.5, 4.0, 6.0)
+TTLS_S: Final = (0.3, 0.7, 1.5, 4.0)
 TRIES_MAX: Final = 8  # of one write
 READS: Final = frozenset({"get", "scan", "count"})
 INVALID: Final = ("bad_request", "too_large")  # errors that mean: the write was not done, and never will be

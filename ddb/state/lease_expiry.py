@@ -8,7 +8,7 @@ A new leader can't know of the last keepalive, so it gives a lease its full ttl 
 live as long as the leader keeps changing. So a leader logs the end of each *overdue* lease, and from then on how its
 clock advances (`lease_time`, from feature level 2 on). The next leader goes on counting from there. A lease is overdue
 after two fifths of its ttl without a keepalive. If the last leader did not stay long enough to notice that, this one
-may not either, so it calls all leases overdue as it begins.
+may not either, so it calls the lease overdue at once.
 
 Invariants:
 - Only an entry of the log ends a lease. A leader that was paused or cut off may propose one, but no majority accepts
@@ -245,7 +245,8 @@ class LeaseExpiry:
         self._give_up_renewals(math.inf)
         self._note_leader(now)
         stayed_s = self._last_led_s - NOTICE_S
-        self._doubted = {lease for lease, ttl_ms in leases.ttl_ms.items() if _patience_s(ttl_ms) > stayed_s}
+        doubted = (lease for lease, ttl_ms in leases.ttl_ms.items() if _patience_s(ttl_ms) > stayed_s)
+        self._doubted = {lease for lease in doubted if self._replica.raft.log.term_at(lease) != term}  # not its own
 
     def _note_granted(self, now: float) -> None:
         """Begin to count the leases that were granted since the last call, or all of them in a new term."""

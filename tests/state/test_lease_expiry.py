@@ -237,7 +237,6 @@ def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
 
 def test_many_leases_that_are_due_end_in_few_entries() -> None:
     cluster = LeaseCluster("a")
-    cluster.leads()
     waiting = [cluster.write("a", "lease_grant", ttl=0.5) for _ in range(2500)]
     cluster.until(lambda: all(asked.done for asked in waiting))
     before = cluster.replicas["a"].machine.applied
