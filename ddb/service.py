@@ -28,8 +28,8 @@ from ddb.errors import (
 )
 from ddb.messages import Call, CallReply, Command
 from ddb.net.calls import Calls
-from ddb.net.http_api import node_routes
-from ddb.net.replies import Responder, Tally
+from ddb.net.http_api import ANY_REV, node_routes
+from ddb.net.replies import Responder, Tally, attempt
 from ddb.net.request_order import Begin, Kind, RequestOrder
 from ddb.operations import metrics, node_status
 from ddb.operations.administration import NOT_SECURED, Administration
@@ -171,10 +171,25 @@ class NodeService:
         entry, command = prepare(request, user)
         if "forward" in request:
             self._check_forward(request)
-        if user:
+        if ANY_REV in request and type(request[ANY_REV]) is tuple:
+            self._write_at_any_rev(request, responder, user)
+        elif user:
             self._add_if_allowed(entry, command, responder, responder, user)
         else:
             self._node.replica.writes.add(entry, command, responder)
+
+    def _write_at_any_rev(self, request: Request, responder: Responder, user: int) -> None:
+        """Write if the key has one of several revisions. The log has no "or", so read which one it has, and make that
+        the condition. If the key changes meanwhile, it gets a revision that the client can't have known."""
+        revisions = request.pop(ANY_REV)
+
+        def write(body: bytes) -> None:
+            if (rev := wire.decode_trusted(body)["rev"]) in revisions:
+                request["if"][0]["rev"] = rev
+            attempt(partial(self._write, request, responder, user), responder)
+
+        responder.connection.await_reply(responder)  # later writes must not overtake this one
+        self._node.replica.reads.linearizable(["get", request["key"]], Then(responder, write))
 
     def _delete_range(self, request: Request, responder: Responder, user: int = 0) -> None:
         entry, command = prepare(request, user)

@@ -122,7 +122,7 @@ def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -
 
     def peer(id: str, to: NodeServer = leader) -> dict[str, Any]:
         said = {"op": "peer", "id": id, "name": "x", "address": other.address, "cluster": leader.status()["cluster"]}
-        return {**said, "to": ids[to], "version": 1, "levels": [1, 1]}
+        return {**said, "to": ids[to], "version": 1, "levels": [1, 2]}
 
     stranger = Authority.new()
     key = Key.new()
@@ -221,7 +221,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     id, to = removed.status()["id"], leader.status()["id"]
     certificate = certificate_of(removed)
     said = {"op": "peer", "name": "x", "address": "127.0.0.1:1", "cluster": leader.status()["cluster"], "version": 1}
-    said["levels"] = [1, 1]
+    said["levels"] = [1, 2]
 
     def connect(to: NodeServer = leader) -> ssl.SSLSocket:
         return certificate.wrap_socket(socket.create_connection(parse_address(to.address), timeout=5))

@@ -577,7 +577,7 @@ def introduction(node: NodeServer) -> dict[str, Any]:
     return {
         "op": "peer",
         "version": 1,
-        "levels": [1, 1],
+        "levels": [1, 2],
         "to": status["id"],
         "cluster": status["cluster"],
         "id": "stranger",
