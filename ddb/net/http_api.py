@@ -182,10 +182,10 @@ def _refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> No
 def _refuse_ignored(request: Request) -> None:
     """Raise BadRequest if the write `request` has a condition that ddb would ignore, or is about a part of a value."""
     headers = request.headers
-    if "content-range" in headers or "range" in headers:  # RFC 9110 §14.5
-        raise BadRequest("ddb writes only whole values; send the request without Content-Range and Range.")
+    if "content-range" in headers:  # RFC 9110 §14.5
+        raise BadRequest("ddb writes only whole values; send the request without Content-Range.")
     is_rpc = request.path == "/rpc"
-    harmless = {"if-modified-since"}  # only about reads (RFC 9110 §13.1.3)
+    harmless = {"if-modified-since", "if-range"}  # only about reads (RFC 9110 §13.1.3, §13.1.5)
     if not is_rpc:
         harmless |= {"if-match", "if-none-match"}
     if "if-match" in headers:
@@ -338,7 +338,8 @@ def _value(request: Request) -> Any:
             "application/json."
         ) from None
     charset = found[1] if (found := _CHARSET.search(content_type)) else "utf-8"
-    if charset not in ("utf-8", "utf8") and (charset.startswith(("utf", "ucs")) or not text.isascii()):
+    # Some libraries call any text ISO-8859-1. But UTF-16 and UTF-32 would be read with a zero beside each letter.
+    if charset not in ("utf-8", "utf8") and charset.startswith(("utf", "ucs")):
         raise HttpError(415, f"ddb reads text as UTF-8, not as {charset[:60]}; send it with charset=utf-8.")
     return text
 
