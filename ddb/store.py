@@ -33,7 +33,7 @@ from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause
 from ddb.storage.memtable import UNKNOWN, Memtable, RowCache, Rows
-from ddb.storage.sqlite_rows import with_values
+from ddb.storage.sqlite_rows import execute_in
 from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
 
 POINT: Final = "SELECT CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key = ?"
@@ -149,7 +149,7 @@ class Store:
         for first in range(0, len(on_disk), PREFETCHED_AT_ONCE):
             some = on_disk[first : first + PREFETCHED_AT_ONCE]
             with errors(self.path):
-                found = self._connection.execute(*with_values(MANY, some)).fetchall()
+                found = execute_in(self._connection, MANY, some)
             rows = {key: self._sound(key, tuple(fields)) for key, *fields in found}
             for key in some:
                 self._cache.add(key, rows.get(key))  # None: it is not there

@@ -58,6 +58,7 @@ def backup(client: Client, args: argparse.Namespace) -> int:
 
 def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: Disk | None = None) -> dict[str, Any]:
     """Fetch a backup, verify it and call it `target`. Returns what it holds. Raises DdbError and OSError."""
+    sqlite_snapshot.expect_version()
     disk = disk or Disk()
     part = target.with_name(f"{target.name}.part")
     try:

@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from typing import Any, Final, Protocol, cast
+
+from ddb.errors import StartupError
 
 SYNCHRONOUS_FULL: Final = 2
 NOT_WRITING: Final = frozenset({"SELECT", "PRAGMA", "BEGIN", "ROLLBACK", "EXPLAIN", "VALUES"})
@@ -35,6 +38,15 @@ class Disk(Protocol):
 
     def closed(self, handle: int) -> None:
         """The connection `handle` is closed."""
+
+
+def expect_serialize() -> None:
+    """Raise StartupError if this SQLite can't turn a database into bytes."""
+    if not hasattr(sqlite3.Connection, "serialize"):
+        raise StartupError(
+            f"The simulator needs `serialize`, which the SQLite {sqlite3.sqlite_version} of this Python lacks; use a "
+            "Python with SQLite 3.36 or later."
+        )
 
 
 class SimConnection:
@@ -76,6 +88,9 @@ class SimConnection:
     def create_function(self, name: str, arguments: int, function: Callable[..., Any], /) -> None:
         self._sqlite.create_function(name, arguments, function)
 
+    def getlimit(self, category: int, /) -> int:
+        return self._sqlite.getlimit(category)
+
     def backup(self, target: SimConnection, **options: Any) -> None:
         self._refresh()
         target._refresh()
@@ -97,7 +112,7 @@ class SimConnection:
         file = self._file
         if self._version != file.version and not self._sqlite.in_transaction:
             content = bytes(file.now)
-            self._sqlite.deserialize(content or _EMPTY)
+            self._sqlite.deserialize(content or _empty_database())
             self._loaded, self._version = content, file.version
 
     def _write_back(self, sql: str) -> None:
@@ -105,7 +120,7 @@ class SimConnection:
         if self._sqlite.in_transaction or sql.split(None, 1)[0].upper() in NOT_WRITING:
             return
         content = _unsigned(self._sqlite.serialize())
-        if content == (self._loaded or _EMPTY):
+        if content == (self._loaded or _empty_database()):
             return
         file = self._file
         version, self._version = self._version, -1  # if the commit fails, the file is loaded again
@@ -144,6 +159,7 @@ def _unsigned(content: bytes) -> bytes:
     return content[:96] + bytes(4) + content[100:]
 
 
+@cache
 def _empty_database() -> bytes:
     """A database of one page without tables. SQLite can't load empty bytes."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
@@ -155,6 +171,3 @@ def _empty_database() -> bytes:
         return _unsigned(connection.serialize())
     finally:
         connection.close()
-
-
-_EMPTY: Final = _empty_database()

@@ -28,6 +28,8 @@ DATABASE_PATIENCE_S: Final = 0.5  # for another program that holds a lock on the
 FLUSH_EVERY_S: Final = 0.03
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get the interpreter
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+UNREADABLE: Final = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
+"""A read that fails with one of these has met a bad sector, or a wrong checksum of the file system."""
 
 
 def _full_fsync(handle: int) -> None:
@@ -66,7 +68,11 @@ class Disk:
 
     def exists(self, path: Path) -> bool:
         """Whether there is a file or a directory at `path`."""
-        return path.exists()
+        try:
+            os.stat(path)  # since Python 3.14, Path.exists says no if it may not look
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def free_bytes(self, directory: Path) -> int:
         """How many bytes new files in `directory` may take."""
@@ -169,8 +175,9 @@ class Disk:
         all locks that the process has on it, and another program that looks into the database would remove the
         write-ahead log that this one writes to.
         """
+        name = quote(os.fsencode(os.path.abspath(path)))  # it need not be UTF-8
         return sqlite3.connect(
-            f"file://{quote(os.path.abspath(path))}?mode=rw",  # the empty host: `file://tmp/x` would name a host
+            f"file://{name}?mode=rw",  # the empty host: `file://tmp/x` would name a host
             uri=True,
             isolation_level=None,
             check_same_thread=False,
@@ -190,8 +197,11 @@ class Disk:
         def flush() -> None:
             try:
                 while not ended.wait(FLUSH_EVERY_S):
-                    with contextlib.suppress(FileNotFoundError):
+                    try:
                         wal = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)  # SQLite's locks are on another file
+                    except OSError:
+                        pass  # it is not there, or no descriptor is left; SQLite syncs it in any case
+                    else:
                         try:
                             _fdatasync(wal)
                         finally:

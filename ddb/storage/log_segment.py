@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 
 from ddb.errors import CorruptLog, ReadOnly
 from ddb.messages import Batch
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, replace_durably, write_all
+from ddb.storage.disk import NO_ROOM, UNREADABLE, Disk, fsync_directory, replace_durably, write_all
 from ddb.storage.log_record import FILL, Header, decode, encode, encode_group, line_at, lines, search
 
 if TYPE_CHECKING:
@@ -180,6 +180,8 @@ def _read(disk: Disk, path: Path, number: int, log: Log, batches: dict[int, Batc
     try:
         buffer = disk.pread(handle, disk.size(handle), 0)
     except OSError as error:
+        if error.errno not in UNREADABLE:
+            raise
         raise corrupt(path, 0, f"it can't be read ({error.strerror})") from error
     segment.reserved = len(buffer)
     for line in lines(buffer):

@@ -76,32 +76,40 @@ class RowWriter:
         insert(self._connection, "kv", "(?, CAST(? AS TEXT), ?, ?, ?, ?, ?)", written)
         insert(self._connection, "parts", "(?, ?)", parts)
         if removed:
-            self._connection.execute(*with_values("DELETE FROM kv WHERE key IN", removed))
+            execute_in(self._connection, "DELETE FROM kv WHERE key IN", removed)
         if unused:
-            self._connection.execute(*with_values("DELETE FROM parts WHERE id IN", sorted(unused)))
+            execute_in(self._connection, "DELETE FROM parts WHERE id IN", sorted(unused))
 
     def _places(self, keys: Sequence[str]) -> dict[str, int]:
         """Where in `parts` the file has the values of those `keys` whose values are there."""
         if not self._has_parts:
             return {}
-        found = self._connection.execute(
-            *with_values("SELECT key, parts FROM kv WHERE parts IS NOT NULL AND key IN", keys)
-        )
-        return dict(found.fetchall())
+        return dict(execute_in(self._connection, "SELECT key, parts FROM kv WHERE parts IS NOT NULL AND key IN", keys))
 
 
 def insert(connection: sqlite3.Connection, table: str, row: str, fields: list[Any]) -> None:
     """Insert or replace rows with a few statements. `row` has a `?` for each of a row's `fields`."""
     first, width = 0, row.count("?")
-    for count in STATEMENT_ROWS:
+    rows_max = max(1, _variables_max(connection) // width)
+    for count in (min(count, rows_max) for count in STATEMENT_ROWS):
         while len(fields) - first >= count * width:
             last = first + count * width
             connection.execute(f"INSERT OR REPLACE INTO {table} VALUES {', '.join([row] * count)}", fields[first:last])
             first = last
 
 
-def with_values(sql: str, values: Sequence[Any]) -> tuple[str, list[Any]]:
-    """`sql` with a list of `values` behind its IN, and its variables. Their number is rounded up to a power of two, so
-    that sqlite3 finds a compiled statement: to compile one costs as much as to look up five keys."""
-    count = 1 << (len(values) - 1).bit_length()
-    return f"{sql} ({','.join('?' * count)})", [*values, *[values[-1]] * (count - len(values))]
+def execute_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) -> list[Any]:
+    """Execute `sql`, which ends in IN, for all `values`, with as few statements as possible. Returns the rows."""
+    most = _variables_max(connection)
+    found: list[Any] = []
+    for first in range(0, len(values), most):
+        some = values[first : first + most]
+        # With a power of two, sqlite3 finds a compiled statement. To compile one costs as much as to look up five keys.
+        count = min(1 << (len(some) - 1).bit_length(), most)
+        found += connection.execute(f"{sql} ({','.join('?' * count)})", [*some, *[some[-1]] * (count - len(some))])
+    return found
+
+
+def _variables_max(connection: sqlite3.Connection) -> int:
+    """How many `?` a statement may have. That is 999 before SQLite 3.32, and each build may choose its own number."""
+    return connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)

@@ -12,11 +12,13 @@ Invariants:
 - The rows and the index that they belong to are committed in one transaction.
 - A file under its final name is always whole: it is written under another name, synced and renamed.
 - Nothing that was read is used before its checksum has been compared.
+- Only damage is called damage, because a member gives up a damaged file. A limit or a lack of something is none.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -37,6 +39,8 @@ from ddb.storage.sqlite_rows import DATA, KV, PARTS, insert
 from ddb.wire import decode_trusted, encode
 
 FORMAT: Final = 5
+SQLITE_OLDEST: Final = (3, 25)  # the first with window functions, which sqlite_history.py uses
+PATH_BYTES_MAX: Final = 500  # SQLite takes 512, with the suffix of a side file
 META: Final = "CREATE TABLE meta (name TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID"
 LEDGER: Final = "CREATE TABLE ledger (name TEXT PRIMARY KEY, value TEXT, crc INT) WITHOUT ROWID"
 TABLES: Final = (KV, PARTS, DATA, META, LEDGER, HISTORY)
@@ -73,8 +77,18 @@ class Copy:
 # ------------------------------------------------------------- connections
 
 
+def expect_version() -> None:
+    """Raise StartupError if SQLite is too old for ddb's statements."""
+    if sqlite3.sqlite_version_info < SQLITE_OLDEST:
+        raise StartupError(
+            f"ddb needs SQLite {SQLITE_OLDEST[0]}.{SQLITE_OLDEST[1]} or later, and this Python has "
+            f"{sqlite3.sqlite_version}. Update SQLite, or use another Python."
+        )
+
+
 def connect(disk: Disk, path: Path) -> sqlite3.Connection:
-    """A connection to the existing database at `path`; see Disk.database. Raises sqlite3.Error."""
+    """A connection to the existing database at `path`; see Disk.database. Raises sqlite3.Error and StartupError."""
+    expect_version()
     connection = disk.database(path)
     try:
         connection.execute(f"PRAGMA synchronous={SYNCHRONOUS}")
@@ -95,6 +109,10 @@ NOT_WRITTEN: Final = frozenset({
 })  # fmt: skip
 """Nothing was changed, so it may be tried again, unless the disk is broken: see `expect_full`."""
 NOT_READ: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, 8458)  # SQLITE_IOERR_CORRUPTFS
+SIGNS_OF_DAMAGE: Final = (
+    "no such table", "no such column", "unsupported file format", "integer overflow", "user-defined function raised",
+)  # fmt: skip
+"""SQLite has one code for all that it can't do, for example beyond a limit. With these texts, the file is the cause."""
 
 
 def translated(error: sqlite3.Error | ValueError, path: Path) -> Exception:
@@ -106,18 +124,28 @@ def translated(error: sqlite3.Error | ValueError, path: Path) -> Exception:
     if isinstance(error, sqlite3.ProgrammingError | sqlite3.InterfaceError):
         return error
     code = getattr(error, "sqlite_errorcode", None)
-    kind = sqlite3.SQLITE_CORRUPT if code is None else code & 0xFF
+    if code is None and isinstance(error, sqlite3.DataError):
+        code = sqlite3.SQLITE_TOOBIG  # Python has looked at the limit itself
+    if code is None:  # Python could not make sense of what SQLite has read
+        return corrupt(path, str(error))
+    kind = code & 0xFF
+    is_sign = kind == sqlite3.SQLITE_ERROR and str(error).startswith(SIGNS_OF_DAMAGE)
+    if kind in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or code in NOT_READ or is_sign:
+        return corrupt(path, str(error))
     if code in NOT_WRITTEN:
         return ReadOnly(f"The disk is full, so the snapshot {path} could not be written ({error}); free some space.")
-    if kind in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+    if kind in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL):
         return ReadOnly(f"Another program writes to the snapshot {path}, so ddb can't ({error}); end it.")
     if kind in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_AUTH):
         return not_writable(path, error)
-    if kind == sqlite3.SQLITE_NOMEM:
+    if kind == sqlite3.SQLITE_NOMEM or code == sqlite3.SQLITE_IOERR_NOMEM:
         return MemoryError(str(error))
-    if kind == sqlite3.SQLITE_IOERR and code not in NOT_READ:
+    if kind == sqlite3.SQLITE_IOERR:
         return OSError(f"The disk failed under the snapshot {path}: {error} (SQLite error {code}).")
-    return corrupt(path, str(error))
+    return StartupError(
+        f"SQLite {sqlite3.sqlite_version} refuses to work on the snapshot {path} ({error}). It may have been built "
+        "with low limits; try another one."
+    )
 
 
 def is_full(error: ReadOnly) -> bool:
@@ -139,7 +167,11 @@ def expect_full(disk: Disk, path: Path) -> None:
 
 def not_writable(path: Path, reason: object) -> StartupError:
     """The error that says that the file at `path` can't be opened or made."""
-    return StartupError(f"The snapshot {path} can't be opened for writing ({reason}); check its permissions.")
+    if len(os.fsencode(os.path.realpath(path))) > PATH_BYTES_MAX:
+        advice = f"SQLite needs a path of at most {PATH_BYTES_MAX} bytes"
+    else:  # SQLite does not say which it is
+        advice = "check its permissions, and how many files the process may open (`ulimit -n`)"
+    return StartupError(f"The snapshot {path} can't be opened for writing ({reason}); {advice}.")
 
 
 def corrupt(path: Path, what: str) -> CorruptStore:
