@@ -2,7 +2,8 @@
 
 A checkpoint is due after so many entries, bytes or deleted keys. A worker thread writes it while the loop's thread goes
 on serving. What changes meanwhile stays in memory until the next one. If writes come faster than the disk takes
-checkpoints, the leader slows them down (`holds_writes`).
+checkpoints, the leader slows them down (`holds_writes`). A follower can't do that, so it stops applying (`may_apply`).
+Its log goes on, and has the entries on disk meanwhile.
 
 Invariants:
 - The log is dropped only up to a checkpoint whose fsync has returned.
@@ -14,12 +15,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb.codec import begins_cluster
 from ddb.config import CheckpointPolicy
-from ddb.errors import CorruptStore, Overloaded, ReadOnly, invariant
+from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.messages import Batch
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
@@ -110,12 +112,27 @@ class Checkpoints:
         """
         if self._has_much_to_remove and not (self.lacks_room or self.failure):
             return True
-        changed, flushing = self._store.changed, self._store.flushing
-        if flushing is None and not self.failure:
+        if not self._is_behind:
             return False
-        changed_bytes = changed.bytes + (flushing.bytes if flushing is not None and self.failure else 0)
-        excess = max(changed_bytes / self._policy.bytes, len(changed.removed) / REMOVED_HELD) - 1
+        excess = max(self._waiting_bytes / self._policy.bytes, len(self._store.changed.removed) / REMOVED_HELD) - 1
         return excess > 0 and now % HOLD_PERIOD_S < excess * HOLD_PERIOD_S
+
+    @property
+    def may_apply(self) -> bool:
+        """Whether there is memory for more changes. If not, committed entries wait until a checkpoint is written. That
+        is from the point on where a leader holds all writes."""
+        return not self._is_behind or self._waiting_bytes < 2 * self._policy.bytes
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether no other checkpoint can begin now: one is under way, or the last one has failed."""
+        return self._store.flushing is not None or bool(self.failure)
+
+    @property
+    def _waiting_bytes(self) -> int:
+        """The memory of the changes that wait for the next checkpoint."""
+        flushing = self._store.flushing
+        return self._store.changed.bytes + (flushing.bytes if flushing is not None and self.failure else 0)
 
     def tick(self, now: float) -> None:
         """Let time pass."""
@@ -165,36 +182,8 @@ class Checkpoints:
         self._bytes_since = 0
         extract = self.history.extract(applied)
         checkpoint = store.begin_checkpoint(applied, term or 0, self._raft.config_at(applied), extract)
-
-        def done(_: object, error: Exception | None) -> None:
-            if error is None and checkpoint.new is not None and self._at_work:
-                self._is_replacement_waiting = True
-                self._begun = (checkpoint, applied, lambda: done(None, None))
-                return
-            if error is None:
-                self.lacks_room, self.failure = False, ""
-                store.finish_checkpoint(checkpoint)
-                if checkpoint.new is not None:
-                    self.history.forget(self._replica.machine.applied)  # the new file has no history
-                self._compact()
-                self._shrink(True, None)
-            elif isinstance(error, ReadOnly):
-                log.error("%r: the checkpoint failed: %s", self._replica, error)
-                store.abandon_checkpoint(checkpoint)
-                self.lacks_room = store.meta.applied < applied and (self.lacks_room or sqlite_snapshot.is_full(error))
-                self.failure = "" if sqlite_snapshot.is_full(error) else error.message
-                self._bytes_since = self._policy.bytes  # so another one is due
-                # If another program has locked the file, that would not help.
-                smaller = self.lacks_room and self.history.forget(self._replica.machine.applied)
-                self.retry_at = self._now + (FREE_EVERY_S if smaller else RETRY_S)
-            elif isinstance(error, CorruptStore):
-                store.abandon_checkpoint(checkpoint)
-                self._replica.distrust(error.message)
-            else:  # a failed fsync is never retried: nobody knows what the disk holds now
-                raise error
-            self._tell_waiters(error)
-
-        self._begun = (checkpoint, applied, lambda: self.use_file(checkpoint.write, done, self._maintenance))
+        done = partial(self._written, checkpoint)
+        self._begun = (checkpoint, applied, partial(self.use_file, checkpoint.write, done, self._maintenance))
         self._write()
 
     def _write(self) -> None:
@@ -203,6 +192,37 @@ class Checkpoints:
         if self._begun is not None and self._raft.durable >= self._begun[1]:
             (_, _, write), self._begun = self._begun, None
             write()
+
+    def _written(self, checkpoint: Checkpoint, _: object, error: Exception | None) -> None:
+        """The worker has written `checkpoint`, or has failed with `error`."""
+        store, applied = self._store, checkpoint.meta.applied
+        if error is None and checkpoint.new is not None and self._at_work:
+            self._is_replacement_waiting = True
+            self._begun = (checkpoint, applied, partial(self._written, checkpoint, None, None))
+            return
+        if error is None:
+            self.lacks_room, self.failure = False, ""
+            store.finish_checkpoint(checkpoint)
+            if checkpoint.new is not None:
+                self.history.forget(self._replica.machine.applied)  # the new file has no history
+            self._compact()
+            self._shrink(True, None)
+        elif isinstance(error, CorruptStore):
+            store.abandon_checkpoint(checkpoint)
+            self._replica.distrust(error.message)
+        elif isinstance(error, ReadOnly | StartupError):  # it may pass, like a lock or a lack of descriptors
+            log.error("%r: the checkpoint failed: %s", self._replica, error)
+            store.abandon_checkpoint(checkpoint)
+            is_full = isinstance(error, ReadOnly) and sqlite_snapshot.is_full(error)
+            self.lacks_room = store.meta.applied < applied and (self.lacks_room or is_full)
+            self.failure = "" if is_full else error.message
+            self._bytes_since = self._policy.bytes  # so another one is due
+            # If another program has locked the file, that would not help.
+            smaller = self.lacks_room and self.history.forget(self._replica.machine.applied)
+            self.retry_at = self._now + (FREE_EVERY_S if smaller else RETRY_S)
+        else:  # a failed fsync is never retried: nobody knows what the disk holds now
+            raise error
+        self._tell_waiters(error)
 
     def _tell_waiters(self, error: Exception | None) -> None:
         waiters, self._waiters = self._waiters, []
@@ -250,10 +270,10 @@ class Checkpoints:
 
     def _shrink(self, goes_on: bool | None, error: Exception | None) -> None:
         """Have the file give back the pages that it doesn't use, a few at a time, until something else needs it."""
-        if isinstance(error, ReadOnly):
-            log.warning("%r: the snapshot's file could not be made smaller: %s", self._replica, error)
-        elif isinstance(error, CorruptStore):
+        if isinstance(error, CorruptStore):
             self._replica.distrust(error.message)
+        elif isinstance(error, ReadOnly | StartupError):
+            log.warning("%r: the snapshot's file could not be made smaller: %s", self._replica, error)
         elif error is not None:
             raise error
         elif goes_on and not self._store.checkpointing:

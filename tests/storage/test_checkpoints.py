@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -17,7 +18,7 @@ from ddb.config import CheckpointPolicy
 from ddb.errors import Overloaded, ReadOnly
 from ddb.messages import Configuration, Room
 from ddb.messages import Member as Voter
-from ddb.sim.disk import SimDisk
+from ddb.sim.disk import SimDisk, sqlite_error
 from ddb.state.kv import StateMachine
 from ddb.state.watchers import Watchers
 from ddb.storage import checkpoints, sqlite_snapshot
@@ -337,4 +338,31 @@ def test_no_count_begins_while_another_file_waits_for_those_under_way(disk: SimD
     counted = mock.Mock()
     member.checkpoints.count("", None, counted)
     counted.assert_called_once_with(member.store.key_count, None)
+    member.close()
+
+
+def test_nothing_is_applied_while_twice_a_checkpoint_waits_for_the_one_under_way(disk: SimDisk) -> None:
+    waiting: list[Any] = []
+    member = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(bytes=40_000))
+    member.put(300, "key{:05d}")
+    assert member.checkpoints.may_apply, "a checkpoint can begin"
+    member.checkpoints.checkpoint(None, 0.0)
+    while member.checkpoints.may_apply and member.machine.applied < 1000:
+        member.put(1, "key{:05d}")
+    assert 80_000 <= member.store.changed.bytes < 81_000
+    at_once(*waiting.pop())
+    assert member.checkpoints.may_apply
+    member.close()
+
+
+def test_a_checkpoint_that_can_not_open_the_file_is_tried_again(disk: SimDisk) -> None:
+    member = StoringMember(disk)
+    member.replica.read_only = False
+    member.put(1)
+    with mock.patch.object(SimDisk, "database", side_effect=sqlite_error(sqlite3.SQLITE_CANTOPEN, "unable to open")):
+        member.checkpoints.checkpoint(None, 0.0)
+    assert "ulimit -n" in member.checkpoints.failure
+    member.checkpoints.tick(checkpoints.RETRY_S)
+    assert member.store.meta.applied == 1 and not member.checkpoints.failure
+    member.replica.distrust.assert_not_called()
     member.close()
