@@ -39,6 +39,8 @@ log = logging.getLogger(__name__)
 FORWARD_REPLY_BYTES_MAX: Final = 64 << 20  # of the replies to one Forward; a longer frame would end the connection
 FORWARDED_BYTES_MAX: Final = 16 << 20  # with the leader at a time; the others wait here, where there is a limit
 NOT_DONE: Final = b"null"  # in the place of a reply: the member that forwarded the write may send it again
+DECODED_BYTES: Final = 32  # half of what a JSON value takes in a command; see `_size`
+SMALL_BYTES: Final = 256  # the number of such writes is limit enough
 CONFIGURATION: Final[Command] = ["configuration"]  # in the place of a command, if the cluster's configuration changes
 
 Write = tuple[bytes, Command, Waiter, int]
@@ -57,7 +59,7 @@ class Writes:
         self._replica = replica
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
-        self._queue_bytes = 0  # of the entries in it
+        self._queue_bytes = 0  # the `_size` of the writes in it
         self._count = 0  # of the writes that ever came
         self._shares: dict[int, float] | None = None  # of each user in the queue, at the last tick, if that matters
         self._proposed: deque[tuple[int, int, float, list[Write]]] = deque()  # (first index, term, when, writes)
@@ -82,7 +84,7 @@ class Writes:
             return
         self._count += 1
         self._queue.append((entry, command, waiter, self._count))
-        self._queue_bytes += len(entry)
+        self._queue_bytes += _size(entry, command)
 
     def _has_room(self, entry: bytes, command: Command) -> bool:
         """Whether the queue, which is half full, takes another write. One user may have half of it."""
@@ -92,15 +94,15 @@ class Writes:
         if command[0] != "as":
             return True
 
-        def share(entry: bytes) -> float:
-            return max(1 / bounds.writes_waiting_max, len(entry) / bounds.writes_waiting_bytes_max)
+        def share(entry: bytes, command: Command) -> float:
+            return max(1 / bounds.writes_waiting_max, _size(entry, command) / bounds.writes_waiting_bytes_max)
 
         if self._shares is None:
             self._shares = defaultdict(float)
             for waiting, other, _, _ in self._queue:
                 if other[0] == "as":
-                    self._shares[other[1]] += share(waiting)
-        self._shares[command[1]] += share(entry)
+                    self._shares[other[1]] += share(waiting, other)
+        self._shares[command[1]] += share(entry, command)
         return self._shares[command[1]] <= 0.5
 
     def leader_changed(self, now: float) -> None:
@@ -121,7 +123,7 @@ class Writes:
                 write[2].fail(NoLeader("The leader changed first, and the change was not made; try again."))
             else:
                 own.append(write)
-                self._queue_bytes += len(write[0])
+                self._queue_bytes += _size(write[0], write[1])
         if own:
             self._queue = deque(sorted([*own, *self._queue], key=itemgetter(3)))
 
@@ -165,7 +167,7 @@ class Writes:
             error = why(write)
             if error is None:
                 self._queue.append(write)
-                self._queue_bytes += len(write[0])
+                self._queue_bytes += _size(write[0], write[1])
             else:
                 write[2].fail(error)
 
@@ -180,7 +182,7 @@ class Writes:
             if taken and size > bounds.append_bytes_max:
                 break
             queue.popleft()
-            self._queue_bytes -= len(write[0])
+            self._queue_bytes -= _size(write[0], write[1])
             if write[2].deadline > now:
                 taken.append(write)
                 cost_of_all += 1 if write[1][0] == "put" and len(write[1]) == 3 else self._cost(write[1])
@@ -318,6 +320,18 @@ class Writes:
         if self._replica.raft.leader is None:
             return NoLeader("No leader is known here now, so nothing was done; try again, or ask another node.")
         return Overloaded("The write waited too long for its turn and was not done; try again later.")
+
+
+def _size(entry: bytes, command: Command) -> int:
+    """About half of the memory that a write takes: its `entry`, and as much again for its `command`. Many small
+    operations or conditions take ten times more than their text."""
+    if command[0] == "put" and len(command) == 3 and type(command[2]) is bytes:
+        return len(entry)
+    if command[0] in ("once", "as"):
+        return _size(entry, command[-1])
+    if len(entry) < SMALL_BYTES:
+        return len(entry)
+    return len(entry) + DECODED_BYTES * min(entry.count(b","), wire.VALUES_MAX)
 
 
 class _ForwardedGroup:

@@ -6,7 +6,8 @@ is replaced by one that encrypts, and the first byte inside chooses.
 
 Each request has its responder in the queue `pending`. Replies at the head of the queue leave together at the end of the
 turn. If the queue is full, or the client does not read its replies, the connection is not read, and TCP makes the
-client wait.
+client wait. A request that waits for its reply, for example because there is no leader, counts among what the server
+holds for all connections. If that is too much, the connection takes no more requests.
 
 Another member introduces itself like a client. The node then takes the connection over (`hand_over`).
 """
@@ -23,7 +24,7 @@ from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, InvariantError, Ov
 from ddb.net.connection import LARGE_BYTES, PEER_FRAME_BYTES_MAX, RECV_BYTES, Connection, prepare_for_peer
 from ddb.net.http import HttpParser
 from ddb.net.replies import HttpResponder, LineResponder, Responder, Stream, internal
-from ddb.wire import FrameBuffer, LineBuffer, decode, encode
+from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, encode
 
 if TYPE_CHECKING:
     from ddb.net.server import Server
@@ -41,6 +42,9 @@ STRANGER_BYTES_MAX: Final = 64 << 10  # that a closed server holds for a client 
 ID_BYTES_MAX: Final = 8192  # of a request's `id`, which stays in memory until the reply
 PIECE_BYTES: Final = 1 << 13  # are parsed at once: if they are full of tiny messages, that takes some milliseconds
 HTTP_PIECE_BYTES: Final = 1 << 10  # the same for HTTP
+REQUEST_BYTES: Final = 500  # about what a request takes in memory besides its message
+VALUE_BYTES: Final = 100  # the same for each JSON value in it, while it is kept decoded
+UNCOUNTED_BYTES: Final = 16 << 10  # of requests that wait, before the server is told
 MEMBER: Final = b'{"op":"peer",'  # the first word of another member, which clients can't lock out
 
 
@@ -50,7 +54,7 @@ class ClientConnection(Connection):
 
     __slots__ = (
         "_awaited", "_finishing", "_interrupted", "_make_responder", "_member", "_output_bytes_max", "_recv_flags",
-        "_unread",
+        "_unread", "_waiting_bytes",
         "accepted_at", "arrived_at", "held_bytes", "idle_sweeps", "is_encrypted", "is_local", "pending", "server",
         "state", "stream", "user",
     )  # fmt: skip
@@ -78,6 +82,7 @@ class ClientConnection(Connection):
         self._finishing = False  # no more requests are taken, and the connection ends after the last reply
         self._member: Connection | None = None  # what has taken the place of this connection
         self.held_bytes = 0  # this connection's part of server.held_bytes
+        self._waiting_bytes = 0  # of the requests in `pending`
         self._output_bytes_max = server.limits.output_bytes_max
 
     # -- input
@@ -183,6 +188,8 @@ class ClientConnection(Connection):
                     raise
                 except Exception:
                     responder.fail(internal())
+                if responder.out is None:
+                    self._hold(responder, message)
             if self._interrupted or len(pending) >= in_flight_max or self.loop.slice_is_over:
                 self._look_again(messages)
                 return
@@ -190,6 +197,20 @@ class ClientConnection(Connection):
         if self.parser.error is not None:
             self._refuse(self.parser.error)
         elif self.held_bytes or len(self.parser):
+            self._account()
+
+    def _hold(self, responder: Responder, message: Any) -> None:
+        """The request in `message` has to wait for its reply. Count the memory that it takes."""
+        size = REQUEST_BYTES
+        if type(responder) is HttpResponder:
+            size += 2 * len(message.target) + sum([VALUE_BYTES + len(k) + len(v) for k, v in message.headers.items()])
+            message = message.body
+        size += len(message)
+        if self._awaited is responder:  # it has not begun
+            size += VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)
+        responder.request_bytes = size
+        self._waiting_bytes += size
+        if self._waiting_bytes > self.held_bytes + UNCOUNTED_BYTES:
             self._account()
 
     def _look_again(self, later: Iterator[Any]) -> None:
@@ -236,13 +257,13 @@ class ClientConnection(Connection):
     def hand_over(self) -> Connection:
         """Another member has introduced itself in a frame. Returns the connection that takes the place of this one, and
         may bring longer frames."""
-        sock, self.sock = self.sock, None
-        assert sock is not None and isinstance(self.parser, FrameBuffer)
+        sock, parser, self.sock = self.sock, self.parser, None
+        assert sock is not None and isinstance(parser, FrameBuffer)
         if self._interest:
             self.loop.watch(sock, self._interest, 0, self)
         self.end("handed over")
         self._member = member = Connection(self.loop, sock, self.peer, PEER_FRAME_BYTES_MAX)
-        member.parser = self.parser
+        member.parser = parser
         member.parser.raise_limit(PEER_FRAME_BYTES_MAX)
         prepare_for_peer(sock)
         if not self.is_encrypted:
@@ -331,7 +352,10 @@ class ClientConnection(Connection):
             out = pending[0].out
             if out is None:
                 return
-            pending.popleft()
+            responder = pending.popleft()
+            self._waiting_bytes -= responder.request_bytes
+            if responder is self._awaited:
+                self._awaited = None
             self._out.append(out)
 
     # -- limits
@@ -341,14 +365,14 @@ class ClientConnection(Connection):
         if self.sock is None:
             return
         server, limits = self.server, self.server.limits
-        held = (0 if self.parser is None else len(self.parser)) + self.stuck_bytes
+        held = (0 if self.parser is None else len(self.parser)) + self._waiting_bytes + self.stuck_bytes
         server.held_bytes += held - self.held_bytes
         self.held_bytes = held
         if self._takes_too_much:
             self._refuse(Unauthorized("Say first who you are, and then send so much."))
         share = limits.held_bytes_max // limits.connections_max  # all connections together may hold so much each
         if held > share and server.held_bytes > limits.held_bytes_max and not server.make_room(self):
-            self._refuse(Overloaded("Too much unfinished input waits here; send it again later."))
+            self._refuse(Overloaded("Too much input waits here; send it again later, or to another node."))
 
     @property
     def stuck_bytes(self) -> int:
@@ -397,7 +421,9 @@ class ClientConnection(Connection):
             for responder in self.pending:
                 responder.out = responder.out or b""  # nobody needs to prepare a reply any more
             self.pending.clear()
-            self._unread = iter(())
+            # A connection, its responders and its stream refer to each other. Their data must not wait for the garbage
+            # collector, which counts objects and not bytes.
+            self._unread, self._awaited, self.parser = iter(()), None, None
         elif self._member is not None:  # it could not take what came right behind the introduction
             self._member.end(reason)
         super().end(reason)

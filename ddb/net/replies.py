@@ -135,7 +135,7 @@ class Stream:
 class Responder:
     """Answers one request on a connection that speaks frames."""
 
-    __slots__ = ("connection", "deadline", "id", "out", "tally")
+    __slots__ = ("connection", "deadline", "id", "out", "request_bytes", "tally")
     encoding = staticmethod(as_frame)
 
     def __init__(self, connection: ClientConnection) -> None:
@@ -143,6 +143,7 @@ class Responder:
         self.id: bytes | None = None  # the request's "id", encoded
         self.out: bytes | None = None  # the reply as it is sent
         self.deadline = connection.arrived_at  # the service adds the timeout of the request
+        self.request_bytes = 0  # of memory, while the request waits for its reply
         self.tally = _UNREAD  # the service says where the reply is counted
 
     @property
