@@ -14,10 +14,12 @@ import os
 import random
 import resource
 import socket
+import sqlite3
 import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -471,27 +473,25 @@ def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(la
 
 
 @pytest.mark.slow
-def test_writes_that_come_faster_than_the_disk_takes_them_fill_no_memory(large: NodeServer) -> None:
-    value = "x" * (4 * MIB)
+def test_writes_that_come_faster_than_the_disk_takes_them_fill_no_memory(tmp_path: Path) -> None:
+    """800 MiB arrive while no checkpoint can be written, however quick the disk is."""
+    value = b"x" * (4 * MIB)
 
     def write(number: int) -> None:
-        with Talk(large.address, 60) as talk:
-            stream = frame({"op": "put", "key": f"fast/{number}", "value": value})
-            sender = threading.Thread(target=lambda: [talk.send(stream) for _ in range(12)])
-            sender.start()
-            for _ in range(12):
-                reply = talk.reply()
+        with Talk(node.address, 120) as talk:
+            for n in range(5):
+                put = b'{"op":"put","key":"%d/%d","timeout":1,"value":"%b"}' % (number, n, value)
+                reply = talk.send(frame(put)).reply()
                 if not reply["ok"]:
                     is_sentence(reply, "overloaded", "timeout")
-            sender.join()
 
-    writers = [threading.Thread(target=write, args=(n,)) for n in range(10)]
-    for writer in writers:
-        writer.start()
-    for writer in writers:
-        writer.join()
-    assert memory_peak_bytes(large) < 1200 * MIB  # it takes 800 to 950
-    assert ask(large.address, op="put", key="fast/0", value=1)["ok"]
+    with node_alone(tmp_path) as node:
+        with contextlib.closing(sqlite3.connect(node.directory / "state.db", timeout=60)) as other:
+            other.execute("BEGIN IMMEDIATE")
+            with ThreadPoolExecutor(40) as writers:
+                list(writers.map(write, range(40)))
+        assert memory_peak_bytes(node) < 800 * MIB  # it takes some 520, and 1,300 if the leader holds no writes
+        assert ask(node.address, 60, op="count", timeout=60)["count"] > 0
 
 
 # --------------------------------------------------------------- descriptors
