@@ -7,6 +7,8 @@ import contextlib
 import socket
 import sqlite3
 import struct
+import subprocess
+import sys
 import tracemalloc
 from collections.abc import Callable
 from dataclasses import replace
@@ -19,7 +21,7 @@ from ddb.config import Bounds, CheckpointPolicy, node_settings
 from ddb.node import main as node_main
 from tests.support.alone import memory_bytes, memory_peak_bytes
 from tests.support.harness import Cluster, NodeServer, wait
-from tests.support.processes import ddb
+from tests.support.processes import ddb, environment
 from tests.support.replica_cluster import ReplicaCluster
 from tests.support.talk import Talk, frame, http
 from tests.support.uncollected_node import garbage
@@ -81,7 +83,7 @@ def test_no_reference_cycle_holds_data(cluster: Callable[..., Cluster], tmp_path
             talk.reply(), talk.reply()
             talk.send(begun[:-10]).finish().rest()
     with Talk(follower.address, PATIENCE_S) as talk:
-        talk.send(frame({"op": "watch", "prefix": "", "junk": LARGE})).reply()
+        talk.send(frame({"op": "watch", "prefix": "", "timeout": PATIENCE_S, "junk": LARGE})).reply()
         done(leader, op="put", key="large", value=LARGE)
         wait(lambda: talk.reply()["event"] == "put", PATIENCE_S)
         reset(talk)
@@ -116,6 +118,24 @@ def test_a_checkpoint_leaves_no_garbage(tmp_path: Path) -> None:
         assert found["bytes"] < MIB // 2, found
     finally:
         node.kill()
+
+
+def test_a_node_that_sets_its_data_aside_frees_their_memory(tmp_path: Path) -> None:
+    program = """if True:
+        import sys, weakref
+        from ddb import errors, node
+        lives = []
+        def run(self):
+            lives.append(weakref.ref(self))
+            if len(lives) == 1:
+                raise errors.Superseded("The cluster has other data.")
+            print("freed" if lives[0]() is None else "kept")
+        node.Node.run = run
+        node.main(sys.argv[1:])
+    """
+    command = [sys.executable, "-c", program, "--data-dir", str(tmp_path), "--port", "0"]
+    ended = subprocess.run(command, env=environment(), capture_output=True, timeout=PATIENCE_S, check=False)
+    assert ended.stdout == b"freed\n", ended.stderr
 
 
 # ------------------------------------------------- a follower's checkpoints

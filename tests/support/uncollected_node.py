@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import json
+import os
 import re
 import signal
 import sys
@@ -41,11 +42,12 @@ def _report(*_: object) -> None:
     found.clear()
     gc.garbage.clear()
     gc.collect()
-    sys.stderr.write(f"garbage: {json.dumps(said, default=repr)}\n")
+    os.write(2, f"garbage: {json.dumps(said, default=repr)}\n".encode())  # the signal may have interrupted sys.stderr
 
 
 def main(arguments: list[str]) -> int:
     """See `ddb.node.main`."""
+    gc.unfreeze()
     gc.collect()
     gc.disable()
     signal.signal(signal.SIGUSR1, _report)
