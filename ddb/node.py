@@ -701,6 +701,7 @@ def main(arguments: list[str] | None = None) -> int:
                 if asked_to_leave:
                     node.loop.post(node.leave)
                 node.service.health.begin()
+                gc.unfreeze()  # a node before this one may have set its data aside
                 gc.collect()
                 gc.freeze()  # what the start has made stays until the end
                 node.run()
@@ -717,6 +718,7 @@ def main(arguments: list[str] | None = None) -> int:
                 system, settings = node.system, replace(settings, port=node.server.address[1])
             id = member_after_repair(settings.data_dir, settings.registry, why, system) if is_damaged else None
             set_data_aside(settings.data_dir, why, system, id)
+            del system  # its loop refers to the old node, which has all its data in memory
             settings = replace(settings, accept_outdated=False, repair=False)
     except StartupError as error:
         log.error("%s", error.message)

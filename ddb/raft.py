@@ -121,6 +121,7 @@ class Raft:
         self.leader: str | None = None
         self.may_stand = True  # False while this member could not serve as leader, for example because its disk is full
         self.suspects_loss = False  # another member has lost data, and this log was not compared with a leader's since
+        self.may_apply = True  # False while committed entries must wait, because there is no memory for their changes
         self.digest: Digest | None = None  # for heartbeats and the answers to them (digests.py)
         self._configs = [(log.base_index, config)]  # where each begins; a new leader may undo those after `commit`
         self._configs += [(b.first, b.config) for b in log.batches() if b.config]
@@ -570,7 +571,7 @@ class Raft:
                 self._count_vote(self.id, now)
         if index > self.durable and self.log.term_at(index) == term:  # else it was overwritten meanwhile
             self.durable = index
-            self.log.release(min(index, self._applying))
+            self.log.release(index)
             if self._leadership is not None:
                 self._leadership.advance_commit()
                 self._leave_if_removed()
@@ -696,7 +697,7 @@ class Raft:
         out = self._out
         new_state = self._saving.term != self.term or self._saving.vote != self.vote
         if not (
-            out.messages or out.after_save or out.batches or self._ack or out.reads or self.commit > self._applying
+            out.messages or out.after_save or out.batches or self._ack or out.reads or self.has_more
             or new_state or out.chunks or out.needs_snapshot or out.reset
         ):  # fmt: skip
             return NOTHING
@@ -706,7 +707,7 @@ class Raft:
             self._ack = None
         if new_state:
             out.hard_state = self._saving = HardState(self.term, self.vote)
-        if self.commit > self._applying:
+        if self.has_more:
             out.committed = self.log.after(self._applying, self.bounds.apply_bytes_max, self.commit)
             self._applying = out.committed[-1].last
         return out
@@ -718,7 +719,7 @@ class Raft:
     @property
     def has_more(self) -> bool:
         """Whether more is committed than `ready` has handed out so far. If so, call it again soon."""
-        return self.commit > self._applying
+        return self.commit > self._applying and self.may_apply
 
 
 def _check_order(m: Append) -> None:

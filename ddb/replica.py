@@ -139,7 +139,7 @@ class Replica:
     @property
     def follows(self) -> bool:
         """Whether this member knows a leader, and applies what that has committed."""
-        return self.raft.leader is not None and not self.diverged and self.can_save
+        return self.raft.leader is not None and not self.diverged and self.can_save and self.raft.may_apply
 
     def reaches(self, peer: str) -> bool:
         """Whether a connection to `peer` stands."""
@@ -238,6 +238,8 @@ class Replica:
 
     def restored(self, machine: StateMachine) -> None:
         """A snapshot has replaced the state."""
+        if machine is not self.machine:
+            self.machine.close()
         self.machine = machine
         self.diverged = False
         self.raft.may_stand = self.can_save
@@ -357,12 +359,20 @@ class Replica:
         self.writes.send(now)
         if self.reads.waiting:
             self.reads.ask_leader(now)
+        raft.may_apply = self._may_apply
         ready = raft.ready(now)
         if ready is not NOTHING:
             self._process(ready, now)
         self.reads.answer()
         if self.snapshots is not None:
             self.snapshots.work(ready, now)
+
+    @property
+    def _may_apply(self) -> bool:
+        """Whether the checkpoints keep up. If not, a leader still applies its last batches, for reads wait for them."""
+        if self.checkpoints is None or self.checkpoints.may_apply:
+            return True
+        return self.is_leader and self.raft.log.count_after(self.machine.applied) <= self.bounds.batches_in_flight_max
 
     def _process(self, ready: Ready, now: float) -> None:
         for message in ready.messages:

@@ -233,7 +233,12 @@ def splice(reply: bytes, field: bytes) -> bytes:
 
 def failure(error: DdbError) -> bytes:
     """The reply that tells a client of `error`."""
-    return encode({"ok": False, "error": error.code, "message": error.message, **error.fields})
+    return encode({"ok": False, "error": error.code, "message": printable(error.message), **error.fields})
+
+
+def printable(text: str) -> str:
+    """`text` in a form that can be encoded. It may have the name of a file, which need not be UTF-8."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 # ------------------------------------------------- one message after another

@@ -90,8 +90,9 @@ def _can_be_written(path: Path) -> bool:
 )
 def sim(_: None, args: argparse.Namespace) -> int:
     """Simulate a cluster with faults, from one seed, and check it."""
-    from ddb.sim import report, run  # they import the whole node
+    from ddb.sim import report, run, sqlite  # they import the whole node
 
+    sqlite.expect_serialize()
     try:
         faults, kept = report.fault_kinds(args.faults), report.positions(args.keep)
     except ValueError as error:

@@ -145,6 +145,8 @@ def warnings(node: Node) -> list[str]:
         )
     if replica.read_only:
         found.append(f"The disk of {node.name} is full. Free some space for {node.data.path}, or delete keys.")
+    if not replica.raft.may_apply:
+        found.append(f"The checkpoints of {node.name} are slower than the writes, so it falls behind. Check its disk.")
     if node.snapshots.lacks_room:
         found.append(
             f"The disk of {node.name} has no room for the leader's data. Free some space for {node.data.path}; what is "
@@ -168,7 +170,7 @@ def warnings(node: Node) -> list[str]:
             "The members' data differ, and no majority says whose are right. Compare `ddb export` of each node, "
             "and remove the one that is wrong."
         )
-    return found
+    return [wire.printable(warning) for warning in found]
 
 
 def log(node: Node, request: dict[str, Any]) -> Answer:

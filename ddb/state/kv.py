@@ -110,6 +110,10 @@ class StateMachine:
         }
         self._known = READS.union(self._apply_by_op)
 
+    def close(self) -> None:
+        """Apply nothing any more. Sessions and leases are then freed with the last reference to this machine."""
+        self._apply_by_op.clear()  # its methods refer to the machine
+
     def check(self, batch: Batch) -> None:
         """Raise BadRequest if this version can't apply `batch`. A follower must not take it into its log then, because
         the node would end whenever it reads that."""

@@ -166,7 +166,7 @@ class DataDirectory:
         folder = next(self.path / name for name in names if not self._disk.exists(self.path / name))
         old = self.identity
         self._disk.make_directory(folder)
-        replace_durably(self._disk, folder / "why.txt", f"{why}\n".encode())
+        replace_durably(self._disk, folder / "why.txt", f"{why}\n".encode(errors="backslashreplace"))
         replace_durably(self._disk, folder / "identity.json", encode_identity(old))
         starts = old.starts if id == old.id else ()
         self.save(Identity(id, old.cluster, starts=starts, seen=old.seen, aside=folder.name))

@@ -286,7 +286,7 @@ REPLICATION: list[Mutant] = [
         "applies what is not committed",
         "what is durable here is applied here",
         RAFT + "ready",
-        "if self.commit > self._applying:\n        out.committed = "
+        "if self.has_more:\n        out.committed = "
         "self.log.after(self._applying, self.bounds.apply_bytes_max, self.commit)",
         "if self.durable > self._applying:\n        out.committed = "
         "self.log.after(self._applying, self.bounds.apply_bytes_max, self.durable)",
