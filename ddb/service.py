@@ -136,12 +136,20 @@ class NodeService:
         else:
             responder.deadline = self._node.now() + timeout_s
         kind, begin = known
+        if self._node.replica.stalled and (kind is not None or op == "ready"):
+            self._refuse_at_stalled_disk(request)
         if self._is_secured:
             self._authentication.begin(kind, begin, request, responder)
         elif kind is None or responder.connection.state is kind:
             begin(request, responder)
         else:
             self._order.add(kind, begin, request, responder)
+
+    def _refuse_at_stalled_disk(self, request: Request) -> None:
+        """A follower that can't save falls behind, and may not even learn the leader's term. Its clients should not
+        wait for it."""
+        if not self._node.replica.is_leader and request.get("read") != "stale":
+            raise ShuttingDown("The disk of this node has stalled; ask another.")
 
     def knows(self, token: str) -> bool:
         """Whether somebody has this `token`."""

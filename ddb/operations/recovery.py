@@ -113,6 +113,7 @@ class Recovery:
         if not disk.exists(directory / "identity.json"):
             raise StartupError(f"{directory} holds no data of a cluster.")
         migrate(directory, disk)
+        self._is_set_aside = disk.exists(directory / "why.txt")
         self._data = DataDirectory(directory, disk=disk)
         try:
             if self._data.identity.cluster is None:
@@ -135,6 +136,8 @@ class Recovery:
 
     def others(self) -> Iterator[dict[str, Any]]:
         """Yield the status of each other member that runs. Raises StartupError if they have a majority."""
+        if self._is_set_aside:  # its cluster does without it, and goes on
+            return
         for member in self.configuration.members:
             if member.id == self._data.identity.id:
                 continue

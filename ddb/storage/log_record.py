@@ -16,7 +16,7 @@ for it.
 The JSON is one of these:
 
     {"ddb":2,"segment":2,"term":5,"vote":"…"|null,"after":[INDEX,TERM]}      Header: first in each file
-    {"term":5,"vote":"…"|null}                                              HardState
+    {"term":5,"vote":"…"|null,"commit":INDEX}                               HardState; `commit` may be missing
     {"first":1,"last":2,"term":1,"at":…,"entries":[…]}  or  {…,"config":{…}}  Batch
     {"cut":{"index":INDEX,"term":TERM}}      Cut: the log goes on after this entry
 """
@@ -128,8 +128,8 @@ def encode(record: Header | HardState | Cut) -> bytes:
         case Header(segment, state, after):
             said = {"term": state.term, "vote": state.vote, "after": list(after)}
             return wire.encode({"ddb": FORMAT, "segment": segment, **said})
-        case HardState(term, vote):
-            return wire.encode({"term": term, "vote": vote})
+        case HardState(term, vote, commit):
+            return wire.encode({"term": term, "vote": vote, "commit": commit})
         case Cut(index, term):
             return wire.encode({"cut": {"index": index, "term": term}})
 
@@ -149,7 +149,7 @@ def decode(payload: bytes) -> Record:
         value = json.loads(payload)
         if "cut" in value:
             return Cut(value["cut"]["index"], value["cut"]["term"])
-        state = HardState(value["term"], value["vote"])
+        state = HardState(value["term"], value["vote"], value.get("commit", 0))
         if "ddb" not in value:
             return state
         if value["ddb"] != FORMAT:
