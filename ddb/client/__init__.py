@@ -5,7 +5,8 @@
 and aio_recipes.py.
 
 Connections and threads differ too much, so `connections.py` and `runtime.py` are written by hand beside their aio_
-twins. retry.py decides for both which node to ask and what to repeat.
+twins. retry.py decides for both which node to ask and what to repeat, and connecting.py whether a new connection may be
+used.
 
 The way of `db.lock("printer").acquire()`:
 

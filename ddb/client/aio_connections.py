@@ -9,6 +9,7 @@ Invariants:
 - A connection on which a reply did not come in time takes no new requests.
 - At most UNDER_WAY_MAX calls are under way, and the URGENT ones. The others wait for their turn.
 - Connections belong to one event loop. When that has ended, the client opens new ones in another loop.
+- A forked process does not touch its parent's connections. Even closing one would take it from the parent's loop.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import socket
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -24,8 +26,19 @@ from typing import Any, Final, TypeVar
 
 from ddb import wire
 from ddb.client.clock import seconds
-from ddb.client.connections import REPLY_BYTES_MAX, check_accepted, ready, reason_of
-from ddb.client.retry import CONNECT_TIMEOUT_S, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
+from ddb.client.connecting import (
+    UNKNOWN,
+    WHICH_CLUSTER,
+    Choice,
+    Tries,
+    check_accepted,
+    check_cluster,
+    reason_of,
+    unconnected,
+)
+from ddb.client.connections import REPLY_BYTES_MAX, ready
+from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
+from ddb.client.retry import CONNECT_TIMEOUT_S, LATE, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import BadRequest, DdbError, Overloaded
 from ddb.security.credentials import Credentials
@@ -33,7 +46,6 @@ from ddb.security.credentials import Credentials
 T = TypeVar("T")
 LINKS_MAX: Final = 8  # to one server
 UNDER_WAY_MAX: Final = 512
-NEXT_ADDRESS_S: Final = 0.25  # after which a name's next address is tried, too
 URGENT: Final = frozenset({"lease_keepalive", "lease_revoke"})  # they don't wait for other calls: locks depend on them
 
 
@@ -50,22 +62,65 @@ class Request:
 
 
 async def dial(protocol: asyncio.BaseProtocol, address: str, credentials: Credentials | None) -> asyncio.Transport:
-    """Connect `protocol` to `address`, with TLS if there are `credentials`. Raises OSError and UnicodeError."""
-    loop = asyncio.get_running_loop()
-    if is_local(address):
-        path = min(address, os.path.relpath(address), key=len)  # the kernel takes some 100 bytes
-        return (await loop.create_unix_connection(lambda: protocol, path))[0]
-    context = None if credentials is None else credentials.context()
-    # A name's first address may be dead. uvloop doesn't know this option, and Python 3.12.3 fails with eager tasks.
-    can_race = isinstance(loop, asyncio.BaseEventLoop) and loop.get_task_factory() is None
-    several: Any = {"happy_eyeballs_delay": NEXT_ADDRESS_S} if can_race else {}
-    return (await loop.create_connection(lambda: protocol, *wire.parse_address(address), ssl=context, **several))[0]
+    """Connect a `protocol` of the caller's own to `address`, with TLS if there are `credentials`. Raises OSError."""
+    known = Knowledge([address], credentials=credentials)
+    try:
+        return await _dial(protocol, known, address, time.monotonic() + known.unreachable_s)
+    except Failed as failure:
+        raise ConnectionError(failure.reason) from None
+
+
+async def _dial(protocol: asyncio.BaseProtocol, known: Knowledge, address: str, deadline_s: float) -> asyncio.Transport:
+    """Connect `protocol` to `address`, with TLS if the client has credentials. Raises Failed."""
+    loop, credentials = asyncio.get_running_loop(), known.credentials_for(address)
+    try:
+        if is_local(address):
+            path = min(address, os.path.relpath(address), key=len)  # the kernel takes some 100 bytes
+            async with asyncio.timeout(deadline_s - time.monotonic()):
+                return (await loop.create_unix_connection(lambda: protocol, path))[0]
+        host = wire.parse_address(address)[0]
+        tls: Any = {} if credentials is None else {"ssl": credentials.context(), "server_hostname": host}
+        tries = Tries(known, address, numeric(address) or await _look_up(address, deadline_s), deadline_s)
+        for target, patience_s in tries:
+            try:
+                sock = await _connected(target, patience_s)
+                async with asyncio.timeout(deadline_s - time.monotonic() if tls else None):
+                    return (await loop.create_connection(lambda: protocol, sock=sock, **tls))[0]
+            except OSError as error:
+                tries.failed(target, error)
+    except (OSError, UnicodeError) as error:
+        raise unconnected(reason_of(error)) from None
+    raise tries.failure()
+
+
+async def _look_up(address: str, deadline_s: float) -> list[Target]:
+    """The targets of a name. Raises Failed, OSError and UnicodeError."""
+    with looking_up(address) as future:
+        try:
+            async with asyncio.timeout(deadline_s - time.monotonic()):
+                return await asyncio.wrap_future(future)
+        except TimeoutError:
+            raise unconnected(LOOK_UP_LATE) from None
+
+
+async def _connected(target: Target, patience_s: float) -> socket.socket:
+    """A socket that is connected to `target`. Raises OSError."""
+    sock = socket.socket(target.family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # so asyncio sets TCP_NODELAY
+    try:
+        sock.setblocking(False)
+        async with asyncio.timeout(patience_s):
+            await asyncio.get_running_loop().sock_connect(sock, target.address)
+        return sock
+    except BaseException:
+        sock.close()
+        raise
 
 
 class Link(asyncio.Protocol):
     """A connection in the frames dialect, with any number of requests under way."""
 
     opening: asyncio.Task[None]  # connects it, if calls share it
+    deadline_s: float  # by which that ends
 
     def __init__(self) -> None:
         self.calls = 0  # that use it, or wait for it
@@ -74,6 +129,9 @@ class Link(asyncio.Protocol):
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._transport: Any = None  # once it is connected: an asyncio.Transport, or uvloop's, which has its methods
         self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+        self._cluster: object = UNKNOWN  # until the node has said it
+        self._choice: Choice | None = None  # once it is connected
         self._offered = 0  # bytes given to the transport so far
         self._received_s = 0.0
         self._reason = "it closed the connection"
@@ -81,20 +139,26 @@ class Link(asyncio.Protocol):
     async def connect(self, known: Knowledge, address: str, deadline_s: float) -> None:
         """Connect, and say who the client is. Raises Failed, or the error with which the server refuses that."""
         credentials = known.credentials_for(address)
-        patience_s = max(min(CONNECT_TIMEOUT_S, deadline_s - time.monotonic()), 0.001)
         try:
-            async with asyncio.timeout(patience_s):
-                await dial(self, address, credentials)
-        except BaseException as error:
+            await _dial(self, known, address, min(time.monotonic() + CONNECT_TIMEOUT_S, deadline_s))
+        except BaseException:
             self.retired = True
-            if isinstance(error, OSError | UnicodeError):
-                raise Failed(reason_of(error), sent=False, connected=False) from None
             raise
+        self._choice = Choice(known, address)
         if credentials is not None and credentials.token:
             try:
                 check_accepted(address, await self.request(credentials.introduction, deadline_s, deadline_s))
             except BaseException:
                 self.close()
+                raise
+
+    async def check(self, known: Knowledge, address: str, deadline_s: float) -> None:
+        """Make sure that the node is of the client's cluster. Else retire, and raise Failed or the node's refusal."""
+        if self._cluster not in known.ids:
+            try:
+                self._cluster = check_cluster(known, address, await self.request(WHICH_CLUSTER, deadline_s, deadline_s))
+            except BaseException:
+                self.retire()
                 raise
 
     @property
@@ -104,6 +168,8 @@ class Link(asyncio.Protocol):
         idle = self._transport is not None and not self.waiting and not self.retired
         if idle and ready(self._transport.get_extra_info("socket"), False, 0)[0]:
             self.close()
+        elif self._choice is not None and self._choice.has_failed:
+            self.retire()
         return not self.retired
 
     def request(self, payload: bytes, deadline_s: float, end_s: float) -> asyncio.Future[Answer]:
@@ -132,7 +198,7 @@ class Link(asyncio.Protocol):
         else:
             secured = self._transport.get_extra_info("sslcontext") is not None  # then `unsent` counts encrypted bytes
             sent = secured or request.end <= self._offered - request.unsent
-            self._settle(request, Failed("no answer in time", sent=sent))
+            self._settle(request, Failed(LATE, sent=sent))
             self.retire()
             if not sent:
                 self.close()  # so that the rest of it never goes out
@@ -146,7 +212,7 @@ class Link(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection, also if replies are awaited. May be called twice."""
         self.retired = True
-        if self._transport is not None and not self._loop.is_closed():
+        if self._transport is not None and not self._loop.is_closed() and self._process == os.getpid():
             self._transport.abort()
 
     # what asyncio calls
@@ -202,6 +268,8 @@ class Stream(Link):
         """Connect to `address`, and send the request `payload`. Raises Failed, or the server's refusal."""
         stream = Stream()
         await stream.connect(known, address, deadline_s)
+        if known.is_learnt(address):
+            await stream.check(known, address, deadline_s)
         stream._transport.write(wire.frame(payload))
         return stream
 
@@ -216,7 +284,7 @@ class Stream(Link):
                 async with asyncio.timeout(patience_s):
                     await self._changed.wait()
             except TimeoutError:
-                raise Failed("no answer in time", sent=True) from None
+                raise Failed(LATE, sent=True) from None
         payloads, self._payloads = self._payloads, []
         return payloads
 
@@ -249,6 +317,7 @@ class Connections:
         self.links: dict[str, list[Link]] = {}
         self._rng = random.Random()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._process = os.getpid()
         self._turns = asyncio.Semaphore(UNDER_WAY_MAX)
         self._served = 0
 
@@ -278,7 +347,14 @@ class Connections:
         self._close_all()
         await asyncio.sleep(0)  # for the connections to notice
 
+    def _notice_fork(self) -> None:
+        """After a fork, leave all connections and their loop to the parent, and pause for other times than it does."""
+        if self._process != os.getpid():
+            self._process, self._loop, self.links = os.getpid(), None, {}
+            self._rng.seed()
+
     def _close_all(self) -> None:
+        self._notice_fork()
         for links in self.links.values():
             for link in links:
                 link.close()
@@ -296,6 +372,7 @@ class Connections:
         client's time-out.
         """
         loop = asyncio.get_running_loop()
+        self._notice_fork()
         if loop is not self._loop:
             if self._loop is not None and self._loop.is_running():
                 raise BadRequest("This client is in use in another event loop; connect once in each.")
@@ -340,10 +417,15 @@ class Connections:
         link.calls += 1
         try:
             if not link.opening.done():
-                await asyncio.wait([link.opening])  # it goes on for others if this call is cancelled
+                patience_s = step.deadline_s - time.monotonic() if step.deadline_s < link.deadline_s else None
+                await asyncio.wait([link.opening], timeout=patience_s)  # it goes on for others if this call ends
+                if not link.opening.done():
+                    raise unconnected(LATE)
                 if link.opening.cancelled():
                     raise Failed("this client was closed", sent=False)
                 link.opening.result()
+            if step.check:
+                await link.check(self.known, step.address, step.deadline_s)
             answers = [link.request(payload, step.deadline_s, step.end_s) for payload in step.payloads]
             return [await answer for answer in answers]
         except (Failed, DdbError) as error:
@@ -361,10 +443,13 @@ class Connections:
             if best.usable:
                 return best
             links.remove(best)
+            self.known.learn_due = self.known.discover  # the node may be back from a restore
         for unknown in [other for other in self.links if other != address and not self.known.is_known(other)]:
             for link in self.links.pop(unknown):
                 link.retire()
         link = Link()
+        link.deadline_s = deadline_s
         link.opening = asyncio.create_task(link.connect(self.known, address, deadline_s))
+        link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # perhaps nobody waits then
         links.append(link)
         return link

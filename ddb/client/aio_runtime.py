@@ -11,6 +11,7 @@ import functools
 import inspect
 import itertools
 import logging
+import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
@@ -101,16 +102,20 @@ class Background:
     ) -> None:
         """`cleans_up` matters only for threads, because nothing interrupts the start of a task."""
         self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
         self._task = self._loop.create_task(work(self), name=name)
 
     @property
     def gone(self) -> bool:
-        """Whether its event loop has ended, and the work with it."""
-        return self._loop.is_closed()
+        """Whether its event loop has ended, and the work with it, or this process was forked from the one that does
+        the work."""
+        return self._loop.is_closed() or self._process != os.getpid()
 
     async def sleep(self, seconds: float) -> None:
         """Pause the work. `stop` ends it here."""
         await asyncio.sleep(seconds)
+        if self.gone:
+            raise asyncio.CancelledError
 
     async def wait(self) -> None:
         """Wait until the work has ended by itself."""
@@ -158,7 +163,7 @@ Closing: TypeAlias = Ending
 
 def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
     """Call `end`, and end the `backgrounds`. Await the result to wait until they have ended."""
-    begun = [background for background in backgrounds if background is not None]
+    begun = [background for background in backgrounds if background is not None and not background.gone]
 
     def end_all() -> None:
         end()

@@ -154,6 +154,8 @@ class DoubleBarrier(Semaphore):
             line, rev = self._line(deadline.timeout_s)
         finally:
             self._release(owner)
+        if mine.is_parents:
+            raise LockLost(f"The barrier {self.name!r} was entered by the process from which this one was forked.")
         if mine.key not in {item.key for item in line}:
             raise LockLost("The lease of a barrier's participant ran out within: the others took it for dead.")
         others = self._met[mine.lease] - {mine.key}

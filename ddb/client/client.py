@@ -31,7 +31,7 @@ from ddb.client.clock import seconds
 from ddb.client.requests import given, next_page
 from ddb.client.results import Event
 from ddb.client.retry import CLOSED, Outcome
-from ddb.client.servers import Knowledge, State, know
+from ddb.client.servers import OF_REGISTRY, Knowledge, State, know
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError
 from ddb.security.credentials import Credentials
@@ -55,9 +55,10 @@ def connect(
 ) -> Client:
     """Return a client of the cluster whose nodes are at `servers`: "HOST:PORT,HOST:PORT", or a list of such addresses.
 
-    One node is enough, because the client learns the others from it, unless `discover` is False. Instead of `servers`,
-    you can name the `registry`. A secured cluster wants `credentials`: a file that `ddb user add` has written, which
-    names servers, too. Without arguments, $DDB_SERVER and $DDB_CREDENTIALS count, as on the command line.
+    One node is enough, because the client learns the others from it. It uses a learnt address only if the same cluster
+    answers there, and none if `discover` is False. Instead of `servers`, you can name the `registry`. A secured cluster
+    wants `credentials`: a file that `ddb user add` has written, which names servers, too. Without arguments,
+    $DDB_SERVER and $DDB_CREDENTIALS count, as on the command line.
 
     A call takes at most `timeout_s` if it doesn't say otherwise. If no node can be reached at all, it gives up after
     `unreachable_s`, which is `timeout_s` when not given. Nothing is sent before the first call. Raises BadRequest if an
@@ -388,6 +389,13 @@ class Client(Operations):
     def servers(self) -> tuple[str, ...]:
         """The known addresses: those given, then those learnt."""
         return self._known.servers
+
+    @property
+    def given(self) -> tuple[str, ...]:
+        """The addresses that were given, with "registry=HOST:PORT". Pass these on to another client, and not `servers`:
+        it would trust the learnt ones without asking which cluster answers there."""
+        known = self._known
+        return (*known.given, *([] if known.registry is None else [OF_REGISTRY + known.registry]))
 
     def enter(self, closable: Watch | Lease) -> None:
         """Close `closable` together with the client. Raises BadRequest if the client is closed."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from ddb.clock import now
@@ -18,6 +19,14 @@ def seconds(given: float, name: str) -> float:
     if given != given:
         raise BadRequest(f"`{name}` must be a number of seconds, not NaN.")
     return given if given < SECONDS_MAX else SECONDS_MAX
+
+
+def countdown(timeout_s: float | None) -> Callable[[], float | None]:
+    """A function that returns what is left of a `timeout_s` that begins now, for a call of several requests."""
+    if timeout_s is None:
+        return lambda: None
+    end_s = now() + seconds(timeout_s, "timeout_s")
+    return lambda: max(end_s - now(), 0.0)
 
 
 class Deadline:

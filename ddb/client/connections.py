@@ -7,7 +7,8 @@ Invariants:
 - A request counts as sent, unless the server can't have received the whole of it.
 - A connection on which a reply is missing is never used again, for example after Ctrl-C.
 - No step takes longer than its deadline, which moves on while bytes come and go.
-- A forked process shares no connection with its parent, because each would read the other's replies.
+- A forked process shares no connection with its parent, because each would read the other's replies. That holds
+  for green threads, too, which go on after a fork.
 """
 
 from __future__ import annotations
@@ -21,26 +22,29 @@ import select
 import socket
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ddb import wire
 from ddb.client.clock import seconds
-from ddb.client.retry import (
-    CONNECT_TIMEOUT_S,
-    Answer,
-    Call,
-    Exchange,
-    Failed,
-    Outcome,
-    Steps,
-    decoded,
-    error_of,
-    run_together,
+from ddb.client.connecting import (
+    UNKNOWN,
+    WHICH_CLUSTER,
+    Choice,
+    Tries,
+    check_accepted,
+    check_cluster,
+    reason_of,
+    unconnected,
 )
+from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
+from ddb.client.retry import CONNECT_TIMEOUT_S, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
 from ddb.client.runtime import renewed_after_fork
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
+
+if TYPE_CHECKING:
+    from ddb.client.encryption import Encryption
 
 T = TypeVar("T")
 REPLY_BYTES_MAX: Final = 1 << 30
@@ -55,12 +59,15 @@ class Link:
         """Connect, and say who the client is. Raises Failed, or the error with which the server refuses that."""
         self.idle = True  # no reply is missing
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
+        self._process = os.getpid()
+        self._cluster: object = UNKNOWN  # until the node has said it
         credentials = known.credentials_for(address)
-        patience_s = max(min(CONNECT_TIMEOUT_S, deadline_s - time.monotonic()), 0.001)
+        until_s = min(time.monotonic() + CONNECT_TIMEOUT_S, deadline_s)
         try:
-            self._socket = _connected(address, patience_s, credentials)
+            self._socket, self._encryption = _dial(known, address, credentials, until_s)
         except (OSError, UnicodeError) as error:
-            raise Failed(reason_of(error), sent=False, connected=False) from None
+            raise unconnected(reason_of(error)) from None
+        self._choice = Choice(known, address)
         self._socket.setblocking(False)
         self._poll = select.poll() if hasattr(select, "poll") else None
         if self._poll is not None:
@@ -73,10 +80,20 @@ class Link:
                 self.close()
                 raise
 
+    def check(self, known: Knowledge, address: str, deadline_s: float) -> None:
+        """Make sure that the node is of the client's cluster. Else close, and raise Failed or the node's refusal."""
+        if self._cluster not in known.ids:
+            try:
+                (answer,) = self.exchange([WHICH_CLUSTER], deadline_s, deadline_s)
+                self._cluster = check_cluster(known, address, answer)
+            except BaseException:
+                self.close()
+                raise
+
     def usable(self) -> bool:
         """Whether a new request may be sent: no reply is missing, and the server has neither sent anything nor closed
         the connection."""
-        return self.idle and not self._readable(0)
+        return self.idle and self._process == os.getpid() and not self._choice.has_failed and not self._readable(0)
 
     def _readable(self, patience_s: float) -> bool:
         """Wait until there is something to read. Returns whether there is. Faster than `ready`."""
@@ -90,7 +107,7 @@ class Link:
 
         It reads while it writes, because the server stops reading if nobody takes its replies.
         """
-        frames = [wire.frame(payload) for payload in payloads]
+        frames = [self._framed(payload) for payload in payloads]
         unsent = memoryview(b"".join(frames))
         answers: list[Answer] = []
         self.idle = False
@@ -103,6 +120,7 @@ class Link:
                 if not readable and not writable:
                     raise TimeoutError
                 if writable:
+                    self._check_process()
                     unsent = unsent[self._send(unsent) :]
                 if readable:
                     answers += self._receive()
@@ -114,6 +132,16 @@ class Link:
         self.idle = len(answers) == len(frames) and not unsent and not self._parser  # nobody asked for more
         return answers[: len(frames)]
 
+    def _framed(self, payload: bytes) -> bytes:
+        """The bytes to send for `payload`."""
+        frame = wire.frame(payload)
+        return frame if self._encryption is None else self._encryption.encrypt(frame)
+
+    def _check_process(self) -> None:
+        """Raise OSError if the process was forked while this green thread waited."""
+        if self._process != os.getpid():
+            raise ConnectionAbortedError("the connection is that of the parent process")
+
     def _send(self, data: bytes | memoryview) -> int:
         """Send what there is room for, and return how much that was."""
         try:
@@ -123,19 +151,21 @@ class Link:
 
     def _receive(self) -> list[bytes]:
         """Read once, and return the payloads that are complete."""
+        self._check_process()
         try:
             data = self._socket.recv(RECEIVE_BYTES)
-        except BlockingIOError:  # what came is a part of an encrypted record
+        except BlockingIOError:
             return []
         if not data:
             raise ConnectionResetError("it closed the connection")
-        payloads = self._parser.feed(data)
+        payloads = self._parser.feed(data if self._encryption is None else self._encryption.decrypt(data))
         if self._parser.error is not None:
             raise ConnectionAbortedError("it does not speak ddb's protocol")
         return payloads
 
     def close(self) -> None:
         """Close the socket."""
+        self.idle = False
         self._socket.close()
 
 
@@ -146,7 +176,9 @@ class Stream(Link):
     def open(cls, known: Knowledge, address: str, payload: bytes, deadline_s: float) -> Stream:
         """Connect to `address`, and send the request `payload`. Raises Failed, or the server's refusal."""
         stream = cls(known, address, deadline_s)
-        frame = wire.frame(payload)
+        if known.is_learnt(address):
+            stream.check(known, address, deadline_s)
+        frame = stream._framed(payload)
         try:
             if stream._send(frame) < len(frame):
                 raise ConnectionError("it takes no request")
@@ -170,39 +202,56 @@ class Stream(Link):
     def interrupt(self) -> None:
         """Let the thread that receives fail."""
         with contextlib.suppress(OSError):  # it was over by itself
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # without a word in TLS, which that thread may use
+            self._socket.shutdown(socket.SHUT_RDWR)
 
 
-def check_accepted(address: str, answer: Answer) -> None:
-    """Raise the error of a new connection if the server's `answer` to its introduction is no success."""
-    try:
-        reply = decoded(answer)
-    except Failed as failure:
-        raise Failed(failure.reason, sent=False) from None
-    if not isinstance(reply, dict) or reply.get("ok") is not True:
-        raise error_of(address, reply)
-
-
-def _connected(address: str, patience_s: float, credentials: Credentials | None) -> socket.socket:
-    """A socket that is connected to `address`, and speaks TLS if there are `credentials`. Raises OSError and
-    UnicodeError."""
+def _dial(
+    known: Knowledge, address: str, credentials: Credentials | None, deadline_s: float
+) -> tuple[socket.socket, Encryption | None]:
+    """Connect to `address`, with TLS if there are `credentials`. Raises Failed, OSError and UnicodeError."""
     if is_local(address):
-        local = socket.socket(socket.AF_UNIX)
-        try:
-            local.settimeout(patience_s)
-            local.connect(min(address, os.path.relpath(address), key=len))  # the kernel takes some 100 bytes
-            return local
-        except BaseException:
-            local.close()
-            raise
-    host, port = wire.parse_address(address)
-    plain = socket.create_connection((host, port), timeout=patience_s)
-    plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if credentials is None:
-        return plain
-    from ddb.security import tls  # others need no ssl, which takes long to import
+        path = min(address, os.path.relpath(address), key=len)  # the kernel takes some 100 bytes
+        return _connected(socket.AF_UNIX, path, max(deadline_s - time.monotonic(), 0.001)), None
+    context = None if credentials is None else credentials.context()
+    tries = Tries(known, address, numeric(address) or _look_up(address, deadline_s), deadline_s)
+    for target, patience_s in tries:
+        with contextlib.ExitStack() as unless_used:
+            try:
+                sock = unless_used.enter_context(_connected(*target, patience_s))
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                encryption = None
+                if context is not None:
+                    from ddb.client.encryption import Encryption  # others need no ssl, which takes long to import
 
-    return tls.connect(plain, credentials.context(), host)
+                    encryption = Encryption(context, wire.parse_address(address)[0])
+                    encryption.shake_hands(sock, deadline_s)
+            except OSError as error:
+                tries.failed(target, error)
+            else:
+                unless_used.pop_all()
+                return sock, encryption
+    raise tries.failure()
+
+
+def _look_up(address: str, deadline_s: float) -> list[Target]:
+    """The targets of a name. Raises Failed, OSError and UnicodeError."""
+    with looking_up(address) as future:
+        try:
+            return future.result(deadline_s - time.monotonic())
+        except TimeoutError:
+            raise unconnected(LOOK_UP_LATE) from None
+
+
+def _connected(family: int, address: Any, patience_s: float) -> socket.socket:
+    """A socket that is connected to `address`. Raises OSError."""
+    sock = socket.socket(family)
+    try:
+        sock.settimeout(patience_s)
+        sock.connect(address)
+        return sock
+    except BaseException:
+        sock.close()
+        raise
 
 
 def ready(sock: socket.socket, writing: bool, patience_s: float) -> tuple[bool, bool]:
@@ -215,20 +264,6 @@ def ready(sock: socket.socket, writing: bool, patience_s: float) -> tuple[bool, 
     poll.register(sock, select.POLLIN | select.POLLOUT if writing else select.POLLIN)
     happened = sum(event for _, event in poll.poll(math.ceil(patience_s * 1000)))
     return bool(happened & ~select.POLLOUT), bool(happened & select.POLLOUT)
-
-
-def reason_of(error: OSError | UnicodeError) -> str:
-    """Describe an error in a few words, without its number."""
-    if isinstance(error, TimeoutError):
-        return "no answer in time"
-    if hasattr(error, "library"):  # it is an ssl.SSLError
-        from ddb.security.tls import reason_of as reason_of_tls
-
-        return reason_of_tls(error)  # type: ignore[arg-type]
-    if isinstance(error, OSError):
-        text = error.strerror or str(error) or type(error).__name__
-        return text[0].lower() + text[1:]
-    return "no host has such a name"
 
 
 class Connections:
@@ -261,8 +296,9 @@ class Connections:
         self._forget(list(self.idle))
 
     def _renew(self) -> None:
-        """After a fork, leave all connections to the parent."""
+        """After a fork, leave all connections to the parent, and pause for other times than it does."""
         self._forget(list(self.idle))
+        self._rng.seed()
 
     def _drive(self, steps: Steps[T]) -> T:
         """Carry out the `steps` of a call, and return its result."""
@@ -284,6 +320,8 @@ class Connections:
         """Return the answer to each request."""
         try:
             link = self._borrow(step.address, step.deadline_s)
+            if step.check:
+                link.check(self.known, step.address, step.deadline_s)
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
         try:
@@ -302,6 +340,7 @@ class Connections:
             if link.usable():
                 return link
             link.close()
+            self.known.learn_due = self.known.discover  # the node may be back from a restore
         self._forget([other for other in list(self.idle) if not self.known.is_known(other)])
         return Link(self.known, address, deadline_s)
 

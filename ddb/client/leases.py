@@ -48,16 +48,21 @@ class Lease:
         self._state = Monitor()
 
     @property
+    def _is_parents(self) -> bool:
+        """Whether this process was forked from the one that made it."""
+        return self._process != os.getpid()
+
+    @property
     def lost(self) -> bool:
         """Whether it may have ended. Once lost, it is always lost."""
-        if now() >= self.until_s or self._process != os.getpid():  # a forked process can't know how long it lives
+        if now() >= self.until_s or self._is_parents:  # a forked process can't know how long it lives
             self.until_s = 0.0
         return not self.until_s
 
     @property
     def remaining_s(self) -> float:
         """For how many seconds it surely lives."""
-        return max(self.until_s - now(), 0.0)
+        return 0.0 if self._is_parents else max(self.until_s - now(), 0.0)
 
     def keepalive(self, *, timeout_s: float | None = None) -> float:
         """Renew the lease once. Returns for how many seconds it surely lives now. Raises BadRequest if it has ended."""
@@ -99,6 +104,8 @@ class Lease:
     def keep(self) -> Lease:
         """Keep the lease alive, until `close`, `revoke` or the end of a `with` block. After that, it raises
         BadRequest."""
+        if self._is_parents:
+            raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
             if self._background is None:
                 self._db.enter(self)
@@ -170,7 +177,7 @@ def _keep(forgettable: weakref.ref[Lease], background: Background) -> None:
 def end_all(db: Client, leases: Sequence[Lease], timeout_s: float | None) -> None:
     """End `leases` together. If no node can be reached, they end after their time. A forked process leaves them to its
     parent."""
-    own = [lease for lease in leases if lease._background is None or not lease._background.gone]
+    own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]
     if not own or db._known.closed:  # `close` has ended them
         return
     kept = [lease for lease in own if not lease.lost]  # the thread of a lost one ends by itself, and may wait for this

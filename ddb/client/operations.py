@@ -13,6 +13,7 @@ from ddb.client import requests, results
 from ddb.client.connections import Connections
 from ddb.client.runtime import Dictionary
 from ddb.client.sessions import current, is_numbered
+from ddb.client.clock import countdown
 from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
 from ddb.client.results import (
     DeleteResult,
@@ -186,10 +187,10 @@ class Operations(Dictionary):
                 yield item
 
     def _pages(self, request: dict[str, Any], timeout_s: float | None = None) -> Iterator[ScanResult]:
-        """The pages of the scan `request`."""
-        more = True
+        """The pages of the scan `request`. A `timeout_s` is for all of them."""
+        more, left_s = True, countdown(timeout_s)
         while more:
-            page = self._ask(request, results.scan_result, timeout_s)
+            page = self._ask(request, results.scan_result, left_s())
             yield page
             more = page.more and bool(page.items)
             request = requests.next_page(request, page.items[-1].key) if more else request
@@ -394,10 +395,10 @@ class Operations(Dictionary):
         True
         """
         found: list[LeaseInfo] = []
-        more = True
+        more, left_s = True, countdown(self._connections.timeout_s if timeout_s is None else timeout_s)
         while more:
             request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
-            page, more = self._ask(request, lambda reply: (results.leases(reply), reply["more"]), timeout_s)
+            page, more = self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
             found += page
         return tuple(found)
 

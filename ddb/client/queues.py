@@ -292,6 +292,8 @@ class Task:
         item, lease, _token = self._claim
         try:
             if kind is None:
+                if lease._is_parents:
+                    raise LockLost("This item was taken by the process from which this one was forked.")
                 self._queue.finish(item, lease.id, self._writes)
         finally:
             ending, self._writes, self._claimed = lease._give_back(), [], None

@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import os
 from collections.abc import Iterator, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
 from ddb.client import requests, results
@@ -134,11 +135,17 @@ class Hold:
     key: str
     token: int
     lease: Lease | None
+    process: int = field(default_factory=os.getpid)
+
+    @property
+    def is_parents(self) -> bool:
+        """Whether this process was forked from the one that holds it."""
+        return self.process != os.getpid()
 
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold it now."""
-        return self.lease is not None and self.lease.lost
+        return self.is_parents or (self.lease is not None and self.lease.lost)
 
 
 class Shared(Recipe):
@@ -246,7 +253,8 @@ class Shared(Recipe):
         if ending is not None:
             ending.wait()  # it goes on if the caller is interrupted
         elif hold is not None:
-            self._db.delete(hold.key, repeat=True)
+            if not hold.is_parents:
+                self._db.delete(hold.key, repeat=True)
             with self._state.lock:
                 self._holds = tuple(other for other in self._holds if other is not hold)
 

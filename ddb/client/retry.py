@@ -14,6 +14,7 @@ Invariants:
 - If such a write fails in the end, and any attempt may have been done, the error says so.
 - A write that can't be repeated only goes to a server that has answered before. A new one is first asked something
   harmless.
+- A request goes to a learnt address only in an `Exchange` with `check` (servers.py says why).
 - Every call ends by its deadline, if each of its steps does.
 """
 
@@ -25,7 +26,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb import wire
-from ddb.client.servers import Knowledge, addresses_in, is_local
+from ddb.client.servers import Knowledge, is_local
 from ddb.errors import (
     BY_CODE,
     BadRequest,
@@ -47,11 +48,13 @@ T = TypeVar("T")
 CONNECT_TIMEOUT_S: Final = 1.0
 READ_ATTEMPT_S: Final = 1.0
 ASIDE_S: Final = 1.0
+DOUBTFUL_SHARE: Final = 0.2  # of an attempt's time, in which a doubtful address must answer
 EACH_MORE_S: Final = 0.002
 SLOW_BYTES_PER_S: Final = 1_000_000  # an attempt gets time for a large request, because nobody sees how it travels
 BACKOFF_FIRST_S: Final = 0.01
 BACKOFF_MAX_S: Final = 0.5
 CLOSED: Final = "This client is closed; connect again."
+LATE: Final = "no answer in time"
 ANSWER_S: Final = 0.1  # that a server's answer gets to arrive, at least
 LAST_S: Final = 0.5  # before its deadline, a write that was refused is not sent again
 SERVERS_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
@@ -78,12 +81,15 @@ class Exchange(NamedTuple):
     If a reply has not come by `deadline_s`, close the connection, so that a late reply is never taken for another
     request's. While bytes come or go, the deadline moves on, at most until `end_s`. Connecting takes at most
     CONNECT_TIMEOUT_S. An open connection may be used again if no reply is missing on it.
+
+    With `check`, send nothing on a connection before its node has said that it is of the client's cluster.
     """
 
     address: str
     payloads: Sequence[bytes]
     deadline_s: float
     end_s: float
+    check: bool = False
 
 
 class Sleep(NamedTuple):
@@ -104,6 +110,11 @@ class Failed(Exception):
         self.reason = reason
         self.sent = sent
         self.connected = connected
+
+    @property
+    def late(self) -> bool:
+        """Whether only the time ran out."""
+        return self.reason == LATE
 
 
 Answer = bytes | Failed | DdbError
@@ -151,6 +162,7 @@ class Call:
         self.local = op in LOCAL or self.request.get("read") == "stale"
         self.tried: set[str] = set()  # in this round
         self.failures: dict[str, DdbError] = {}  # the last one of each server
+        self.registry_failure: DdbError | None = None
         self.doubt: DdbError | None = None  # what first left it open whether a write that is repeated was done
         self.gave_up = False  # no server has served it in time
         self.pause_s = BACKOFF_FIRST_S
@@ -170,8 +182,10 @@ class Call:
                 yield from self._rest()
                 continue
             try:
-                if not self.again:
-                    yield from self._greet(address)
+                if self.at is None and knowledge.is_doubtful(address):
+                    yield from self._greet(address, min(DOUBTFUL_SHARE * self.attempt_s, ASIDE_S))
+                elif not self.again:
+                    yield from self._greet(address, ASIDE_S)
                 (answer,) = yield from self.exchange(together(address, [self]))
                 reply = self.judge(address, answer)
             except DdbError as error:
@@ -180,7 +194,7 @@ class Call:
                 continue
             if knowledge.learn_due and self.at is None:
                 with contextlib.suppress(Failed, DdbError):  # it is useful, but not needed
-                    yield from self._learn(address)
+                    yield from self._learn(address, ASIDE_S)
             if self.doubt is not None and self.request["op"] == "delete_range":
                 reply["repeated"] = True  # the attempt before may have deleted keys that `deleted` does not count
             return reply
@@ -202,12 +216,13 @@ class Call:
         """Carry out `step`. If no answer comes, or the program gives up before, the next call asks another server."""
         answers: list[Answer] = []
         try:
-            answers += yield step
+            is_learnt = self.at is None and self.knowledge.is_learnt(step.address)
+            answers += yield step._replace(check=True) if is_learnt else step
             return answers
         finally:
             if not answers or isinstance(answers[-1], Failed):
-                self.knowledge.answering.discard(step.address)
-                self.knowledge.avoid(step.address, self.now())
+                late = any(isinstance(answer, Failed) and answer.late for answer in answers)
+                self.knowledge.missed(step.address, self.now(), late)
 
     def _rest(self) -> Steps[None]:
         """After a round in which nobody served: pause, and learn new addresses. Raises the error of the call if there
@@ -246,9 +261,12 @@ class Call:
             if not isinstance(error, Unreachable):
                 return error
         if failures:
+            failures += [self.registry_failure] if self.registry_failure else []
             return Unreachable(f"No server answered: {'; '.join(error.message for error in failures)}.")
+        if self.registry_failure is not None:
+            return Unreachable(f"No node is known: {self.registry_failure.message}.")
         if self.at is None and not self.knowledge.servers:
-            return Unreachable(f"The registry at {self.knowledge.registry} names no node; is it running, and are they?")
+            return Unreachable(f"The registry at {self.knowledge.registry} names no node; are the nodes running?")
         return Unreachable("Time ran out before any server was asked; allow more of it.")
 
     # -------------------------------------------------- what came of an attempt
@@ -271,12 +289,13 @@ class Call:
                 reason = error.message.rstrip(".")
                 raise Unreachable(f"{address} could not answer in time ({reason})", reached=True)
             raise error
-        knowledge.answering.add(address)
+        knowledge.heard(address)
+        knowledge.failed_s.pop(address, None)
         if self.tells_state:
             knowledge.turn("connected")
             knowledge.home = knowledge.home or address
             if not self.local:
-                knowledge.follow(reply.get("leader"), address)
+                knowledge.follow(reply.get("leader"), address, self.now())
         return reply
 
     def fail(self, address: str, error: DdbError) -> DdbError | None:
@@ -297,65 +316,81 @@ class Call:
             return error
         knowledge = self.knowledge
         self.tried.add(address)
-        self.failures[address] = error
+        self.failures[address] = self._clearer(self.failures.get(address), error)
         knowledge.learn_due = knowledge.discover
         knowledge.avoid(address, self.now())
-        knowledge.follow(error.fields.get("leader"), knowledge.leader)
+        knowledge.follow(error.fields.get("leader"), knowledge.leader, self.now())
         return None
+
+    def _clearer(self, earlier: DdbError | None, latest: DdbError) -> DdbError:
+        """Which of two failures of a server to tell. The last attempt has little time, and must not hide the cause."""
+        cut_short = "late" in latest.fields and self.deadline_s - self.now() < ASIDE_S
+        return earlier if cut_short and earlier is not None and not _has_answered(earlier) else latest
 
     # ------------------------------------------------- questions of its own
 
-    def _ask(self, address: str, op: str) -> Steps[Answer]:
+    def _ask(self, address: str, op: str, patience_s: float) -> Steps[Answer]:
         """Ask something that the call itself does not need."""
-        until_s = min((self.now() + self.deadline_s) / 2, self.now() + ASIDE_S)
+        until_s = min((self.now() + self.deadline_s) / 2, self.now() + patience_s)
         (answer,) = yield from self.exchange(Exchange(address, [wire.encode({"op": op})], until_s, until_s))
         return answer
 
-    def _greet(self, address: str) -> Steps[None]:
-        """Before the first write to the server at `address`, find out whether it answers at all. Raises Unreachable, or
-        the error of a server that refuses the connection: it closes it, and a write would get no answer."""
+    def _greet(self, address: str, patience_s: float) -> Steps[None]:
+        """Find out whether the server at `address` answers at all. Raises Unreachable, or the error of a server that
+        refuses the connection: it closes it, and a write would get no answer."""
         if address in self.knowledge.answering:
             return
         try:
             if self.knowledge.learn_due and self.at is None:
-                reply = yield from self._learn(address)
+                reply = yield from self._learn(address, patience_s)
             else:
-                reply = decoded((yield from self._ask(address, "ping")))
+                reply = decoded((yield from self._ask(address, "ping", patience_s)))
         except Failed as failure:
             raise _unreachable(address, failure) from None
         if isinstance(reply, dict) and reply.get("error") in (Unauthorized.code, Overloaded.code):
             raise error_of(address, reply)
-        self.knowledge.answering.add(address)
+        self.knowledge.heard(address)
 
-    def _learn(self, address: str) -> Steps[Any]:
+    def _learn(self, address: str, patience_s: float) -> Steps[Any]:
         """Ask the node at `address` for the other members. Returns its reply. Raises Failed or a DdbError."""
         knowledge = self.knowledge
         knowledge.learn_due = False  # so that of the calls that overlap, one asks
         try:
-            answer = yield from self._ask(address, "status")
+            answer = yield from self._ask(address, "status", patience_s)
         except BaseException:  # the call is given up
             knowledge.learn_due = True
             raise
         status = decoded(answer)
         if isinstance(status, dict):
-            knowledge.learnt = addresses_in(status.get("members")) or knowledge.learnt
+            knowledge.learn(status.get("cluster"), status.get("members"))
             leader = status.get("leader")
             if isinstance(leader, dict):
-                knowledge.follow(leader.get("address"), None)
+                knowledge.follow(leader.get("address"), address, self.now())
         return status
 
     def _ask_registry(self) -> Steps[None]:
-        """Ask the registry for the nodes, if there is one. Raises BadRequest if it is none."""
+        """Ask the registry for the nodes, if there is one. Raises BadRequest if it is none, and Unauthorized if it
+        refuses this client, which knows no node."""
         knowledge = self.knowledge
         if knowledge.registry is None or self.at is not None:
             return
         knowledge.registry_due = False
-        with contextlib.suppress(Failed):
-            reply = decoded((yield from self._ask(knowledge.registry, "nodes")))
-            if isinstance(reply, dict):
-                if reply.get("error") == BadRequest.code:
-                    raise BadRequest(f"{knowledge.registry} is no registry. If it is a node, give it as a server.")
-                knowledge.learnt = addresses_in(reply.get("nodes")) or knowledge.learnt
+        name = f"the registry at {knowledge.registry}"
+        try:
+            reply = decoded((yield from self._ask(knowledge.registry, "nodes", ASIDE_S)))
+        except Failed as failure:
+            self.registry_failure = self._clearer(self.registry_failure, _unreachable(name, failure))
+            return
+        if isinstance(reply, dict) and reply.get("ok") is True:
+            self.registry_failure = None
+            knowledge.learn(reply.get("cluster"), reply.get("nodes"))
+            return
+        error = error_of(knowledge.registry, reply)
+        if isinstance(error, BadRequest):
+            raise BadRequest(f"{knowledge.registry} is no registry. If it is a node, give it as a server.")
+        if isinstance(error, Unauthorized) and not knowledge.servers:
+            raise error
+        self.registry_failure = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
 
 
 def together(address: str, calls: Sequence[Call]) -> Exchange:
@@ -429,7 +464,8 @@ def error_of(address: str, reply: Any) -> DdbError:
 
 def _unreachable(address: str, failure: Failed) -> Unreachable:
     what = "did not answer" if failure.connected else "can't be reached"
-    return Unreachable(f"{address} {what} ({failure.reason})", **({"silent": True} if failure.sent else {}))
+    marks = {name: True for name, holds in (("silent", failure.sent), ("late", failure.late)) if holds}
+    return Unreachable(f"{address} {what} ({failure.reason})", **marks)
 
 
 def _has_answered(error: DdbError) -> bool:

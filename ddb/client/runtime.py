@@ -1,7 +1,11 @@
 """What the clients do differently with threads and with tasks. aio_runtime.py has the same names for tasks.
 
 After a fork, the child has none of its parent's threads, and locks that these held stay locked. So each monitor gets a
-new lock there, and `Background.gone` tells that the work does not go on.
+new lock there, and `Background.gone` tells that the work does not go on. Green threads survive a fork, so the work ends
+at its next pause.
+
+eventlet and gevent may replace parts of `threading` and `time` after this module was imported. So it looks them up each
+time that it needs them.
 """
 
 from __future__ import annotations
@@ -17,11 +21,15 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 _log = logging.getLogger("ddb.client")
-sleep = time.sleep
 INTERRUPTS = (BaseException,)
 """What may end a call at any moment: Ctrl-C, and whatever else a signal handler raises, such as a time limit."""
 MISSING: Final = object()
 STOP_S: Final = 3.0
+
+
+def sleep(seconds: float) -> None:
+    """Pause this thread."""
+    time.sleep(seconds)
 
 
 class Caller:
@@ -42,12 +50,12 @@ class _Context:
 
 
 _context: contextvars.ContextVar[_Context] = contextvars.ContextVar("ddb_context")
-_local = threading.local()
 
 
 def this_task() -> object:
     """The present caller."""
-    first: Caller = vars(_local).get("caller") or vars(_local).setdefault("caller", Caller())
+    of_thread = vars(threading.current_thread())
+    first: Caller = of_thread.get("ddb_caller") or of_thread.setdefault("ddb_caller", Caller())
     asyncio = sys.modules.get("asyncio")
     if asyncio is not None and asyncio._get_running_loop() is not None:
         return first  # the tasks of a loop are one caller, because one that waited for another would block that
@@ -179,7 +187,7 @@ class Background:
 
     def sleep(self, seconds: float) -> None:
         """Pause the work. `stop` ends it here."""
-        if self._ended.wait(min(seconds, threading.TIMEOUT_MAX)):
+        if self._ended.wait(min(seconds, threading.TIMEOUT_MAX)) or self.gone:
             raise Stopped
 
     def wait(self) -> None:

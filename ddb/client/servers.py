@@ -1,6 +1,12 @@
 """The servers of a cluster as a client knows them, and the credentials with which it asks them.
 
-An address is HOST:PORT, registry=HOST:PORT, or the path of a node's Unix socket.
+An address is HOST:PORT, registry=HOST:PORT, or the path of a node's Unix socket. The user has *given* some, and the
+client has *learnt* the others from members, from the leader that a reply names, or from the registry.
+
+A learnt address is what a node calls itself. Seen from the client it may lead nowhere, or to another cluster. So:
+- The given addresses say which cluster is the client's. After a restore, they name a new one.
+- A connection to a learnt address carries no request before the node there has said that it is of this cluster.
+- While another address works, one that has not answered gets little time. If it fails, it is not followed for a while.
 """
 
 from __future__ import annotations
@@ -8,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
@@ -20,6 +27,8 @@ _log = logging.getLogger("ddb.client")
 VARIABLE: Final = "DDB_CREDENTIALS"
 """The environment variable with the path of the credentials file."""
 OF_REGISTRY: Final = "registry="
+SHUN_FIRST_S: Final = 5.0
+SHUN_MAX_S: Final = 120.0
 
 
 State = Literal["connected", "suspended", "lost"]
@@ -41,10 +50,13 @@ class Knowledge:
     unreachable_s: float = 5.0
     credentials: Credentials | None = field(default=None, repr=False)
     learnt: Sequence[str] = ()
+    ids: Sequence[Any] = field(default=(), repr=False)  # of the cluster and its nodes
     leader: str | None = None  # where writes and linearizable reads go
     home: str | None = None  # where requests about "the node that is asked" go
     answering: set[str] = field(default_factory=set, repr=False)  # servers that answered when they were last asked
     failed_s: dict[str, float] = field(default_factory=dict, repr=False)  # when each server last didn't serve
+    silent_s: dict[str, float] = field(default_factory=dict, repr=False)  # since when a server has not answered
+    dialed: dict[str, str] = field(default_factory=dict, repr=False)  # for a name of several addresses, the last one
     closed: bool = False  # the client was closed: nothing more is sent
     learn_due: bool = field(init=False)  # whether the next server that serves is asked who the others are
     registry_due: bool = False  # whether the next call first asks the registry, because the last one found no server
@@ -74,17 +86,55 @@ class Knowledge:
         """Whether an open connection to `address` is still useful."""
         return address in (self.leader, self.home) or address in self.servers
 
-    def follow(self, named: Any, otherwise: str | None) -> None:
-        """Ask the leader that a server `named` from now on, or the server `otherwise`. Without `discover`, only the
-        known addresses are used, because others may not be reachable from here."""
+    def is_learnt(self, address: str) -> bool:
+        """Whether the user did not give `address`, so that another cluster may answer there."""
+        return address not in self.given and address != self.registry
+
+    def learn(self, cluster: Any, nodes: Any) -> None:
+        """Take the `cluster` and its `nodes` from a reply of a member or the registry. Ignores what is malformed."""
+        listed = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
+        addresses = _addresses(node.get("address") for node in listed)
+        if addresses:
+            if cluster not in self.ids:  # it is a new one, and its nodes may have been taken for strangers
+                self.silent_s = {address: s for address, s in list(self.silent_s.items()) if address in self.given}
+            self.ids = [cluster, *(node.get("id") for node in listed)]
+            self.learnt = addresses
+
+    def is_doubtful(self, address: str) -> bool:
+        """Whether nothing suggests that `address` works, while another one is likely to."""
+        return not self._is_likely(address) and any(map(self._is_likely, self.servers))
+
+    def _is_likely(self, address: str) -> bool:
+        return address in self.answering or (address in self.given and address not in self.silent_s)
+
+    def follow(self, named: Any, otherwise: str | None, now_s: float) -> None:
+        """Ask the leader that a server `named` from now on, or the server `otherwise`, which passes requests on.
+        Without `discover`, only the known addresses are used, because others may not be reachable from here."""
         if self.leader is not None and named == self.leader:  # as nearly always
             return
         leaders = [address for address in _addresses([named]) if self.discover or address in self.servers]
-        self.leader = leaders[0] if leaders else otherwise
+        self.leader = leaders[0] if leaders and not self._is_shunned(leaders[0], now_s) else otherwise
+
+    def _is_shunned(self, address: str, now_s: float) -> bool:
+        """Whether `address` is silent, and was tried lately. The longer it has been silent, the longer the pause."""
+        since_s, tried_s = self.silent_s.get(address), self.failed_s.get(address, 0.0)
+        return since_s is not None and now_s < tried_s + min(max(tried_s - since_s, SHUN_FIRST_S), SHUN_MAX_S)
+
+    def heard(self, address: str) -> None:
+        """The server at `address` has answered."""
+        self.answering.add(address)
+        self.silent_s.pop(address, None)
+
+    def missed(self, address: str, now_s: float, late: bool) -> None:
+        """No answer came from `address`. One broken connection does not make it silent, but being `late` does."""
+        if late or address not in self.answering:
+            self.silent_s.setdefault(address, now_s)
+        self.answering.discard(address)
+        self.avoid(address, now_s)
 
     def avoid(self, address: str, now_s: float) -> None:
         """Ask others before the server at `address`, which didn't serve."""
-        self.failed_s[address] = now_s
+        self.failed_s[address] = self.failed_s[self.dialed.get(address, address)] = now_s
         self.home = None if self.home == address else self.home
         self.leader = None if self.leader == address else self.leader
 
@@ -98,12 +148,6 @@ class Knowledge:
 def is_local(address: str) -> bool:
     """Whether `address` is the path of a node's Unix socket."""
     return address.startswith("/")
-
-
-def addresses_in(nodes: Any) -> list[str]:
-    """The addresses in a reply's `nodes` or `members`. Ignores whatever is malformed."""
-    listed = nodes if isinstance(nodes, list) else []
-    return _addresses(node.get("address") for node in listed if isinstance(node, dict))
 
 
 def _addresses(texts: Iterable[Any]) -> list[str]:
@@ -152,6 +196,8 @@ def know(
         if isinstance(text, str) and text.startswith(OF_REGISTRY):
             registry = text.removeprefix(OF_REGISTRY)
         elif isinstance(text, str) and "/" in text and "://" not in text:
+            if not hasattr(socket, "AF_UNIX"):
+                raise BadRequest(f"{text} is a path, but this system has no Unix sockets; give HOST:PORT of a node.")
             addresses.append(os.path.abspath(text))
             discover = False  # others need credentials
         elif text != "":

@@ -27,7 +27,7 @@ from ddb.client.connections import Connections, Stream
 from ddb.client.runtime import INTERRUPTS, Background, Closing, Monitor, close_with, tell
 from ddb.client.clock import SECONDS_MAX, seconds
 from ddb.client.results import Event
-from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, Failed, decoded, error_of
+from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, DOUBTFUL_SHARE, Failed, decoded, error_of
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
@@ -58,7 +58,7 @@ class Watch:
                 feed.known.turn("lost")
                 raise feed.error or feed.trouble()
         except BaseException:
-            self.close()
+            feed.end()  # without waiting for its thread, because the time may be over
             raise
         return self
 
@@ -71,7 +71,9 @@ class Watch:
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed."""
+        """Whether it was closed. A watch that calls a function is closed in a forked process, where nobody would."""
+        if self._telling is not None and self._telling.gone:
+            self._feed.end()
         return self._feed.closed
 
     def tell(self, callback: Callable[[Event], object], on_end: Callable[[DdbError], object] | None) -> Watch:
@@ -93,7 +95,7 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        while not self._feed.closed:
+        while not self.closed:
             event = self.wait(SECONDS_MAX)
             if event is not None:
                 return event
@@ -106,6 +108,8 @@ class Watch:
         ...     watch.wait(0.01)
         """
         feed, patience_s = self._feed, seconds(timeout_s, "timeout_s")
+        if self.closed:
+            return None
         event = None
         try:
             with feed.state.lock:
@@ -154,6 +158,7 @@ class Feed:
         self._request = request
         self._patience_s = patience_s  # for a node that may still have compacted changes
         self._failures: dict[str, DdbError] = {}  # the last one of each server
+        self._unlearnt: DdbError | None = None  # why nobody told where the nodes are
         self._stream: Stream | None = None
         self._waiting_bytes = 0
 
@@ -189,7 +194,11 @@ class Feed:
         compacted = [error for error in self._failures.values() if isinstance(error, Compacted)]
         if compacted:
             return min(compacted, key=lambda error: int(error.fields.get("oldest") or 0))
-        return next(iter(self._failures.values()), Unreachable("No node has answered in time."))
+        failures = list(self._failures.values())
+        if not failures:
+            return self._unlearnt or Unreachable("No node has answered in time.")
+        answered = (error for error in failures if not isinstance(error, Unreachable))
+        return next(answered, Unreachable(" ".join(error.message for error in failures)))
 
     # ------------------------------------------------------ in the background
 
@@ -206,9 +215,9 @@ class Feed:
         last, pause_s, head_s = None, BACKOFF_FIRST_S, HEAD_FIRST_S
         lost_s = time.monotonic()
         while not self.closed:
-            self._learn()
+            self._learn(head_s, again=last is not None)
             for address in self._order(last):
-                if self.closed or self.known.closed:  # the client closes one watch after another
+                if self.closed or self.known.closed or background.gone:  # the client closes one watch after another
                     return
                 last = address
                 if self._follow(address, head_s):
@@ -227,18 +236,25 @@ class Feed:
             self.known.learn_due = self.known.discover
 
     def _order(self, last: str | None) -> list[str]:
-        """All servers in random order, the last one used at the end."""
+        """All servers in random order, but the doubtful ones after the others, and the last one used at the end."""
         servers = list(self.known.servers)
         random.shuffle(servers)
-        return sorted(servers, key=lambda address: address == last)
+        return sorted(servers, key=lambda address: (address == last, self.known.is_doubtful(address)))
 
-    def _learn(self) -> None:
-        """Ask any node for the addresses of the others, if that seems useful."""
-        if self.known.learn_due:
+    def _learn(self, head_s: float, again: bool) -> None:
+        """Ask any node, or the registry, for the addresses of the others, if that seems useful."""
+        known = self.known
+        if known.learn_due or (known.registry is not None and (again or not known.servers)):
+            patience_s = ASIDE_S if known.servers else head_s
+            if not self.begun:  # leave time to tell the cause
+                patience_s = min(patience_s, self._patience_s / 2)
             try:
-                self._connections.call({"op": "ping"}, None, ASIDE_S)
+                self._connections.call({"op": "ping"}, None, patience_s)
             except DdbError as error:
                 _log.debug("nobody tells where the nodes are: %s", error)
+                self._unlearnt = error
+                if not (error.retry or known.servers):
+                    raise
 
     def _follow(self, address: str, head_s: float) -> bool:
         """Follow at one node until it fails. Returns whether it served the watch at all."""
@@ -247,8 +263,9 @@ class Feed:
             request["from"] = self.next_rev
         served = False
         incomplete: list[tuple[Event, int]] = []  # changes of a revision that has more of them
+        connect_s = min(DOUBTFUL_SHARE * head_s, CONNECT_S) if self.known.is_doubtful(address) else CONNECT_S
         try:
-            stream = Stream.open(self.known, address, wire.encode(request), time.monotonic() + CONNECT_S)
+            stream = Stream.open(self.known, address, wire.encode(request), time.monotonic() + connect_s)
             try:
                 with self.state.lock:
                     self._stream = None if self.closed else stream
@@ -264,9 +281,11 @@ class Feed:
                         )
                     payloads = stream.receive(SILENCE_S)
             finally:
-                self._stream = None
+                self._stream = None if self._stream is stream else self._stream  # after a fork, it may be a new one
                 stream.close()
         except Failed as failure:
+            if not self.closed and (failure.late or not served):
+                self.known.missed(address, time.monotonic(), failure.late)
             self._failures[address] = Unreachable(f"{address} does not serve a watch ({failure.reason}).")
         except (KeyError, TypeError, ValueError):
             self._failures[address] = Unreachable(f"{address} told something that is no change.")
@@ -285,6 +304,7 @@ class Feed:
                 self.next_rev = int(head["rev"]) + 1
             self.begun = True
             self.state.notify()
+        self.known.heard(address)
         self.known.turn("connected")
 
     def _tell(self, address: str, payloads: list[bytes], incomplete: list[tuple[Event, int]]) -> None:

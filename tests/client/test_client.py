@@ -365,10 +365,10 @@ def test_one_address_is_enough_to_learn_the_others(server: FakeServer, other: Fa
 
 def test_the_registry_tells_where_the_nodes_are(server: FakeServer, other: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "cluster": "c", "nodes": [{"address": other.address}]}
-    other.answer = lambda request: {"ok": True, "rev": 2}
+    other.answer = lambda request: {"ok": True, "rev": 2, "cluster": "c"}
     with ddb.connect(registry=f"http://{server.address}", discover=False) as db:
         assert db.put("k", 1).rev == 2
-    assert (server.ops, other.ops) == (["nodes"], ["put"])
+    assert (server.ops, other.ops) == (["nodes"], ["status", "put"])
 
 
 def test_a_node_that_is_given_as_a_registry_is_told_from_one(server: FakeServer) -> None:
@@ -400,6 +400,7 @@ def test_the_environment_names_the_servers_if_nothing_else_does(monkeypatch: pyt
         assert connect("other:1").servers == ("other:1",)
         assert connect(registry="other:1").servers == ()
         assert connect("other:1, registry=other:2, /a/socket").servers == ("other:1", "/a/socket")
+        assert connect("other:1", registry="other:2").given == ("other:1", "registry=other:2")
 
 
 @pytest.mark.parametrize("servers", ["", ",", "host", "host:port", "host:99999", ":80", 9050, [5], [None], [b"h:1"]])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import traceback
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb import errors, wire
+from ddb import aio, errors, wire
 from ddb.client.client import Client
 from tests.client.timing import HANG_S
 from tests.support.fake_server import FakeServer
@@ -139,3 +140,62 @@ def test_parent_and_child_are_told_of_every_change(client: Client) -> None:
             client.put(key, 0)
         assert [next(watch).key for _ in keys] == keys
         assert child.result() == keys
+
+
+def test_a_watch_that_calls_a_function_is_closed_in_a_child(client: Client) -> None:
+    with client.on_change(lambda event: None, "k") as watch:
+        assert in_child(lambda: [watch.closed, watch.wait(HANG_S), list(watch)]) == [True, None, []]
+        assert not watch.closed
+
+
+def test_a_child_ends_nothing_that_its_parent_has_taken(client: Client) -> None:
+    def work() -> float:
+        remaining_s = lease.remaining_s
+        with pytest.raises(errors.BadRequest, match="get one here"):
+            lease.keep()
+        lease.give_back()
+        barrier.release()
+        for block in (task, meeting):
+            with pytest.raises(errors.LockLost, match="forked"):
+                block.__exit__(None, None, None)
+        return remaining_s
+
+    lease, queue = client.lease(600), client.queue("q")
+    queue.put("item")
+    with client.barrier("b") as barrier, queue.take(ttl_s=600) as task, client.double_barrier("d", 1, 600) as meeting:
+        assert in_child(work) == 0
+        assert lease.keepalive() > 0 and not client.barrier("b").wait(0) and queue.size() == 1
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_an_asyncio_client_goes_on_in_the_loop_of_a_child_and_in_that_of_its_parent(
+    client: Client, running: bool
+) -> None:
+    db = aio.connect(client.servers, timeout_s=HANG_S)
+
+    async def begin() -> tuple[aio.Watch, aio.Watch, aio.Lock]:
+        lock = db.lock("l", ttl_s=600)
+        await lock.acquire()
+        return await db.watch("k"), await db.on_change(lambda event: None, "k"), lock
+
+    async def work() -> list[Any]:
+        await db.put("k", "child")
+        seen = [(await anext(watch)).value, telling.closed, lock.lost]
+        await db.close()
+        return [*seen, watch.closed]
+
+    def fork() -> Any:
+        return in_child(lambda: asyncio.run(work()))
+
+    async def fork_in_loop() -> Any:
+        return fork()
+
+    async def end() -> None:
+        assert (await anext(watch)).value == "child"
+        assert await db.put("k", "parent", if_=lock.guard)
+        await db.close()
+
+    with asyncio.Runner() as runner:
+        watch, telling, lock = runner.run(begin())
+        assert (runner.run(fork_in_loop()) if running else fork()) == ["child", True, True, True]
+        runner.run(end())

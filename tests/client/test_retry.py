@@ -531,7 +531,7 @@ def test_the_first_server_that_serves_is_asked_who_the_others_are_once() -> None
     knowledge = Knowledge([A])
     world.call(knowledge, GET)
     world.call(knowledge, GET)
-    assert world.asked == [(A, "get"), (A, "status"), (B, "get")]
+    assert world.asked == [(A, "get"), (A, "status"), (B, "ping"), (B, "get")]
     assert knowledge.servers == (A, B) and knowledge.is_known(B)
 
 
@@ -542,7 +542,7 @@ def test_after_a_failure_it_learns_again_and_lets_go_of_who_left() -> None:
     world.call(knowledge, GET)
     assert knowledge.servers == (A, B)
     world.call(knowledge, GET)
-    assert world.asked[2:] == [(B, "get"), (A, "get"), (A, "status")]
+    assert world.asked[2:] == [(B, "ping"), (A, "get"), (A, "status")]
     assert knowledge.servers == (A, C)
 
 
@@ -586,7 +586,7 @@ def test_the_registry_is_asked_again_after_each_round_that_failed() -> None:
     world = World(registry=[ok(nodes=[{"address": B}])], a=[REFUSED], b=[REFUSED, ok(rev=1)])
     world.call(knowing(A, registry=REGISTRY), GET)
     registry, a, b = (REGISTRY, "nodes"), (A, "get"), (B, "get")
-    assert world.asked == [a, registry, b, a, registry, b]
+    assert world.asked == [a, registry, (B, "ping"), a, registry, b]
 
 
 def test_a_call_after_one_that_found_no_server_begins_with_the_registry() -> None:
@@ -601,14 +601,93 @@ def test_a_call_after_one_that_found_no_server_begins_with_the_registry() -> Non
 
 
 @pytest.mark.parametrize(
-    "nodes", [REFUSED, LOST, b"nonsense", b"[1]", no("internal"), ok(nodes=[]), ok(nodes={"a": 1})]
+    ("nodes", "cause"),
+    [
+        (REFUSED, "registry at registry:9 can't be reached .connection refused"),
+        (LOST, "registry at registry:9 did not answer .no answer in time"),
+        (b"nonsense", "not valid JSON"),
+        (b"[1]", "is it a ddb server"),
+        (no("internal"), "The script says internal"),
+        (ok(nodes=[]), "registry at registry:9 names no node"),
+        (ok(nodes={"a": 1}), "registry at registry:9 names no node"),
+    ],
 )
-def test_a_registry_that_names_nobody_is_asked_until_time_is_up(nodes: Answer) -> None:
+def test_a_registry_that_names_nobody_is_asked_until_time_is_up_and_the_error_says_why(
+    nodes: Answer, cause: str
+) -> None:
     world = World(registry=[nodes])
     began_s = world.now_s
-    with pytest.raises(errors.Unreachable, match="The registry at registry:9 names no node"):
+    with pytest.raises(errors.Unreachable, match=cause):
         world.call(knowing(registry=REGISTRY), PUT, timeout_s=4)
     assert len(world.exchanges) > 2 and world.now_s <= began_s + 4 + MOMENT_S
+
+
+def test_a_registry_that_refuses_the_client_says_so_at_once() -> None:
+    world = World(registry=[no("unauthorized")])
+    with pytest.raises(errors.Unauthorized):
+        world.call(knowing(registry=REGISTRY), GET)
+    assert len(world.effects) == 1
+
+
+@pytest.mark.parametrize("registry", [None, REGISTRY])
+def test_a_last_attempt_that_had_no_time_does_not_hide_the_cause(registry: str | None) -> None:
+    def answer(request: dict[str, Any]) -> Answer:
+        return REFUSED if world.now_s < 104.1 else LOST
+
+    world = World(a=answer, registry=answer)
+    with pytest.raises(errors.Unreachable, match="connection refused"):
+        world.call(knowing(*([] if registry else [A]), registry=registry), GET)
+    assert world.now_s > 104.1
+
+
+def test_only_learnt_addresses_must_show_their_cluster() -> None:
+    world = World(a=[no("not_leader", leader=B)], b=[ok()], c=[ok()], registry=[ok(nodes=[{"address": C}])])
+    knowledge = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
+    world.call(knowledge, PUT)
+    world.drive(retry.run_together([retry.Call(knowledge, PUT, None, 5, lambda: world.now_s, world.rng)]))
+    world.call(knowledge, GET, at=C)  # the caller gives it
+    assert {(e.address, e.check) for e in world.exchanges} == {(REGISTRY, False), (A, False), (B, True), (C, False)}
+
+
+def balanced(*answers: Answer) -> World:
+    """A world in which A leads to a follower, and what the nodes call themselves leads nowhere."""
+    status, script = (
+        ok(members=[{"address": B}, {"address": C}], leader={"address": B}),
+        in_turn([*answers, ok(leader=B)]),
+    )
+    return World(a=lambda request: status if request["op"] == "status" else script(request), b=[LOST], c=[LOST])
+
+
+@pytest.mark.parametrize("request_", [PUT, GET])
+def test_a_leader_that_drops_packets_costs_a_moment_and_ever_more_rarely(request_: dict[str, Any]) -> None:
+    world, knowledge = balanced(), Knowledge([A])
+    for _ in range(600):
+        world.now_s += 1
+        began_s = world.now_s
+        world.call(knowledge, request_)
+        assert world.now_s - began_s < 0.25
+    assert {address for address, _ in world.asked} == {A, B} and world.asked.count((B, "ping")) <= 10
+    world.servers[B] = in_turn([ok()])
+    world.now_s += 120
+    for _ in range(2):
+        world.call(knowledge, request_)
+    assert world.asked[-1] == (B, request_["op"]), "it is followed when it can be reached"
+
+
+@pytest.mark.parametrize("hiccup", [CUT, no("no_leader"), no("shutting_down")])
+def test_after_a_hiccup_a_call_is_soon_back_at_the_address_that_works(hiccup: Answer) -> None:
+    world, knowledge = balanced(hiccup), Knowledge([A])
+    world.call(knowledge, PUT)
+    assert world.now_s < 100.5
+
+
+def test_a_learnt_address_gets_all_the_time_if_nothing_else_works() -> None:
+    def far(request: dict[str, Any]) -> Answer:
+        return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.9 else LOST
+
+    world = World(a=[LOST], b=far)
+    world.call(Knowledge([A], learnt=[B]), GET)
+    assert world.pauses == []
 
 
 def test_what_the_registry_does_not_know_is_not_forgotten() -> None:

@@ -1,0 +1,117 @@
+"""What both clients decide while they open a connection: which of a name's addresses to try, and whether the server
+may be used. They do the I/O themselves.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.names import Target
+from ddb.client.retry import LATE, Answer, Failed, decoded, error_of
+from ddb.client.servers import Knowledge
+
+UNKNOWN: Final = object()
+WHICH_CLUSTER: Final = wire.encode({"op": "status"})
+"""Nodes of every version answer this, to every user."""
+
+
+class Tries:
+    """One attempt to connect to `address` before `deadline_s`, at one of its `targets` after the other."""
+
+    def __init__(self, known: Knowledge, address: str, targets: Sequence[Target], deadline_s: float) -> None:
+        self._known = known
+        self._address = address
+        self._targets = sorted(targets, key=lambda target: known.failed_s.get(str(target), 0.0))
+        self._deadline_s = deadline_s
+        self._reasons: dict[Target, str] = {}
+
+    def __iter__(self) -> Iterator[tuple[Target, float]]:
+        """Each target, and how long it may take to accept: half of the time that is left, or all of it if it is the
+        last. Those that failed lately come last."""
+        for target in self._targets:
+            left_s = self._deadline_s - time.monotonic()
+            if left_s <= 0 and self._reasons:
+                return
+            if len(self._targets) > 1:
+                self._known.dialed[self._address] = str(target)
+            yield target, max(left_s if target is self._targets[-1] else left_s / 2, 0.001)
+
+    def failed(self, target: Target, error: OSError) -> None:
+        """Note why there is no connection to `target`."""
+        self._reasons[target] = reason_of(error)
+        self._known.failed_s[str(target)] = time.monotonic()
+
+    def failure(self) -> Failed:
+        """Why there is no connection to any target."""
+        reasons = set(self._reasons.values())
+        each = ", ".join(f"at {target.address[0]} {reason}" for target, reason in self._reasons.items())
+        return unconnected(reasons.pop() if len(reasons) == 1 else each)
+
+
+class Choice:
+    """Which of the addresses of a name a connection has got, if there are several."""
+
+    def __init__(self, known: Knowledge, address: str) -> None:
+        self._known = known
+        self._target = known.dialed.get(address)
+        self._made_s = time.monotonic()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the server there has not served since. Then a new connection tries the other addresses first."""
+        return self._target is not None and self._known.failed_s.get(self._target, 0.0) > self._made_s
+
+
+def unconnected(reason: str) -> Failed:
+    """The failure of a request that had no connection."""
+    return Failed(reason, sent=False, connected=False)
+
+
+def check_accepted(address: str, answer: Answer) -> None:
+    """Raise the error of a new connection if the server's `answer` to its introduction is no success."""
+    reply = _reply(answer)
+    if not isinstance(reply, dict) or reply.get("ok") is not True:
+        raise error_of(address, reply)
+
+
+def check_cluster(known: Knowledge, address: str, answer: Answer) -> object:
+    """Read the `answer` to WHICH_CLUSTER. Returns the id of the cluster, or that of a node which waits to join one.
+    Raises Failed unless the client knows that id, or the error of a server that can't serve now."""
+    reply = _reply(answer)
+    if not isinstance(reply, dict) or reply.get("ok") is not True:
+        error = error_of(address, reply)
+        if error.retry:
+            raise error
+        raise unconnected(f"it does not say which cluster it is of: {error.message.rstrip('.')}")
+    id: object = reply.get("cluster") or reply.get("id")
+    if id not in known.ids:
+        raise unconnected("a node of another cluster answers there" if reply.get("cluster") else "it is in no cluster")
+    return id
+
+
+def _reply(answer: Answer) -> Any:
+    """Decode an answer that comes before the call's request is sent."""
+    try:
+        return decoded(answer)
+    except Failed as failure:
+        raise Failed(failure.reason, sent=False) from None
+
+
+def reason_of(error: OSError | UnicodeError) -> str:
+    """Describe an error in a few words, without its number."""
+    if isinstance(error, TimeoutError):
+        return LATE
+    if hasattr(error, "library"):  # it is an ssl.SSLError
+        from ddb.security.tls import reason_of as reason_of_tls
+
+        return reason_of_tls(error)  # type: ignore[arg-type]
+    if isinstance(error, OSError):
+        text = error.strerror or str(error) or type(error).__name__
+        if text.startswith("Connect call failed") and error.errno:  # asyncio's words for every cause
+            text = os.strerror(error.errno)
+        return text[0].lower() + text[1:]
+    return "no host has such a name"

@@ -1,0 +1,265 @@
+"""Both clients on other people's networks: addresses that lead to another cluster or nowhere, and names."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb import aio, errors
+from ddb.wire import parse_address
+from tests.client.timing import HANG_S
+from tests.support import processes, releases
+from tests.support.fake_server import FakeServer, failure
+from tests.support.harness import Cluster, hold_port
+
+VALUE = ['"\\', 10**30, "😀"]
+
+
+class Either:
+    """The blocking client or that for asyncio. `do` waits for the result of a call to either."""
+
+    def __init__(self, module: Any, runner: asyncio.Runner) -> None:
+        self.clients: list[Any] = []
+        self._module = module
+        self._runner = runner
+
+    def connect(self, *servers: Any, **options: Any) -> Any:
+        self.clients.append(self._module.connect(*servers, **{"timeout_s": HANG_S, **options}))
+        return self.clients[-1]
+
+    def do(self, result: Any) -> Any:
+        async def wait() -> Any:
+            return await result
+
+        return self._runner.run(wait()) if inspect.isawaitable(result) else result
+
+
+@pytest.fixture(params=[ddb, aio], ids=["blocking", "asyncio"])
+def either(request: pytest.FixtureRequest) -> Iterator[Either]:
+    with asyncio.Runner() as runner:
+        one = Either(request.param, runner)
+        yield one
+        for client in one.clients:
+            one.do(client.close())
+
+
+def node_of(cluster: str, *members: FakeServer, leader: FakeServer | None = None) -> Callable[[Any], dict[str, Any]]:
+    """How a node of `cluster` answers, or its registry. Each value is the cluster's id."""
+    listed = [{"address": member.address} for member in members]
+    reply = {"ok": True, "cluster": cluster, "members": listed, "nodes": listed, "rev": 1}
+    item = {"found": True, "key": "k", "value": cluster, "version": 1, "created": 1}
+    return lambda request: {**reply, **item, **({"leader": leader.address} if leader else {})}
+
+
+# Another cluster
+
+
+@pytest.fixture(scope="module", params=[None, pytest.param("5.0.0", marks=pytest.mark.slow)])
+def far(request: pytest.FixtureRequest, alone: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster whose node calls itself by the address at which `alone` answers here."""
+    cluster = Cluster(tmp_path_factory.mktemp("far"), 1, registry=False, advertise=alone.addresses)
+    releases.install(request.param, *cluster.servers)
+    with cluster:
+        yield cluster
+
+
+def test_a_client_stays_in_the_cluster_that_it_was_given(either: Either, far: Cluster, client: ddb.Client) -> None:
+    db, before = either.connect(far.addresses), client.status()["log"]["last"]
+    either.do(db.delete_prefix(""))
+    watches = [either.do(db.watch("k")) for _ in range(3)]
+    assert client.servers[0] in db.servers
+    either.do(db.put("k", VALUE))
+    assert either.do(db.lock("l", 600).acquire())
+    assert [either.do(watch.wait(HANG_S)).value for watch in watches] == [VALUE] * 3
+    assert far.client(discover=False).count() == 2 and client.status()["log"]["last"] == before
+
+
+@pytest.mark.parametrize("stranger", [node_of("near"), lambda request: failure("unauthorized")])
+def test_a_stranger_at_a_learnt_address_is_only_asked_who_it_is(either: Either, stranger: Any) -> None:
+    with FakeServer(stranger) as near, FakeServer(node_of("far", near, leader=near)) as given:
+        db = either.connect(given.address, unreachable_s=0)
+        assert [either.do(db.get("k", None)) for _ in range(3)] == ["far"] * 3
+        given.close()
+        with pytest.raises(errors.Unreachable):
+            either.do(db.put("k", 1))
+        assert set(near.ops) <= {"status"}
+
+
+def test_the_list_of_a_registry_is_checked_and_the_error_says_so(either: Either) -> None:
+    with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as registry:
+        db = either.connect(registry=registry.address, discover=False, timeout_s=0.3)
+        for call in (lambda: db.put("k", 1), lambda: db.watch("k")):
+            while "another cluster answers there" not in message_of(lambda: either.do(call())):  # noqa: B023
+                db.timeout_s *= 2
+        assert set(near.ops) == {"status"}
+
+
+def message_of(call: Callable[[], object]) -> str:
+    """Why `call` reaches nobody. On a slow machine, its time may be over before it finds the cause."""
+    with pytest.raises(errors.Unreachable) as caught:
+        call()
+    return caught.value.message
+
+
+def test_the_command_line_checks_the_list_of_a_registry() -> None:
+    with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as far:
+        with FakeServer(node_of("far", near, far)) as registry:
+            done = processes.ddb(f"registry={registry.address}", "get", "k", "--timeout", str(HANG_S))
+        assert done.stdout == "far\n" and set(near.ops) == {"status"}
+
+
+def test_each_new_connection_to_a_learnt_address_is_checked(either: Either) -> None:
+    with FakeServer(node_of("ours")) as learnt, FakeServer(node_of("ours", learnt, leader=learnt)) as given:
+        db = either.connect(given.address)
+        while "get" not in learnt.ops:
+            either.do(db.get("k"))
+        learnt.answer = node_of("another")
+        learnt.hang_up()
+        assert [either.do(db.get("k", None)) for _ in range(3)] == ["ours"] * 3
+
+
+@pytest.mark.parametrize("leads", [False, True])
+def test_after_a_restore_the_given_address_names_the_new_cluster(either: Either, leads: bool) -> None:
+    with FakeServer() as learnt, FakeServer() as given:
+        db = either.connect(given.address)
+        for cluster in ("old", "restored"):
+            for server in (given, learnt):
+                server.answer = node_of(cluster, given, learnt, leader=given if leads else learnt)
+                server.hang_up()
+            assert [either.do(db.get("k", None)) for _ in range(2)] == [cluster] * 2
+        given.close()
+        assert either.do(db.get("k", None)) == "restored"
+
+
+# Addresses that lead nowhere
+
+
+def test_calls_watches_and_locks_stay_at_the_address_that_works(
+    either: Either, cluster: Callable[..., Cluster]
+) -> None:
+    with FakeServer() as nowhere:
+        nowhere.silent = True
+        db = either.connect(cluster(1, registry=False, advertise=nowhere.address).addresses)
+        began_s = time.monotonic()
+        for n in range(15):
+            either.do(db.put("k", n))
+            either.do(db.watch("k"))
+        assert either.do(db.lock("free", 600).acquire())
+        assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_s) / 2
+
+
+# Names
+
+
+@pytest.fixture
+def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], list[str]]]:
+    """The system's look-up by script: for each name, a function that returns its addresses, as HOST:PORT."""
+    known: dict[str, Callable[[], list[str]]] = {}
+    real = socket.getaddrinfo
+
+    def look_up(host: str, *rest: Any, **named: Any) -> Any:
+        if host == "127.0.0.1":
+            return real(host, *rest, **named)
+        if host not in known:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", parse_address(address)) for address in known[host]()]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    return known
+
+
+def test_calls_end_while_the_system_looks_up_a_name_and_a_later_one_takes_the_result(
+    either: Either, names: Any
+) -> None:
+    gate, asked = threading.Event(), []
+    with FakeServer(node_of("ours")) as server:
+        names["slow.test"] = lambda: (asked.append(1), gate.wait(), [server.address])[2]
+        db = either.connect(f"slow.test:{server.port}", discover=False)
+        try:
+            assert "did not look up its name in time" in message_of(lambda: either.do(db.get("k", timeout_s=0.3)))
+            for call in (db.watch, db.delete):
+                message_of(lambda: either.do(call("k", timeout_s=0.05)))  # noqa: B023
+        finally:
+            gate.set()
+        assert either.do(db.get("k", None)) == "ours" and len(asked) <= 2  # the watch may have taken the first result
+
+
+def test_a_name_that_nobody_has_is_called_so(either: Either, names: Any) -> None:
+    db = either.connect("nobody.test:1", unreachable_s=0)
+    while "name or service not known" not in message_of(lambda: either.do(db.get("k"))):
+        pass
+
+
+@pytest.mark.parametrize("trouble", ["refuses", "is silent", "has no leader"])
+def test_a_name_works_if_any_of_its_addresses_does(
+    either: Either, names: Any, trouble: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", 0.05)
+    with FakeServer(lambda request: failure("no_leader")) as bad, FakeServer(node_of("ours")) as good:
+        bad.silent = trouble == "is silent"
+        first = f"127.0.0.1:{hold_port(bad, '127.0.0.1')}" if trouble == "refuses" else bad.address
+        names["both.test"] = lambda: [first, good.address]
+        assert either.do(either.connect("both.test:1", discover=False).get("k", None)) == "ours"
+
+
+def test_a_name_whose_first_address_drops_packets_is_reached_at_its_second(
+    names: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect, waits = socket.socket.connect, []
+
+    def dropping(sock: socket.socket, address: Any) -> None:
+        if address[1] == 1:
+            waits.append(sock.gettimeout())
+            raise TimeoutError
+        connect(sock, address)
+
+    monkeypatch.setattr(socket.socket, "connect", dropping)
+    with FakeServer(node_of("ours")) as server, ddb.connect("both.test:1", discover=False, timeout_s=HANG_S) as db:
+        names["both.test"] = lambda: ["127.0.0.1:1", server.address]
+        assert db.get("k", None) == "ours" and waits[0] <= 0.5
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("secured"), 1, secure=True) as cluster:
+        yield cluster
+
+
+def admin(cluster: Cluster) -> Path:
+    assert cluster.registry
+    return cluster.registry.directory / "admin.ddb"
+
+
+def test_a_registry_with_a_certificate_for_another_name_is_called_so(
+    either: Either, names: Any, secured: Cluster
+) -> None:
+    assert secured.registry
+    names["other.test"] = lambda: [secured.registry.address]
+    db = either.connect(registry="other.test:1", credentials=admin(secured), unreachable_s=0, timeout_s=0.4)
+    for call in (db.get, db.watch):
+        while "certificate is for other names" not in message_of(lambda: either.do(call("k"))):  # noqa: B023
+            db.timeout_s *= 2
+
+
+def test_a_name_whose_first_address_fails_at_tls_is_reached_at_its_second(
+    either: Either, names: Any, secured: Cluster, alone: Cluster
+) -> None:
+    names["localhost"] = lambda: [alone.addresses, secured.addresses]
+    db = either.connect("localhost:1", credentials=admin(secured), discover=False)
+    either.do(db.put("k", [VALUE] * 10_000))
+    assert either.do(db.get("k", None)) == [VALUE] * 10_000
+
+
+def test_a_refused_connection_is_called_so(either: Either) -> None:
+    db = either.connect(f"127.0.0.1:{hold_port(either, '127.0.0.1')}", unreachable_s=0)
+    while "(connection refused)" not in message_of(lambda: either.do(db.get("k"))):
+        pass
