@@ -130,14 +130,20 @@ class Monitor:
         self.lock = threading.RLock()  # used itself, because Ctrl-C in a wrapper's __enter__ would leave it locked
         self._condition = threading.Condition(self.lock)
 
+    def _of_lock(self) -> threading.Condition:
+        """The condition of `lock`. When eventlet patches Python, it replaces all locks, but not their conditions."""
+        if self._condition.acquire != self.lock.acquire:
+            self._condition = threading.Condition(self.lock)
+        return self._condition
+
     def notify(self, count: int = sys.maxsize) -> None:
         """Let the first `count` of those who wait look again. Call it in the `with` block."""
-        self._condition.notify(count)
+        self._of_lock().notify(count)
 
     def wait_for(self, ready: Callable[[], object], timeout_s: float, in_line: bool = False) -> bool:
         """Wait until `ready()` is true, at most `timeout_s`. Returns whether it is. Call it in the `with` block. Only
         tasks wait `in_line`, because threads rarely share a session."""
-        return bool(ready() or self._condition.wait_for(ready, min(timeout_s, threading.TIMEOUT_MAX)))
+        return bool(ready() or self._of_lock().wait_for(ready, min(timeout_s, threading.TIMEOUT_MAX)))
 
 
 renewed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
@@ -179,6 +185,8 @@ class Background:
                 self._work(self)
         except Stopped:
             pass
+        if self.gone:  # a green thread: `threading` has forgotten it at the fork, and would fail at its end
+            threading.Event().wait()
 
     @property
     def gone(self) -> bool:

@@ -57,7 +57,7 @@ def node_of(cluster: str, *members: FakeServer, leader: FakeServer | None = None
     listed = [{"address": member.address} for member in members]
     reply = {"ok": True, "cluster": cluster, "members": listed, "nodes": listed, "rev": 1}
     item = {"found": True, "key": "k", "value": cluster, "version": 1, "created": 1}
-    return lambda request: {**reply, **item, **({"leader": leader.address} if leader else {})}
+    return lambda request: {**reply, **item, "leader": leader and leader.address}
 
 
 # Another cluster
@@ -151,9 +151,20 @@ def test_calls_watches_and_locks_stay_at_the_address_that_works(
         db = either.connect(cluster(1, registry=False, advertise=nowhere.address).addresses)
         began_s = time.monotonic()
         for n in range(15):
+            either.do(db.get("k"))
             either.do(db.put("k", n))
             either.do(db.watch("k"))
         assert either.do(db.lock("free", 600).acquire())
+        assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_s) / 2
+        either.do(db.close())
+
+
+def test_a_leader_that_is_named_with_each_reply_and_silent_is_not_tried_with_each_call(either: Either) -> None:
+    with FakeServer() as nowhere, FakeServer(node_of("ours", nowhere, leader=nowhere)) as balancer:
+        nowhere.silent = True
+        db, began_s = either.connect(balancer.address), time.monotonic()
+        for n in range(15):
+            either.do(db.put("k", n))
         assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_s) / 2
 
 

@@ -10,7 +10,7 @@ if when == "late":
     import ddb
 
     db = ddb.connect(address, timeout_s=60)
-    db.ping()
+    db.counter("early").incr()
 if library == "gevent":
     importlib.import_module("gevent.monkey").patch_all()
 else:
@@ -23,6 +23,7 @@ if when == "early":
 green = importlib.import_module(library)
 VALUE = ['"\\', 10**30, "😀"] * 5000
 db.delete_prefix("")
+assert db.counter("c").incr() == 1
 
 
 def result_of(thread):
@@ -74,6 +75,8 @@ with (
     pid = os.fork()
     if not pid:
         try:
+            if library == "eventlet":  # as gunicorn does, because both would share one epoll
+                green.hubs.use_hub()
             for n in range(10):
                 db.put("f", n)
                 green.sleep(0.005)
