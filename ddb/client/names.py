@@ -13,10 +13,12 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ddb import wire
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 KEPT_S: Final = 30.0  # a result that nobody has taken for so long is out of date
 LOOK_UP_LATE: Final = "the system did not look up its name in time"
@@ -36,6 +38,8 @@ class LookUp:
     """One question to the system. `future` gets the targets, or an OSError or a UnicodeError."""
 
     def __init__(self, host: str, port: int) -> None:
+        from concurrent.futures import Future  # slow to load, and many clients have only IP addresses
+
         self.future: Future[list[Target]] = Future()
         self.future.set_running_or_notify_cancel()  # so that one who gives up does not cancel it for the others
         self.useful_until_s = float("inf")

@@ -48,7 +48,7 @@ T = TypeVar("T")
 CONNECT_TIMEOUT_S: Final = 1.0
 READ_ATTEMPT_S: Final = 1.0
 ASIDE_S: Final = 1.0
-DOUBTFUL_SHARE: Final = 0.2  # of an attempt's time, in which a doubtful address must answer
+DOUBTFUL_S: Final = 0.2
 EACH_MORE_S: Final = 0.002
 SLOW_BYTES_PER_S: Final = 1_000_000  # an attempt gets time for a large request, because nobody sees how it travels
 BACKOFF_FIRST_S: Final = 0.01
@@ -183,7 +183,7 @@ class Call:
                 continue
             try:
                 if self.at is None and knowledge.is_doubtful(address):
-                    yield from self._greet(address, min(DOUBTFUL_SHARE * self.attempt_s, ASIDE_S))
+                    yield from self._greet(address, doubtful_s(self.now() - self.began_s))
                 elif not self.again:
                     yield from self._greet(address, ASIDE_S)
                 (answer,) = yield from self.exchange(together(address, [self]))
@@ -210,6 +210,9 @@ class Call:
             return preferred
         others = () if self.at is not None else (knowledge.home, *knowledge.servers)
         left = [address for address in others if address is not None and address not in self.tried]
+        if self.now() < self.began_s + ASIDE_S and any(map(_has_answered, self.failures.values())):
+            # A server can be reached, and most refusals pass quickly.
+            left = [one for one in left if not (knowledge.is_learnt(one) and knowledge.is_shunned(one, self.now()))]
         return min(left, key=lambda address: knowledge.failed_s.get(address, 0.0), default=None)
 
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
@@ -391,6 +394,12 @@ class Call:
         if isinstance(error, Unauthorized) and not knowledge.servers:
             raise error
         self.registry_failure = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
+
+
+def doubtful_s(waited_s: float) -> float:
+    """How long a doubtful address may take to answer a caller that has `waited_s`. It may only be far away, so the time
+    grows."""
+    return min(max(waited_s / 3, DOUBTFUL_S), ASIDE_S)
 
 
 def together(address: str, calls: Sequence[Call]) -> Exchange:

@@ -113,9 +113,9 @@ class Knowledge:
         if self.leader is not None and named == self.leader:  # as nearly always
             return
         leaders = [address for address in _addresses([named]) if self.discover or address in self.servers]
-        self.leader = leaders[0] if leaders and not self._is_shunned(leaders[0], now_s) else otherwise
+        self.leader = leaders[0] if leaders and not self.is_shunned(leaders[0], now_s) else otherwise
 
-    def _is_shunned(self, address: str, now_s: float) -> bool:
+    def is_shunned(self, address: str, now_s: float) -> bool:
         """Whether `address` is silent, and was tried lately. The longer it has been silent, the longer the pause."""
         since_s, tried_s = self.silent_s.get(address), self.failed_s.get(address, 0.0)
         return since_s is not None and now_s < tried_s + min(max(tried_s - since_s, SHUN_FIRST_S), SHUN_MAX_S)

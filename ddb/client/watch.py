@@ -27,7 +27,7 @@ from ddb.client.connections import Connections, Stream
 from ddb.client.runtime import INTERRUPTS, Background, Closing, Monitor, close_with, tell
 from ddb.client.clock import SECONDS_MAX, seconds
 from ddb.client.results import Event
-from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, DOUBTFUL_SHARE, Failed, decoded, error_of
+from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, Failed, decoded, doubtful_s, error_of
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
@@ -220,7 +220,7 @@ class Feed:
                 if self.closed or self.known.closed or background.gone:  # the client closes one watch after another
                     return
                 last = address
-                if self._follow(address, head_s):
+                if self._follow(address, head_s, time.monotonic() - lost_s):
                     lost_s, pause_s, head_s = time.monotonic(), BACKOFF_FIRST_S, HEAD_FIRST_S
                     self._failures.clear()
                     break
@@ -256,14 +256,14 @@ class Feed:
                 if not (error.retry or known.servers):
                     raise
 
-    def _follow(self, address: str, head_s: float) -> bool:
+    def _follow(self, address: str, head_s: float, waited_s: float) -> bool:
         """Follow at one node until it fails. Returns whether it served the watch at all."""
         request = {**self._request, "timeout": round(0.9 * head_s, 3)}
         if self.next_rev is not None:
             request["from"] = self.next_rev
         served = False
         incomplete: list[tuple[Event, int]] = []  # changes of a revision that has more of them
-        connect_s = min(DOUBTFUL_SHARE * head_s, CONNECT_S) if self.known.is_doubtful(address) else CONNECT_S
+        connect_s = doubtful_s(waited_s) if self.known.is_doubtful(address) else CONNECT_S
         try:
             stream = Stream.open(self.known, address, wire.encode(request), time.monotonic() + connect_s)
             try:

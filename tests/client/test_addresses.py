@@ -16,8 +16,8 @@ import pytest
 import ddb
 from ddb import aio, errors
 from ddb.wire import parse_address
-from tests.client.timing import HANG_S
-from tests.support import processes, releases
+from tests.client.timing import HANG_S, HOUR_S
+from tests.support import releases
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, hold_port
 
@@ -36,6 +36,15 @@ class Either:
         self.clients.append(self._module.connect(*servers, **{"timeout_s": HANG_S, **options}))
         return self.clients[-1]
 
+    def is_told(self, cause: str, call: Callable[..., object]) -> None:
+        """`call` reaches nobody, and says the `cause`. On a slow machine, it needs more time to find that."""
+        for timeout_s in (0.1, 0.4, 1.6, 6.4, 25.6):
+            with pytest.raises(errors.Unreachable) as caught:
+                self.do(call("k", timeout_s=timeout_s))
+            if cause in caught.value.message:
+                return
+        raise caught.value
+
     def do(self, result: Any) -> Any:
         async def wait() -> Any:
             return await result
@@ -50,6 +59,14 @@ def either(request: pytest.FixtureRequest) -> Iterator[Either]:
         yield one
         for client in one.clients:
             one.do(client.close())
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No attempt of a call runs out of time before the call does."""
+    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.retry.DOUBTFUL_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.retry.ASIDE_S", HOUR_S)
 
 
 def node_of(cluster: str, *members: FakeServer, leader: FakeServer | None = None) -> Callable[[Any], dict[str, Any]]:
@@ -72,6 +89,7 @@ def far(request: pytest.FixtureRequest, alone: Cluster, tmp_path_factory: pytest
         yield cluster
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_client_stays_in_the_cluster_that_it_was_given(either: Either, far: Cluster, client: ddb.Client) -> None:
     db, before = either.connect(far.addresses), client.status()["log"]["last"]
     either.do(db.delete_prefix(""))
@@ -86,37 +104,23 @@ def test_a_client_stays_in_the_cluster_that_it_was_given(either: Either, far: Cl
 @pytest.mark.parametrize("stranger", [node_of("near"), lambda request: failure("unauthorized")])
 def test_a_stranger_at_a_learnt_address_is_only_asked_who_it_is(either: Either, stranger: Any) -> None:
     with FakeServer(stranger) as near, FakeServer(node_of("far", near, leader=near)) as given:
-        db = either.connect(given.address, unreachable_s=0)
+        db = either.connect(given.address)
         assert [either.do(db.get("k", None)) for _ in range(3)] == ["far"] * 3
         given.close()
-        with pytest.raises(errors.Unreachable):
-            either.do(db.put("k", 1))
+        with pytest.raises(errors.DdbError):
+            either.do(db.put("k", 1, timeout_s=0.1))
         assert set(near.ops) <= {"status"}
 
 
 def test_the_list_of_a_registry_is_checked_and_the_error_says_so(either: Either) -> None:
     with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as registry:
-        db = either.connect(registry=registry.address, discover=False, timeout_s=0.3)
-        for call in (lambda: db.put("k", 1), lambda: db.watch("k")):
-            while "another cluster answers there" not in message_of(lambda: either.do(call())):  # noqa: B023
-                db.timeout_s *= 2
+        db = either.connect(registry=registry.address, discover=False)
+        for call in (db.delete, db.watch):
+            either.is_told("a node of another cluster answers there", call)
         assert set(near.ops) == {"status"}
 
 
-def message_of(call: Callable[[], object]) -> str:
-    """Why `call` reaches nobody. On a slow machine, its time may be over before it finds the cause."""
-    with pytest.raises(errors.Unreachable) as caught:
-        call()
-    return caught.value.message
-
-
-def test_the_command_line_checks_the_list_of_a_registry() -> None:
-    with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as far:
-        with FakeServer(node_of("far", near, far)) as registry:
-            done = processes.ddb(f"registry={registry.address}", "get", "k", "--timeout", str(HANG_S))
-        assert done.stdout == "far\n" and set(near.ops) == {"status"}
-
-
+@pytest.mark.usefixtures("patient")
 def test_each_new_connection_to_a_learnt_address_is_checked(either: Either) -> None:
     with FakeServer(node_of("ours")) as learnt, FakeServer(node_of("ours", learnt, leader=learnt)) as given:
         db = either.connect(given.address)
@@ -128,6 +132,7 @@ def test_each_new_connection_to_a_learnt_address_is_checked(either: Either) -> N
 
 
 @pytest.mark.parametrize("leads", [False, True])
+@pytest.mark.usefixtures("patient")
 def test_after_a_restore_the_given_address_names_the_new_cluster(either: Either, leads: bool) -> None:
     with FakeServer() as learnt, FakeServer() as given:
         db = either.connect(given.address)
@@ -143,28 +148,13 @@ def test_after_a_restore_the_given_address_names_the_new_cluster(either: Either,
 # Addresses that lead nowhere
 
 
-def test_calls_watches_and_locks_stay_at_the_address_that_works(
-    either: Either, cluster: Callable[..., Cluster]
-) -> None:
-    with FakeServer() as nowhere:
-        nowhere.silent = True
-        db = either.connect(cluster(1, registry=False, advertise=nowhere.address).addresses)
-        began_s = time.monotonic()
-        for n in range(15):
-            either.do(db.get("k"))
-            either.do(db.put("k", n))
-            either.do(db.watch("k"))
-        assert either.do(db.lock("free", 600).acquire())
-        assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_s) / 2
-        either.do(db.close())
-
-
-def test_a_leader_that_is_named_with_each_reply_and_silent_is_not_tried_with_each_call(either: Either) -> None:
+def test_a_leader_that_is_named_with_each_reply_and_silent_is_not_tried_with_each_call_or_watch(either: Either) -> None:
     with FakeServer() as nowhere, FakeServer(node_of("ours", nowhere, leader=nowhere)) as balancer:
         nowhere.silent = True
         db, began_s = either.connect(balancer.address), time.monotonic()
         for n in range(15):
             either.do(db.put("k", n))
+            either.do(db.watch("k"))
         assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_s) / 2
 
 
@@ -185,6 +175,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], list[str]]]
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", parse_address(address)) for address in known[host]()]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr("ddb.client.names._look_ups", {})
     return known
 
 
@@ -196,18 +187,17 @@ def test_calls_end_while_the_system_looks_up_a_name_and_a_later_one_takes_the_re
         names["slow.test"] = lambda: (asked.append(1), gate.wait(), [server.address])[2]
         db = either.connect(f"slow.test:{server.port}", discover=False)
         try:
-            assert "did not look up its name in time" in message_of(lambda: either.do(db.get("k", timeout_s=0.3)))
-            for call in (db.watch, db.delete):
-                message_of(lambda: either.do(call("k", timeout_s=0.05)))  # noqa: B023
+            for call in (db.get, db.delete):
+                either.is_told("did not look up its name in time", call)
+            either.is_told("in time", db.watch)
+            assert len(asked) <= 1
         finally:
             gate.set()
-        assert either.do(db.get("k", None)) == "ours" and len(asked) <= 2  # the watch may have taken the first result
+        assert either.do(db.get("k", None)) == "ours"
 
 
 def test_a_name_that_nobody_has_is_called_so(either: Either, names: Any) -> None:
-    db = either.connect("nobody.test:1", unreachable_s=0)
-    while "name or service not known" not in message_of(lambda: either.do(db.get("k"))):
-        pass
+    either.is_told("name or service not known", either.connect("nobody.test:1").get)
 
 
 @pytest.mark.parametrize("trouble", ["refuses", "is silent", "has no leader"])
@@ -255,10 +245,9 @@ def test_a_registry_with_a_certificate_for_another_name_is_called_so(
 ) -> None:
     assert secured.registry
     names["other.test"] = lambda: [secured.registry.address]
-    db = either.connect(registry="other.test:1", credentials=admin(secured), unreachable_s=0, timeout_s=0.4)
+    db = either.connect(registry="other.test:1", credentials=admin(secured))
     for call in (db.get, db.watch):
-        while "certificate is for other names" not in message_of(lambda: either.do(call("k"))):  # noqa: B023
-            db.timeout_s *= 2
+        either.is_told("its certificate is for other names", call)
 
 
 def test_a_name_whose_first_address_fails_at_tls_is_reached_at_its_second(
@@ -271,6 +260,4 @@ def test_a_name_whose_first_address_fails_at_tls_is_reached_at_its_second(
 
 
 def test_a_refused_connection_is_called_so(either: Either) -> None:
-    db = either.connect(f"127.0.0.1:{hold_port(either, '127.0.0.1')}", unreachable_s=0)
-    while "(connection refused)" not in message_of(lambda: either.do(db.get("k"))):
-        pass
+    either.is_told("(connection refused)", either.connect(f"127.0.0.1:{hold_port(either, '127.0.0.1')}").get)

@@ -681,6 +681,20 @@ def test_after_a_hiccup_a_call_is_soon_back_at_the_address_that_works(hiccup: An
     assert world.now_s < 100.5
 
 
+def test_refusals_that_pass_quickly_send_no_call_to_silent_addresses_again() -> None:
+    world, knowledge = balanced(*[no("overloaded")] * 5), Knowledge([A])
+    world.call(knowledge, PUT)
+    assert [address for address, _ in world.asked if address != A] == [B, C] and world.now_s < 101
+
+
+def test_a_silent_address_gets_more_time_while_the_one_that_works_goes_on_refusing() -> None:
+    def far(request: dict[str, Any]) -> Answer:
+        return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.5 else LOST
+
+    world = World(a=[no("no_leader")], b=far)
+    assert world.call(Knowledge([A], learnt=[B]), PUT) == ok()
+
+
 def test_a_learnt_address_gets_all_the_time_if_nothing_else_works() -> None:
     def far(request: dict[str, Any]) -> Answer:
         return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.9 else LOST
