@@ -151,7 +151,7 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -
     args.timeout = args.timeout or one.timeout_s
     if client is not None:
         if args.credentials is None:
-            args.server = args.server or ",".join(client.servers)
+            args.server = args.server or ",".join(client.given)
         if is_like_the_shell and not one.discover:
             return _ask(one, client, args)
     args.server = args.server or servers_in(args.credentials) or default_server()
@@ -161,11 +161,15 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -
 
 def connected(servers: str, timeout_s: float, discover: bool) -> Client:
     """A client of the nodes in `--server`, or of the cluster whose registry is named there. Raises a DdbError."""
-    if servers.startswith("registry="):
-        with connect(registry=servers.removeprefix("registry="), timeout_s=timeout_s) as finder:
-            finder.status()
-            servers = ",".join(finder.servers)
-    return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=UNREACHABLE_S)
+    if not servers.startswith("registry="):
+        return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=UNREACHABLE_S)
+    client = connect(servers, timeout_s=timeout_s, discover=discover)
+    try:
+        client.status()  # so that `client.servers` has the nodes
+    except BaseException:
+        client.close()
+        raise
+    return client
 
 
 def _reason_s(args: argparse.Namespace) -> float:

@@ -741,13 +741,14 @@ def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, ddb: Run) ->
     refused = {"ok": False, "error": "bad_request", "message": "`op` must be one of nodes, register."}
     server.answer = lambda request: refused
     assert ddb("get", "k").err.endswith(f"If it is a registry, write --server registry={server.address}.\n")
-    with FakeServer(lambda request: {"ok": True, "found": True, **item("k", "v")}) as node:
-        server.answer = lambda request: {
-            "ok": True,
-            "cluster": "c",
-            "nodes": [{"id": "1", "name": "n1", "address": node.address}],
-        }
+    with (
+        FakeServer(lambda request: {"ok": True, "cluster": "c", "found": True, **item("k", "v")}) as node,
+        FakeServer(lambda request: {"ok": True, "cluster": "another"}) as stranger,
+    ):
+        nodes = [{"address": stranger.address}, {"address": node.address}]
+        server.answer = lambda request: {"ok": True, "cluster": "c", "nodes": nodes}
         assert ddb("get", "k", "--server", f"registry={server.address}").out == "v\n"
+        assert stranger.ops == ["status"]
     server.answer = lambda request: {"ok": True, "role": "registry", "version": "5.0.0"}
     assert ddb("status") == Ran(
         2, "", f"ddb: {server.address} is a registry. Write --server registry={server.address}.\n"
