@@ -121,7 +121,7 @@ def bench(client: Client, args: argparse.Namespace) -> int:
 
 def _nodes(client: Client, args: argparse.Namespace) -> tuple[cluster_status.View, list[str]]:
     """The leader, and the addresses of all nodes that answer. Raises a DdbError."""
-    views = cluster_status.ask_all(client.servers, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
+    views = cluster_status.ask_all_of(client, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
     leader = cluster_status.leader_of(views)
     for view in views:
         if leader is None and not args.discover and view.status and view.status.get("leader"):

@@ -50,7 +50,7 @@ def status(client: Client, args: argparse.Namespace) -> int:
 
 def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     """Ask all members for their status. Raises UsageError if the user has named a registry."""
-    views = cluster_status.ask_all(client.servers, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
+    views = cluster_status.ask_all_of(client, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
     for view in views:
         if view.status and view.status["role"] == "registry":
             raise UsageError(f"{view.address} is a registry. Write --server registry={view.address}.")

@@ -182,7 +182,7 @@ def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
         return one.run(client, args)
     except DdbError as error:
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
-            reason = cluster_status.trouble(cluster_status.ask_all(client.servers, _reason_s(args) / 2, args.discover))
+            reason = cluster_status.trouble(cluster_status.ask_all_of(client, _reason_s(args) / 2, args.discover))
             if reason and isinstance(error, Timeout):
                 raise type(error)(f"Nobody knows whether this was done. {reason}") from None
             if reason:

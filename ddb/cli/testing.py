@@ -47,8 +47,9 @@ def verify(client: Client, args: argparse.Namespace) -> int:
 
     if args.html is not None and not _can_be_written(args.html):
         raise UsageError(f"{args.html} can't be written. Choose another file for --html.")
+    servers = client.given or tuple(view.address for view in cluster_status.ask_all_of(client) if view.status)
     settings = run.Settings(
-        servers=client.servers, seconds=args.seconds, clients=args.clients, keys=args.keys, rate=args.rate,
+        servers=servers, seconds=args.seconds, clients=args.clients, keys=args.keys, rate=args.rate,
         mix=args.mix, timeout_s=args.timeout, seed=args.seed,
         faults=tuple(Fault) if args.faults == () else args.faults or (),
         nodes=args.nodes, election=args.election, secure=args.secure, discover=args.discover,

@@ -219,7 +219,8 @@ class Call:
         """Carry out `step`. If no answer comes, or the program gives up before, the next call asks another server."""
         answers: list[Answer] = []
         try:
-            is_learnt = self.at is None and self.knowledge.is_learnt(step.address)
+            is_chosen = self.at is not None and self.at not in self.knowledge.learnt  # and not taken from `servers`
+            is_learnt = not is_chosen and self.knowledge.is_learnt(step.address)
             answers += yield step._replace(check=True) if is_learnt else step
             return answers
         finally:

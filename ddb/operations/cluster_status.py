@@ -8,11 +8,11 @@ from __future__ import annotations
 import os
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TextIO
 
-from ddb.client.client import connect
+from ddb.client.client import Client, connect
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 
 TIMEOUT_S: Final = 1.0
@@ -68,17 +68,41 @@ def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S) -> View:
     return View(address, str(status.get("node", name)), status)
 
 
-def ask_all(servers: Sequence[str], timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
+def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float) -> View:
+    """`ask` at a learnt address. From here, it may lead to a node that is in none of the `clusters`."""
+    view = ask(address, name, timeout_s)
+    if view.status is not None and view.status.get("cluster") not in (None, *clusters):
+        return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
+    return view
+
+
+def ask_all_of(client: Client, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
+    """`ask_all` for the cluster of `client`, at the addresses that it was given and at those that it has learnt."""
+    learnt = {address: client._known.ids for address in client.servers if address not in client.given}
+    return ask_all(client.servers, timeout_s, discover, learnt)
+
+
+def ask_all(
+    servers: Sequence[str],
+    timeout_s: float = TIMEOUT_S,
+    discover: bool = True,
+    learnt: Mapping[str, Collection[Any]] | None = None,
+) -> list[View]:
     """The status of every member of the cluster that any of `servers` belongs to, once each, sorted by name.
 
     Asks `servers`, then with `discover` the other members that they know, for `timeout_s` each. A server that belongs
     to no cluster yet is included. One that does not answer is left out if members do and don't know its address: it may
-    be a removed member.
+    be a removed member. Those servers that were `learnt` count only if they are in the cluster that is named for them.
     """
     from concurrent.futures import ThreadPoolExecutor  # slow to load, and most commands never come here
 
+    def ask_server(address: str) -> View:
+        if learnt and address in learnt:
+            return _ask_in(learnt[address], address, "?", timeout_s)
+        return ask(address, "?", timeout_s)
+
     with ThreadPoolExecutor(ASKED_AT_ONCE_MAX, "ask") as pool:
-        first = list(pool.map(lambda address: ask(address, timeout_s=timeout_s), servers))
+        first = list(pool.map(ask_server, servers))
         answers = [view.status for view in first if view.status is not None]
         members = [member for status in answers for member in status.get("members") or ()]
         names = {member["address"]: member["name"] for member in members}
@@ -86,7 +110,7 @@ def ask_all(servers: Sequence[str], timeout_s: float = TIMEOUT_S, discover: bool
         answered = {status.get("address") for status in answers}
         silent = [view for view in first if view.status is None and view.address not in answered]
         silent = [replace(v, name=names.get(v.address, "?")) for v in silent if v.address in names or not names]
-        clusters = {None, *(status.get("cluster") for status in answers)}
+        clusters = [status.get("cluster") for status in answers]
         reached = {member["address"] for member in members if member.get("reached")}
 
         def ask_member(address: str) -> View:
@@ -94,10 +118,7 @@ def ask_all(servers: Sequence[str], timeout_s: float = TIMEOUT_S, discover: bool
             if not discover:
                 gone = Unreachable(f"The nodes that were asked have no connection to {name}.")
                 return View(address, name, None, None if address in reached else gone)
-            view = ask(address, name, timeout_s)
-            if view.status is not None and view.status.get("cluster") not in clusters:
-                return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
-            return view
+            return _ask_in(clusters, address, name, timeout_s)
 
         rest = list(pool.map(ask_member, [address for address in names if address not in {*servers, *answered}]))
     views = [view for view in first if view.status is not None] + silent + rest

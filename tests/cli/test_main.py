@@ -560,7 +560,7 @@ def test_status_shows_spares_and_how_many_failures_are_survived_and_warns(server
         other.answer = lambda request: {
             **status_of("n2", "learner", 9, 9, members), "warnings": ["Mind the gap."], "cluster": "b"
         }  # fmt: skip
-        ran = ddb("status")
+        ran = ddb("status", "--server", f"{server.address},{other.address}")
     assert [line.split()[1] for line in ran.out.splitlines()] == ["ROLE", "leader", "spare", "cluster"]
     assert ran.out.endswith("\nThe cluster survives 1 more failure.\n")
     assert ran.err == "ddb: Mind the gap.\nddb: These are 2 clusters, which share no data: n1 and n2.\n"
@@ -783,6 +783,7 @@ def test_a_process_that_imports_a_launcher_does_not_run_it(launcher: str, monkey
     """From Python 3.14 on, and on macOS, each process of `sim --jobs` imports it."""
     monkeypatch.setattr(sys, "path", sys.path.copy())
     monkeypatch.setattr(sys, "argv", [launcher, "--help"])
+    monkeypatch.setitem(sys.modules, "ddb", sys.modules["ddb"])  # it loads the package anew
     assert "main" in runpy.run_path(str(REPOSITORY / "bin" / launcher), run_name="__mp_main__")
 
 

@@ -112,6 +112,16 @@ def test_a_stranger_at_a_learnt_address_is_only_asked_who_it_is(either: Either, 
         assert set(near.ops) <= {"status"}
 
 
+def test_a_loop_over_the_known_servers_stays_in_the_cluster(either: Either) -> None:
+    with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as given:
+        db = either.connect(given.address)
+        either.do(db.get("k"))
+        assert db.servers == (given.address, near.address)
+        with pytest.raises(errors.Unreachable):
+            either.do(db.call({"op": "put", "key": "k", "value": 1}, at=near.address, timeout_s=0.2))
+        assert set(near.ops) <= {"status"}
+
+
 def test_the_list_of_a_registry_is_checked_and_the_error_says_so(either: Either) -> None:
     with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as registry:
         db = either.connect(registry=registry.address, discover=False)

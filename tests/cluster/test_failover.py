@@ -57,7 +57,7 @@ def test_a_frozen_leader_is_replaced_and_steps_down_when_it_goes_on(cluster: Clu
     assert min(register.reads.values()) > 0
 
 
-def test_two_nodes_that_were_started_by_mistake_may_be_stopped_again(cluster: Clusters) -> None:
+def test_two_nodes_that_were_started_by_mistake_keep_their_votes_until_they_are_removed(cluster: Clusters) -> None:
     one = cluster(1)
     mistakes = [one.new_node(), one.new_node()]
     for node in mistakes:
@@ -67,6 +67,13 @@ def test_two_nodes_that_were_started_by_mistake_may_be_stopped_again(cluster: Cl
         node.ask_to_leave()
     for node in mistakes:
         assert node.wait_ended() == 0, node.log
+    first = one.nodes[0]
+    assert [member["role"] for member in first.status()["members"]] == ["voter"] * 3
+    assert not first.ask(op="put", key="on one disk", value=1, timeout=0.2)["ok"]
+    mistakes[0].start()
+    for node in reversed(mistakes):
+        one.wait(lambda node=node: first.ask(6.0, op="member_remove", name=node.name)["ok"], 20.0)
+    assert mistakes[0].wait_ended() == 3
     one.client(0).put("still", "writable")
 
 

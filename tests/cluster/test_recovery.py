@@ -27,7 +27,8 @@ def give_away(directory: Path) -> int:
 
 
 def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
-    commands = iter(re.findall(r"^ {4}((?:ddb|sqlite3) .*)", GUIDE, re.MULTILINE))
+    guide = GUIDE.partition("## Status says that writes may be lost")[0]  # test_true_status.py has that
+    commands = iter(re.findall(r"^ {4}((?:ddb|sqlite3) .*)", guide, re.MULTILINE))
     backups = tmp_path / "backups"
     backups.mkdir()
 

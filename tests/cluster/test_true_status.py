@@ -59,7 +59,7 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         wait(lambda: c.ask(6.0, op="put", key="later", value=1)["ok"], 20.0)
         a.start()
         (warning,) = wait(lambda: [w for w in a.status()["warnings"] if "may be lost" in w], 30.0, "it warns")
-        assert re.search(rf"without the revisions \d+ to {last}, which n1 had", warning)
+        first = re.search(rf"without the revisions (\d+) to {last}, which n1 had", warning)[1]
         wait(lambda: a.status()["role"] != "learner" and cluster.leader().status()["survives"] == 1, 30.0, "it heals")
         wait(lambda: warning in ddb(c.address, "status").stderr, 20.0)
 
@@ -71,3 +71,4 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         old.registry = None
         old.start()
         assert json.loads(ddb(old.address, "get", 'lost "2" 😀').stdout) == 2
+        assert ddb(old.socket, "log", "--from", first).stdout.count('["put","lost ') >= 3

@@ -801,7 +801,7 @@ def children(parent: int) -> dict[int, list[str]]:
         with contextlib.suppress(OSError):  # it has ended meanwhile, or one of its children
             for pid in map(int, (thread / "children").read_text().split()):
                 words = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
-                if "--data-dir" in words and "-m" in words[:2]:
+                if "--data-dir" in words and "-m" in words[:3]:
                     found[pid] = words
     return found
 
