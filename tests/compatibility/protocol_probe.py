@@ -127,6 +127,8 @@ def _of_parameters(address: str, route: str) -> Iterator[str]:
 
     def outcome(query: str) -> object:
         response = _response(address, route + query)
+        if b"in the query has no effect" in response.body:  # refused as a misnamed condition
+            return without
         listed = response.json if route in ("GET /kv", "GET /history") else {}
         return response.status, listed.get("items"), listed.get("changes")
 
