@@ -180,7 +180,7 @@ def find(name: str) -> Command:
 
 
 def _unavailable(name: str) -> Command:
-    """What stands for a command whose file this system can't even import."""
+    """The stand-in for a command whose file this system can't even import."""
 
     def run(client: None, args: argparse.Namespace) -> int:
         raise DdbError(f"`ddb {name}` {NEEDS_UNIX}.")

@@ -74,7 +74,7 @@ class Source:
 
     @property
     def notes(self) -> list[str]:
-        """What is not stored as the file has it."""
+        """The notes on things that are not stored as the file has them."""
         return (self._document or self._records).notes
 
     @property

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ddb.cli.console import UsageError, parse_json, printable_json
+from ddb.net.foreign_fields import ddb_word
 from ddb.state.commands import CONDITION_FIELDS, OPERATION_FIELDS
 
 BRANCHES: Final = ("then", "else")
@@ -30,9 +31,7 @@ OPERATIONS: Final = {
 }
 
 ELSEWHERE: Final = {
-    "if": ("compare", "compares", "cmp", "condition", "conditions", "when", "where", "check", "checks", "guard"),
-    "then": ("success", "onsuccess", "ops", "operations", "do"),
-    "else": ("failure", "onfailure", "fail", "otherwise", "orelse"),
+    "then": ("ops", "operations", "do"),
     "op": ("verb", "result", "type", "action", "operation", "operator"),
     "rev": ("revision", "modrevision", "mod", "index", "modifyindex", "previndex", "cas"),
     "exists": ("prevexist", "prevexists", "createrevision", "absent"),
@@ -40,7 +39,7 @@ ELSEWHERE: Final = {
     "lease": ("ttl", "session"),
     "by": ("amount", "delta"),
 }
-"""What other programs and people call our fields, in lower case and without underscores."""
+"""Other names for our fields, in lower case and without underscores. The server knows more of them (`ddb_word`)."""
 CONDITIONAL: Final = ("if", "rev", "version", "value", "prevvalue", "exists")
 
 
@@ -92,6 +91,8 @@ def _check(fields: _Fields, what: str, known: Sequence[str], unlisted: Sequence[
 def _advice(name: str, known: Sequence[str]) -> str:
     word = name.lower().replace("_", "").replace("-", "").strip()
     word = next((ours for ours, theirs in ELSEWHERE.items() if word in theirs), word)
+    if word not in known and word not in CONDITIONAL:
+        word = ddb_word(name) or word
     if word in known:
         return f"Did you mean `{word}`?"
     if word in CONDITIONAL:

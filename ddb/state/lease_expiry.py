@@ -330,7 +330,7 @@ class LeaseExpiry:
         return ends
 
     def _clock_ms(self, at: float) -> float:
-        """What the lease clock reads when the steady clock reads `at`."""
+        """The reading of the lease clock when the steady clock reads `at`."""
         return self._began_ms + 1000 * (at - self._began_at)
 
     def _answer_renewals(self) -> None:

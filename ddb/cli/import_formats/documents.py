@@ -1,4 +1,4 @@
-"""What the readers of all formats return and raise, and the checks that they share.
+"""The results and errors of the readers of all formats, and the checks that they share.
 
 Invariant: a reader loses nothing without a word. It refuses the file, or says in a note what it has left out.
 """

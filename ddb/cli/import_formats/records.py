@@ -109,7 +109,7 @@ class Records:
 
     @property
     def notes(self) -> list[str]:
-        """What was left out so far."""
+        """The notes on things that were left out so far."""
         notes = [f"These fields were left out: {listed(self._left_out)}."] if self._left_out else []
         if self._is_guessed and self._first_origin and self._form not in ENCODED:
             origin = self._first_origin
