@@ -311,6 +311,9 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
                 raise UsageError(f"{command.positionals[0].value} is missing. Try: ddb {command.name} --help")
             given += left
             break
+        pasted = re.match(r"-?[‐-―−]-?([a-z][a-z-]*)", word)  # editors and web pages make one long dash of two
+        if pasted and command.option(f"--{pasted[1]}"):
+            raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_DASHES.format(command.name, word)}")
         if not re.match(r"--?[A-Za-z]", word):
             given.append(word)
             continue
@@ -328,6 +331,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             vars(args).update({option.name: True, **option.sets})
         elif equals or (left and not (option.is_optional and left[0].startswith("-"))):
             value = option.convert(text if equals else left.popleft())
+            if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
+                raise UsageError(f"{flag} is given twice, and both conditions can't hold.")
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
         elif option.is_optional and option.flags:
             setattr(args, option.name, ())

@@ -124,7 +124,7 @@ def _nodes(client: Client, args: argparse.Namespace) -> tuple[cluster_status.Vie
     views = cluster_status.ask_all_of(client, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
     leader = cluster_status.leader_of(views)
     for view in views:
-        if leader is None and not args.discover and view.status and view.status.get("leader"):
+        if leader is None and view.status and view.status.get("leader"):
             leader = replace(view, name=view.status["leader"]["name"])  # this node passes the requests on
     if leader is None:
         raise next((view.error for view in views if view.error), None) or NoLeader("There is no leader now.")

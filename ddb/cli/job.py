@@ -42,7 +42,7 @@ def run(words: Sequence[str], lock: Lock) -> int:
     with _signals() as came, _guard() as (guard, pipe):
 
         def tell_guard() -> None:  # between fork and exec, so that COMMAND never runs unguarded
-            os.write(pipe, b"%d %d" % (os.getpid(), os.getpgrp()))
+            os.write(pipe, b"%d %d" % (os.getpid(), os.getsid(0)))
 
         try:
             process = subprocess.Popen(
@@ -62,7 +62,7 @@ def run(words: Sequence[str], lock: Lock) -> int:
                 number = came.pop(0)
                 try:
                     if number == signal.SIGKILL:
-                        kill_job(process.pid, os.getpgrp() if at_terminal else process.pid, guard)
+                        kill_job(process.pid, os.getsid(0), guard)
                     elif not (at_terminal and number in FROM_THE_TERMINAL):
                         (os.kill if at_terminal else os.killpg)(process.pid, number)
                 except ProcessLookupError:

@@ -3,9 +3,9 @@
 ddb holds a pipe to the guard open, and the kernel closes it however ddb ends. That works on Linux and macOS alike, and
 reaches further than Linux's PR_SET_PDEATHSIG, which leaves the children of COMMAND running.
 
-A job is COMMAND, and every process whose parent or whose group leader belongs to the job. On a terminal, COMMAND shares
-its group with the rest of a pipeline. There, Linux also shows by MARK which orphans in that group are the job's. A
-daemon, which has left both its parent and its group, is no part of the job.
+A job is COMMAND, and every process whose parent or whose group leader belongs to the job. Linux also shows by MARK
+which orphans in its session are the job's. A daemon, which has left both its parent and its session, is no part of the
+job.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ MARK = "DDB_GUARD"
 
 
 def main() -> None:
-    """Read the id and the group of COMMAND from standard input, and kill the job when the input ends."""
+    """Read the id and the session of COMMAND from standard input, and kill the job when the input ends."""
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):  # a job may ignore them, and need SIGKILL later
         signal.signal(number, signal.SIG_IGN)
     if told := sys.stdin.buffer.read():
-        pid, group = map(int, told.split())
+        pid, session = map(int, told.split())
         with contextlib.suppress(OSError):
-            kill_job(pid, group, os.getpid())
+            kill_job(pid, session, os.getpid())
 
 
-def kill_job(pid: int, group: int, guard: int) -> None:
-    """Kill the job whose COMMAND is the process `pid` in `group`. Raises OSError if COMMAND itself can't be killed.
+def kill_job(pid: int, session: int, guard: int) -> None:
+    """Kill the job whose COMMAND is the process `pid` in `session`. Raises OSError if COMMAND itself can't be killed.
 
     Each process is stopped as soon as it is found, so that none starts another one unseen, or leaves orphans.
     """
@@ -42,15 +42,13 @@ def kill_job(pid: int, group: int, guard: int) -> None:
             new = {
                 one
                 for one, parent, leader in _processes()
-                if one not in found
-                and (parent in found or leader in found or (leader == group and _has_mark(one, guard)))
+                if one not in found and (parent in found or leader in found or _has_mark(one, session, guard))
             }
             found |= new
             if not sum(_send(one, signal.SIGSTOP) for one in new):  # another user's may go on starting new ones
                 break
     finally:
-        if group == pid:
-            _send(-group, signal.SIGKILL)  # even if the system does not list its processes
+        _send(-pid, signal.SIGKILL)  # its group, if it has one: even if the system does not list its processes
         for one in found - {pid}:
             _send(one, signal.SIGKILL)
         os.kill(pid, signal.SIGKILL)
@@ -78,8 +76,10 @@ def _processes() -> Iterator[tuple[int, ...]]:
             yield int(name), int(fields[1]), int(fields[2])
 
 
-def _has_mark(pid: int, guard: int) -> bool:
-    return f"{MARK}={guard}".encode() in _read(f"/proc/{pid}/environ").split(b"\0")
+def _has_mark(pid: int, session: int, guard: int) -> bool:
+    with contextlib.suppress(OSError):  # it has ended
+        return os.getsid(pid) == session and f"{MARK}={guard}".encode() in _read(f"/proc/{pid}/environ").split(b"\0")
+    return False
 
 
 def _read(path: str) -> bytes:

@@ -47,6 +47,15 @@ def ddb_word(name: str) -> str | None:
     return matched.lastgroup if matched else None
 
 
+def _is_condition(value: Any) -> bool:
+    """Whether `value` is plainly one of ddb's conditions, or a list that begins with one, whatever it is called."""
+    first = value[0] if type(value) is list and value else value
+    if type(first) is not dict or not first.keys() <= {"key", "op", "exists", "rev", "version"}:
+        return False
+    has_number = type(first.get("rev")) is int or ("key" in first and type(first.get("version")) is int)
+    return has_number or type(first.get("exists")) is bool
+
+
 def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
     """Raise BadRequest if one of the fields `names` of `write` means a condition or a branch, and would be ignored."""
     op = write["op"]
@@ -57,5 +66,7 @@ def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
         if name in own or write[name] is None:
             continue
         word = "then" if (op, name) == ("txn", "ops") else ddb_word(name)
+        if word is None and _is_condition(write[name]):
+            word = "if"
         if word is not None:
             raise BadRequest(f"`{name}` has no effect in this {op}, so nothing was done; {_ADVICE[word]}.")

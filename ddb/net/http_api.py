@@ -33,6 +33,9 @@ from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 _ETAG = re.compile(r'"[0-9]{1,18}"')
 _ANY_ETAGS = re.compile(r'(?:[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
 _FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # in JSON or in a form
+_CODING = re.compile(
+    r"gzip|deflate|compress|zstd|\bbr\b|aes|base64", re.IGNORECASE
+)  # some name a charset there instead
 _CHARSET = re.compile(r';\s*charset="?([^";\s]+)')
 ANY_REV: Final = "any_rev"
 """The field in which a write has the revisions of an `If-Match` with several. The first condition names one of them,
@@ -154,7 +157,7 @@ def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = (
         return Response(405, failure(error), headers=(("Allow", _allowed(methods)),))
     if method != "GET":
         _refuse_foreign_origin(request, allow_hosts)
-        if request.headers.get("content-encoding", "").lower() not in ("", "identity"):  # RFC 9110 §12.5.3
+        if _CODING.search(request.headers.get("content-encoding", "")):  # RFC 9110 §12.5.3
             error = HttpError(415, "ddb does not unpack a body; send it without Content-Encoding.")
             return Response(415, failure(error), headers=(("Accept-Encoding", "identity"),))
         _refuse_ignored(request)
@@ -190,7 +193,8 @@ def _refuse_ignored(request: Request) -> None:
         harmless |= {"if-match", "if-none-match"}
     if "if-match" in headers:
         harmless.add("if-unmodified-since")  # If-Match takes its place (RFC 9110 §13.1.4)
-    ignored = [f"The header {name[:60]}" for name in headers.keys() - harmless if re.match(r"if\b|if_", name)]
+    names = [name for name in headers.keys() - harmless if name.startswith("if")]
+    ignored = [f"The header {name[:60]}" for name in names if ddb_word(name)]
     ignored += [f"`{name}` in the query" for name in request.query if ddb_word(name)]
     if request.method == "DELETE":  # its body means nothing (RFC 9110 §9.3.5)
         names = _FIELD_NAME.findall(request.body[:4096].decode("latin-1"))

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb.client.client import connect
-from ddb.errors import DdbError, Forbidden
+from ddb.errors import DdbError, Forbidden, WrongCluster
 from ddb.operations import cluster_status
 from ddb.operations.cluster_status import View
 
@@ -86,7 +86,7 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         return
     reached = {m["address"] for view in views for m in (view.status or {}).get("members") or () if m.get("reached")}
     for view in views:
-        if view.is_hidden:
+        if view.is_hidden or isinstance(view.error, WrongCluster):  # a warning tells of that
             continue
         if view.lacks_leader:
             yield f"{view.name} at {view.address} runs, but has no leader. Its log says why."

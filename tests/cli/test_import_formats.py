@@ -163,6 +163,7 @@ def test_the_forms_of_a_format_are_read(name: str, content: str, wanted: dict[st
     ("content", "wanted", "note"),
     [
         ("key,value,Remark\ncity,Oslo,cold", OSLO, 'columns were left out: "remark"'),
+        ("key,value,\ncity,Oslo,cold", OSLO, 'columns were left out: "column 3"'),
         ("a,1\nkey,value\ncity,Oslo", OSLO, 'also line 1: "a,1"'),
         ("key,value\ncity,Oslo\nkey,value", OSLO, "Line 3 repeats the heading"),
         ('{"key":"city","value":"Oslo","ttl":5}', OSLO, 'fields were left out: "ttl"'),
@@ -207,6 +208,7 @@ REFUSED: list[tuple[str, str | bytes, str]] = [
     ("in", "city\nOslo\n", "`etcdctl get -w json`"),
     ("in", "key: value\ncity: Oslo\n", "does not know a format"),
     ("in.csv", "city,Oslo\nname,Ada", "Begin it with the line key,value"),
+    ("in", '[{"key":"city","value":"Oslo","flags":0}]', "add --format consul. If not, add --format json"),
     ("in", "key,value,value\na,1,2", "Several columns"),
     ("in", "key,value\na,1\nb,1,5", ':3: The row has more cells than the heading. Put a cell like "a,b" in quotes'),
     ("in", 'key,value\na,"1\n"\n,2', ':4: The row ["","2"] lacks its key'),

@@ -25,7 +25,8 @@ trap '' HUP TERM
 sleep 1000 & child=$!
 setsid sleep 1000 & other_session=$!
 orphan=$(sleep 1000 >/dev/null & echo $!)
-echo $PPID $DDB_GUARD $$ $child $other_session $orphan > pids.new; mv pids.new pids
+other_group=$(timeout 1000 sleep 1000 >/dev/null & echo $!)
+echo $PPID $DDB_GUARD $$ $child $other_session $orphan $other_group > pids.new; mv pids.new pids
 wait
 """
 

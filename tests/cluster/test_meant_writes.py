@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.harness import Cluster, wait
+from tests.support.processes import ddb
 from tests.support.talk import Talk, frame, http, line
 
 KEY = 'meant "\\🦉'
@@ -37,6 +38,8 @@ MISNAMED = [
     *[({**PUT, name: CONDITION}, name, "if") for name in ("If", "IF", "if ", "iff", "when", "Condition", "only_if")],
     *[({**PUT, name: 0}, name, "if") for name in ("cas", "prevValue", "prev_index", "rev", "version", "ModifyIndex")],
     *[({**PUT, name: True}, name, "if") for name in ("NX", "if_not_exists", "ifAbsent", "If-Match", "prevExist")],
+    ({**PUT, "iif": {"exists": False}}, "iif", "if"),
+    ({"op": "txn", "of": [{"key": KEY, "rev": 1}], "then": [PUT]}, "of", "if"),
     ({"op": "delete", "key": KEY, "expected_version": 1}, "expected_version", "if"),
     ({"op": "incr", "key": KEY, "unless": CONDITION}, "unless", "if"),
     ({"op": "delete_range", "prefix": KEY, "If": CONDITION}, "If", "if"),
@@ -64,10 +67,29 @@ def test_a_misnamed_condition_or_branch_is_refused_with_ddbs_word(alone: Cluster
 
 def test_other_unknown_fields_are_still_ignored(alone: Cluster, talk: Talk) -> None:
     others = {"comment": 1, "iface": "eth0", "preview": 1, "prev_kv": True, "checksum": 7, "cas": None, "🦉" * 99: 1}
+    others |= {"agent": {"version": 2}, "tags": [{"key": "env", "value": "prod"}]}
     assert all(reply["ok"] for reply in in_each_dialect(alone.addresses, {**PUT, **others}))
     assert talk.ask(**{**PUT, "value": {"If": 1, "compare": 2}})["ok"], "a value is no request"
     item = talk.ask(op="get", key=KEY, compare=1)
     assert talk.ask(op="put", **item)["ok"], "a whole item may be put back"
+
+
+def test_a_charset_in_the_place_of_a_coding_is_ignored(talk: Talk) -> None:
+    assert talk.send(http("PUT", "/kv/coding", b"v", content_encoding="UTF-8")).response().status == 201
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (["del", "dashes", "—if-value", "other"], "Write --if-value with two plain dashes"),
+        (["put", "dashes", "new", "--if-value", "other", "--if-value", "old"], "--if-value is given twice"),
+    ],
+)
+def test_the_command_line_drops_no_condition(alone: Cluster, talk: Talk, words: list[str], cause: str) -> None:
+    rev = talk.ask(op="put", key="dashes", value="old")["rev"]
+    refused = ddb(alone.addresses, *words)
+    assert refused.returncode == 2 and cause in refused.stderr
+    assert talk.ask(op="get", key="dashes")["rev"] == rev
 
 
 def test_a_condition_in_the_query_is_refused(talk: Talk) -> None:

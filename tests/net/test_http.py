@@ -399,6 +399,7 @@ def test_a_foreign_etag_matches_nothing(tag: str) -> None:
         ("PUT", "/kv/a", b"--x", {"content_type": "multipart/form-data; boundary=x"}, 415),
         ("PUT", "/kv/a", b"v", {"if_unmodified_since": "Sat, 29 Oct 1994 19:43:31 GMT"}, 400),
         ("DELETE", "/kv/a", b"", {"if_not_match": "*"}, 400),
+        ("PUT", "/kv/a", b"v", {"ifnonematch": "*"}, 400),
         ("DELETE", "/kv/a", b"", {"if": '(["7"])'}, 400),
         ("DELETE", "/kv/a", b'{"if" : {"rev": 7}}', {}, 400),
         ("DELETE", "/kv/a", b"x=1&prevValue=v", {}, 400),

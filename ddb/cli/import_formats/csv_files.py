@@ -53,14 +53,13 @@ def read(text: str) -> Document:
     if heading.cells.count("key") > 1 or heading.cells.count("value") > 1:
         raise Refused(f"Several columns are called key or value. {EXAMPLE}", heading.line)
     key_at, value_at = heading.cells.index("key"), heading.cells.index("value")
-    width = max(at for at, name in enumerate(heading.cells, 1) if name)
     document = Document("csv", [], _title_notes(text, heading))
     left_out: set[int] = set()
     for row, line in _rows(text, heading):
         if [cell.strip().lstrip("\ufeff").lower() for cell in row] == heading.cells:
             document.notes.append(f"Line {line} repeats the heading, and was left out.")
             continue
-        if any(map(str.strip, row[width:])):
+        if any(map(str.strip, row[len(heading.cells) :])):
             example = f'"a{heading.separator}b"'
             raise Refused(f"The row has more cells than the heading. Put a cell like {example} in quotes.", line)
         if len(row) <= max(key_at, value_at) or not row[key_at].strip():
@@ -69,7 +68,8 @@ def read(text: str) -> Document:
         document.entries.append(Entry({"key": row[key_at], "value": row[value_at]}, line))
         left_out.update(at for at, cell in enumerate(row) if cell.strip())
     if left_out := left_out - {key_at, value_at}:
-        document.notes.append(f"These columns were left out: {listed(heading.cells[at] for at in sorted(left_out))}.")
+        names = (heading.cells[at] or f"column {at + 1}" for at in sorted(left_out))
+        document.notes.append(f"These columns were left out: {listed(names)}.")
     document.refuse_duplicates()
     return document
 

@@ -17,7 +17,16 @@ from typing import Any, Final, NoReturn
 
 from ddb.cli.export_data import is_about_export
 from ddb.cli.import_formats.documents import Document, Entry, Refused, exact_float, shown
-from ddb.cli.import_formats.records import BOOKKEEPING, ENCODED, OURS, Records, fields_of, is_record, origin_of
+from ddb.cli.import_formats.records import (
+    BOOKKEEPING,
+    ENCODED,
+    OURS,
+    Records,
+    fields_of,
+    is_record,
+    lacks_text,
+    origin_of,
+)
 from ddb.wire import DIGITS_MAX
 
 EXAMPLES: Final = '{"city":"Oslo"} or [{"key":"city","value":"Oslo"}]'
@@ -65,6 +74,11 @@ def _of_records(values: list[tuple[Any, int]], asked: str | None) -> Document:
         origin = min(filter(None, origins))
         raise Refused(f"Only some entries look like base64 from {origin}. Add --format {origin}, or --format json.")
     form = asked or next(iter(origins), None) or "json"
+    if asked is None and form == "consul" and lacks_text(value for value, _ in values if isinstance(value, dict)):
+        raise Refused(
+            'The entries have the fields of Consul, but no value is a text in base64, like "T3Nsbw==" for "Oslo". If '
+            "they are base64, add --format consul. If not, add --format json."
+        )
     records, entries = Records(form), []
     for number, (value, line) in enumerate(values, 1):
         try:

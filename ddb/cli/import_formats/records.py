@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from ddb.cli.export_data import is_about_export
@@ -63,6 +63,11 @@ def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
         f'The lines have the fields of {origin}, but it is not clear whether they are base64, like "T3Nsbw==" for '
         f'"Oslo". If so, add --format {origin}. If not, add --format jsonl.'
     )
+
+
+def lacks_text(sample: Iterable[dict[str, Any]]) -> bool:
+    """Whether records with the fields of Consul only decode to bytes, as plain words like "Oslo" do."""
+    return {_kind("consul", record) for record in sample} - {"nothing"} == {"bytes"}
 
 
 def _kind(origin: str, record: dict[str, Any]) -> str:
