@@ -172,6 +172,8 @@ def _encode_append(m: Append) -> bytes:
         extra += _encode_digest(m.digest) + b","
     if m.acknowledged:
         extra += b'"acknowledged":%d,"spare":%b,' % (m.acknowledged, _BOOLS[m.spare])
+    if m.prev_at_ms is not None:
+        extra += b'"prev_at":%d,' % m.prev_at_ms
     texts = [batch.data for batch in m.batches]
     sizes = b",".join([b"%d" % len(text) for text in texts])
     # `_sized` would copy the batches once more, and they may be large.
@@ -189,7 +191,9 @@ def _decode_append(payload: bytes, src: str, dst: str) -> Append:
     term, commit, round_ = _whole(value["term"]), _whole(value["commit"]), _whole(value["round"])
     batches = tuple(map(decode_batch, texts))
     acknowledged, spare = _whole(value.get("acknowledged", 0)), value.get("spare") is True
-    return Append(src, dst, term, *prev, commit, round_, batches, _digest(value.get("digest")), acknowledged, spare)
+    digest = _digest(value.get("digest"))
+    prev_at_ms = _whole(value["prev_at"]) if "prev_at" in value else None
+    return Append(src, dst, term, *prev, commit, round_, batches, digest, acknowledged, spare, prev_at_ms)
 
 
 def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:

@@ -163,6 +163,7 @@ class Append(RaftMessage):
     digest: Digest | None = None  # asks for the member's own digest
     acknowledged: int = 0  # up to here, the member has said that its disk has the log; sent after a new connection
     spare: bool = False  # a majority does without this member
+    prev_at_ms: int | None = None  # of the batch that ends at `prev_index`; sent until the logs have met
 
 
 @dataclass(frozen=True, slots=True)

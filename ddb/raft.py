@@ -448,11 +448,15 @@ class Raft:
         log = self.log
         if m.acknowledged > log.last_index and self.config.member(m.src) is not None:
             self._miss_entries(m)
+        if m.commit < self._committed_before and log.term_at(self._committed_before) == m.term:
+            raise self._loss_of_term(self._committed_before)  # the first leader of this term had committed more
         if m.prev_index > log.base_index and log.term_at(m.prev_index) != m.prev_term:
             self._reject(m)
             return
         if m.prev_index <= log.base_index:
             self._check_committed(m.prev_index, m.prev_term)
+        elif m.prev_at_ms is not None:
+            self._check_same_batch(m.prev_index, m.prev_at_ms)
         matched = m.prev_index  # up to here, this log is equal to the leader's
         for batch in m.batches:
             matched = batch.last
@@ -460,6 +464,7 @@ class Raft:
                 self._check_committed(batch.last, batch.term)
                 continue
             if log.term_at(batch.first) == batch.term:
+                self._check_same_batch(batch.last, batch.at_ms)
                 continue  # already here; an append that arrives late must not cut off what came after it
             if batch.first <= log.last_index:
                 self._truncate(batch.first)
@@ -512,6 +517,18 @@ class Raft:
             differs = index <= self.known_commit and log.term_at(index) != term
         if differs:
             raise self._loss(None)
+
+    def _check_same_batch(self, last: int, at_ms: int) -> None:
+        """The leader's batch that ends at `last` has the term of the one here. Raises Superseded if it is another one.
+        A majority that has forgotten a term elects a second leader for it."""
+        own = self.log.batch_at(min(last, self.log.last_index))
+        if (own.last, own.at_ms) != (last, at_ms):
+            raise self._loss_of_term(own.last)
+
+    def _loss_of_term(self, index: int) -> Superseded:
+        """The error that says that the leader lacks this log from the beginning of the term of `index` on."""
+        log = self.log
+        return self._loss(log.term_begin(index) if log.term_at(index) != log.base_term else None)
 
     def _check_snapshot(self, m: InstallSnapshot) -> None:
         """Raises Superseded if the snapshot lacks committed entries, or may lack some and nobody can compare."""

@@ -111,6 +111,7 @@ class Replica:
         self._log_writer = log_writer
         self._saved_at = 0.0  # when the disk here last finished a save
         self._waited_s = 0.0  # for the next one
+        self._hard_state = HardState(raft.term, raft.vote)  # that was saved last
         self._noted_commit = raft.known_commit  # as the disk knows it, or will
         self._ticked_at = 0.0
         self._saving: deque[_Saving] = deque()
@@ -427,7 +428,7 @@ class Replica:
             # save, and to wake that thread takes longer than a good disk's fdatasync. But heartbeats may come while it
             # writes a large batch.
             in_place = not self.is_leader and sum([len(batch.data) for batch in ready.batches]) < LARGE_SAVE_BYTES
-            hard_state = self._hard_state() if ready.hard_state or self._is_commit_new else None
+            hard_state = self._with_commit(ready.hard_state) if ready.hard_state or self._is_commit_new else None
             ticket = self._log_writer.save(hard_state, ready.batches, ready.reset, in_place=in_place)
             last = ready.batches[-1] if ready.batches else None
             index, term = (last.last, last.term) if last else (0, 0)
@@ -447,18 +448,19 @@ class Replica:
         """Whether more entries on the disk here are committed than the log says."""
         return min(self.raft.commit, self.raft.durable) > self._noted_commit
 
-    def _hard_state(self) -> HardState:
+    def _with_commit(self, changed: HardState | None) -> HardState:
         """The next record of term, vote and commit index. The index stays behind what is on disk, because a crash may
         tear the save, and leave entries that were about to be replaced."""
         raft = self.raft
         self._noted_commit = max(self._noted_commit, min(raft.commit, raft.durable))
-        return HardState(raft.term, raft.vote, self._noted_commit)
+        self._hard_state = changed or self._hard_state
+        return HardState(self._hard_state.term, self._hard_state.vote, self._noted_commit)
 
     def _note_commit(self, now: float) -> None:
         """Save the commit index if no write comes that takes it along."""
         is_idle = not self._saving and now - self._saved_at >= NOTE_COMMIT_AFTER_S
         if is_idle and self._is_commit_new and not self.read_only:
-            self._saving.append(_Saving(self._log_writer.save(self._hard_state()), 0, 0, None, []))
+            self._saving.append(_Saving(self._log_writer.save(self._with_commit(None)), 0, 0, None, []))
 
     def _apply(self, batch: Batch, now: float) -> None:
         if self.diverged:

@@ -206,9 +206,11 @@ class Leadership:
         # On a new connection, remind the member of what it has acknowledged. Its disk may have lost it.
         acknowledged = 0 if progress.sending is Sending.REPLICATE else progress.match
         spare = acknowledged > 0 and self.is_followed(self._now - raft.timing.election_timeout_s, without=peer)
+        is_probe = progress.sending is Sending.PROBE and prev > raft.log.base_index
+        prev_at_ms = raft.log.batch_at(prev).at_ms if is_probe else None
         return Append(
             raft.id, peer, raft.term, prev, prev_term, raft.commit, self.reads.round, batches,
-            digest, acknowledged, spare,
+            digest, acknowledged, spare, prev_at_ms,
         )  # fmt: skip
 
     # --- answers ------------------------------------------------------------------------------------------------

@@ -98,13 +98,17 @@ class Accident:
         hosts[self.away].die(power=False)
         hosts[self.forgetful].die(power=False)
         sim.cluster.copy_disk(self.forgetful, ())
+        if loss == "copy of an earlier term":
+            sim.wait(lambda: not sim.cluster.leader)
         hosts[self.forgetful].start()
         sim.run(0.3)
+        sim.wait(lambda: sim.cluster.leader)
+        self.term = sim.raft(sim.leader).term
         self.revisions = [sim.put(self.witness, f"lost/{n}")["rev"] for n in range(writes)]
         sim.run(0.2)
         for name in (self.witness, self.forgetful):
             hosts[name].die(power=True)
-        if loss == "copy":
+        if loss.startswith("copy"):
             sim.cluster.restore_disk(self.forgetful)
         else:
             self._cut_log()
@@ -112,8 +116,12 @@ class Accident:
             hosts[name].start()
         sim.wait(lambda: sim.cluster.leader)
         sim.run(0.5)
-        sim.cluster.ask({"op": "transfer", "to": getattr(self, leads)})
-        sim.wait(lambda: sim.cluster.leader == getattr(self, leads))
+        if leads:
+            self.transfer(getattr(self, leads))
+
+    def transfer(self, to: str) -> None:
+        self.sim.cluster.ask({"op": "transfer", "to": to})
+        self.sim.wait(lambda: self.sim.cluster.leader == to)
 
     def _cut_log(self) -> None:
         disk = self.sim.cluster.hosts[self.forgetful].disk
@@ -146,6 +154,19 @@ def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypa
     assert any(b'"lost/0"' in disk.content(path) for path in disk.names if path.is_relative_to(folder))
     accident.sim.cluster.hosts[accident.witness].die(power=False)
     assert accident.heal() == [warning], "a restart does not end the warning"
+
+
+@pytest.mark.parametrize(("later_writes", "leader_changes"), [(0, False), (2, False), (9, False), (9, True)])
+def test_lost_writes_are_noticed_if_the_others_use_their_term_again(monkeypatch, later_writes, leader_changes) -> None:
+    accident = Accident(monkeypatch, "copy of an earlier term", leads="")
+    sim = accident.sim
+    assert sim.raft(sim.leader).term == accident.term
+    for _ in range(later_writes):
+        sim.put(sim.leader)
+    if leader_changes:
+        accident.transfer(accident.away if sim.leader == accident.forgetful else accident.forgetful)
+    (warning,) = accident.heal()
+    assert f"without the revisions {accident.revisions[0] - 1} to {accident.revisions[-1]}," in warning
 
 
 def test_an_old_copy_that_lacks_no_write_is_taken_in_without_a_warning(monkeypatch) -> None:

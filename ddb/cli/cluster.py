@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
 import time
 from collections.abc import Sequence
@@ -15,7 +16,7 @@ from ddb.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain
 from ddb.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 from ddb.client.client import Client
 from ddb.config import seconds, whole
-from ddb.errors import Unreachable
+from ddb.errors import DdbError, Unreachable
 from ddb.operations import cluster_status
 from ddb.operations.cluster_status import View
 
@@ -23,7 +24,7 @@ _TABLES: Final = ("table", "json", "csv")
 _NAME: Final = Argument("NAME", "the member's name or id")
 
 
-@command(examples=("ddb status",), formats=_TABLES, exit_codes="5 if there is no leader")
+@command(examples=("ddb status",), formats=_TABLES, exit_codes="5 if there is no leader, or no majority can save")
 def status(client: Client, args: argparse.Namespace) -> int:
     """Show the state of every member, and what is wrong."""
     views = ask_members(client, args)
@@ -50,7 +51,12 @@ def status(client: Client, args: argparse.Namespace) -> int:
 
 def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     """Ask all members for their status. Raises UsageError if the user has named a registry."""
-    views = cluster_status.ask_all_of(client, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
+    timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
+    views = cluster_status.ask_all_of(client, timeout_s, args.discover)
+    if client._known.registry and not any(view.status or view.lacks_leader for view in views):
+        with contextlib.suppress(DdbError):  # the nodes may have moved, and the client asks the registry
+            client.status(timeout_s=max(args.timeout - 2 * timeout_s, timeout_s))
+            views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     for view in views:
         if view.status and view.status["role"] == "registry":
             raise UsageError(f"{view.address} is a registry. Write --server registry={view.address}.")

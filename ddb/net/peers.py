@@ -112,7 +112,7 @@ class Peers:
         """Followers at the same index get the same bytes, which are encoded once."""
         if type(m) is not Append:
             return codec.encode_message(m)
-        same = (m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.spare)
+        same = (m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.spare, m.prev_at_ms)
         if self._encoded[0] != same:
             self._encoded = (same, codec.encode_message(m))
         return self._encoded[1]

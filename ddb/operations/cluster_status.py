@@ -150,7 +150,23 @@ def survives(leader: View | None) -> int | None:
 
 
 def trouble(views: Sequence[View]) -> str:
-    """Say why the cluster has no leader, and what to do. Returns an empty text if it has one, or if nobody answers."""
+    """Say why the cluster takes no writes, and what to do. Returns an empty text if it does, or if nobody answers."""
+    return _why_no_leader(views) or _why_no_saves(views)
+
+
+def _why_no_saves(views: Sequence[View]) -> str:
+    """Say if the leader has no majority that can save, because disks have stalled."""
+    leader = leader_of(views)
+    members = (leader.status or {}).get("members") or () if leader else ()
+    voters = [m for m in members if m.get("role") == "voter"]
+    stalled = sorted(m["name"] for m in voters if m.get("stalled"))
+    able = [m for m in voters if m.get("alive") and not m.get("stalled")]
+    if not stalled or 2 * len(able) > len(voters):
+        return ""
+    return f"Writes have stopped, because no majority can save them. Look at the disk of {' and '.join(stalled)}."
+
+
+def _why_no_leader(views: Sequence[View]) -> str:
     answers = [view.status for view in views if view.status is not None]
     running = [view.address for view in views if view.lacks_leader]
     if running and not answers:

@@ -26,10 +26,11 @@ from ddb.errors import CorruptStore, StartupError
 from ddb.messages import Configuration
 from ddb.node import recovered_log
 from ddb.operations.repair import ask
+from ddb.raft import LOST
 from ddb.security.tls import machine_of
 from ddb.storage import sqlite_snapshot
 from ddb.storage.data_directory import RESTORING, DataDirectory
-from ddb.storage.disk import Disk, fsync_directory, write_all
+from ddb.storage.disk import Disk, fsync_directory, read_file, write_all
 from ddb.storage.log import Log
 from ddb.storage.migration import migrate
 from ddb.storage.sqlite_snapshot import Meta
@@ -113,7 +114,8 @@ class Recovery:
         if not disk.exists(directory / "identity.json"):
             raise StartupError(f"{directory} holds no data of a cluster.")
         migrate(directory, disk)
-        self._is_set_aside = disk.exists(directory / "why.txt")
+        why = directory / "why.txt"
+        self._is_set_aside = disk.exists(why) and read_file(disk, why).startswith(LOST.encode())
         self._data = DataDirectory(directory, disk=disk)
         try:
             if self._data.identity.cluster is None:

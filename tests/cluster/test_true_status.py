@@ -56,19 +56,19 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         bring_back(b, tmp_path / "copy")
         b.start()
         c.start()
-        wait(lambda: c.ask(6.0, op="put", key="later", value=1)["ok"], 20.0)
+        wait(lambda: c.ask(6.0, op="count")["ok"], 20.0)
         a.start()
         (warning,) = wait(lambda: [w for w in a.status()["warnings"] if "may be lost" in w], 30.0, "it warns")
-        first = re.search(rf"without the revisions (\d+) to {last}, which n1 had", warning)[1]
+        assert int(re.search(r"without the revisions \d+ to (\d+), which n1 had", warning)[1]) >= last
         wait(lambda: a.status()["role"] != "learner" and cluster.leader().status()["survives"] == 1, 30.0, "it heals")
         wait(lambda: warning in ddb(c.address, "status").stderr, 20.0)
 
         (folder,) = a.directory.glob("set-aside-*")
+        assert sum(path.read_bytes().count(b'["put","lost ') for path in folder.glob("log/*.log")) >= 3
         old = cluster.new_node("old")
         shutil.move(folder, old.directory)
         assert warning not in a.status()["warnings"]
         assert run("ddb.cli.main", "recover", "--data-dir", old.directory, "--yes").returncode == 0
         old.registry = None
         old.start()
-        assert json.loads(ddb(old.address, "get", 'lost "2" 😀').stdout) == 2
-        assert ddb(old.socket, "log", "--from", first).stdout.count('["put","lost ') >= 3
+        assert json.loads(ddb(old.socket, "get", 'lost "2" 😀').stdout) == 2

@@ -68,3 +68,12 @@ def test_without_discovery_the_others_are_shown_as_the_asked_node_sees_them(aske
     views = cluster_status.ask_all(["balancer:1"], discover=False)
     assert table(views) == [["n1", "leader"], ["n2", "follower"], ["n3", "unreachable"]]
     assert not cluster_status.trouble(views) and not cluster_status.warnings(views)
+
+
+@pytest.mark.parametrize(("stalled", "has_stopped"), [({"n2"}, False), ({"n2", "n3"}, True)])
+def test_status_says_that_writes_have_stopped_if_no_majority_can_save(asked, stalled, has_stopped):
+    asked["n1:1"] = status("n1")
+    for member in asked["n1:1"]["members"]:
+        member.update(alive=True, stalled=member["name"] in stalled)
+    said = cluster_status.trouble(cluster_status.ask_all(["n1:1"]))
+    assert said.startswith("Writes have stopped") == has_stopped == said.endswith("the disk of n2 and n3.")
