@@ -316,7 +316,10 @@ class Cluster:
             return False
         node = self.node(name)
         if node is None:
-            return name in self._damaged  # otherwise it is unknown whose data are lost
+            # The host may have a new member by now, which votes beside the lost one until that is forgotten.
+            configs = [config for other in self.running for _, config in other.replica.raft._configs]
+            ids = {member.id for config in configs for member in config.members if member.name == name}
+            return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data are lost
         if name in self._damaged and self._damaged[name][0] != node.id:
             return False
         self._damaged[name] = (node.id, self.history.committed)
