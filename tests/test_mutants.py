@@ -117,7 +117,7 @@ def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> Non
 def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() -> None:
     (bug,) = [bug for bug in CATALOGUE if bug.name == "a replay does not escape strings"]
     with planted(bug):
-        assert search("all faults", range(1, 11)) is not None
+        assert search("rot", range(1, 11)) is not None  # these faults restart nodes
 
 
 @pytest.mark.proof
