@@ -817,8 +817,8 @@ def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: Fake
 def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) -> None:
     with FakeServer() as other:
         with client_of(server) as db:
-            db._known.learnt = [other.address]
             db.ping(at=other.address)
+            db._known.learnt = [other.address]
             db.ping(at=server.address)
             assert {*db._connections.idle} == {server.address, other.address}
             db._known.learnt = []
@@ -828,8 +828,8 @@ def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) ->
 
         async def work() -> None:
             async with aio_of(server) as db:
-                db._known.learnt = [other.address]
                 await db.ping(at=other.address)
+                db._known.learnt = [other.address]
                 (link,) = db._connections.links[other.address]
                 db._known.learnt = []
                 await db.ping(at=server.address)

@@ -645,8 +645,11 @@ def test_only_learnt_addresses_must_show_their_cluster() -> None:
     knowledge = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
     world.call(knowledge, PUT)
     world.drive(retry.run_together([retry.Call(knowledge, PUT, None, 5, lambda: world.now_s, world.rng)]))
+    world.call(knowledge, GET, at=C)  # the caller has it from `servers`
+    assert {(e.address, e.check) for e in world.exchanges} == {(REGISTRY, False), (A, False), (B, True), (C, True)}
+    knowledge.learnt = ()
     world.call(knowledge, GET, at=C)  # the caller gives it
-    assert {(e.address, e.check) for e in world.exchanges} == {(REGISTRY, False), (A, False), (B, True), (C, False)}
+    assert (world.exchanges[-1].address, world.exchanges[-1].check) == (C, False)
 
 
 def balanced(*answers: Answer) -> World:
