@@ -45,7 +45,8 @@ def test_the_flag_reaches_the_client(client: Client, monkeypatch: pytest.MonkeyP
 
 
 def test_the_commands_of_a_shell_and_of_a_job_inherit_it(client: Client) -> None:
-    ran = processes.ddb(client.servers[0], "--no-discover", "shell", stdin=b"lock a -- printenv DDB_NO_DISCOVER\n")
+    script = b"lock a -- sh -c 'echo $DDB_NO_DISCOVER'\n"
+    ran = processes.ddb(client.servers[0], "--no-discover", "shell", stdin=script)
     assert (ran.returncode, ran.stdout) == (0, "1\n")
 
 

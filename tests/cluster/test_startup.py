@@ -366,7 +366,7 @@ def test_a_signal_in_the_middle_of_a_start_is_heard(cluster: Clusters) -> None:
 def test_two_signals_are_one(cluster: Clusters) -> None:
     one = cluster(1)
     for server in one.servers:
-        os.kill(server.pid, signal.SIGTERM)
-        os.kill(server.pid, signal.SIGINT)
+        for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGINT, signal.SIGCONT):  # so both come before its end
+            os.kill(server.pid, number)
         assert server.wait_ended() == 0, server.log
         assert "Traceback" not in server.log

@@ -31,7 +31,7 @@ from ddb.store import Store
 from tests.compatibility.fixtures import unpack
 from tests.support.harness import NodeServer, wait
 from tests.support.processes import REPOSITORY, ddb, environment, run
-from tests.test_store import CONFIGURATION, checkpoint, fill
+from tests.test_store import CONFIGURATION, checkpoint, fill, put
 
 PATIENCE_S = 60.0
 
@@ -114,7 +114,7 @@ def test_the_simulator_says_in_a_line_that_it_needs_serialize() -> None:
 @pytest.mark.parametrize("limit", ["VARIABLE_NUMBER", "LENGTH", "SQL_LENGTH", "COLUMN"])
 def test_a_limit_of_sqlite_is_no_damage(tmp_path: Path, limit: str) -> None:
     with Store.open(tmp_path / "state.db") as store:
-        fill(store, 1)
+        put(store, "k", b'"%b"' % (b"v" * 100), 1)  # newer versions of SQLite allow no limit below 30 bytes
         checkpoint(store, 1)
     with Store.open(tmp_path / "state.db") as store:
         store._connection.setlimit(getattr(sqlite3, f"SQLITE_LIMIT_{limit}"), 0 if "LENGTH" not in limit else 5)
