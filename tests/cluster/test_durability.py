@@ -159,7 +159,7 @@ def test_a_member_whose_disk_forgot_what_it_acknowledged_joins_anew(cluster: Clu
     forgetful.kill()
     path = segments(forgetful)[-1]
     with path.open("rb+") as file:
-        file.truncate(records(path)[-1][0])
+        file.truncate(max(offset for offset, line in records(path) if b'"entries"' in line))
     forgetful.start()
     three.wait(lambda: forgetful.status()["id"] != id_before, what="it has become a new member")
     three.wait_equal()

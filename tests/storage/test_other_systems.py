@@ -220,6 +220,7 @@ def test_any_name_of_a_directory_works(tmp_path: Path) -> None:
         with closing(Disk().database(home / "n1" / "state.db")) as other:  # so that the node has to name its file
             other.execute("PRAGMA busy_timeout=60000")
             other.execute("BEGIN IMMEDIATE")
+            assert recovered.ask(PATIENCE_S, op="put", key="not in the snapshot", value=1)["ok"]
             assert "caf\\udce9" in recovered.ask(PATIENCE_S, op="snapshot")["message"]
             assert any("caf\\udce9" in warning for warning in recovered.status(PATIENCE_S)["warnings"])
         assert ddb(recovered.address, "backup", str(home / "backup.db")).returncode == 0
