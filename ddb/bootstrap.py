@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb import wire
+from ddb.cluster.upgrades import LEVELS
 from ddb.errors import DdbError, ReadOnly, StartupError, WrongCluster
 from ddb.messages import Configuration, Member, Role
 from ddb.net.discovery import Discovery
-from ddb.operations.upgrades import LEVELS
 from ddb.state.commands import prepare
-from ddb.state.waiter import Continuation
 from ddb.storage.data_directory import lock_directory
 from ddb.storage.disk import Disk, fsync_directory, read_file, replace_durably
+from ddb.waiter import Continuation
 
 if TYPE_CHECKING:
     from ddb.node import Node

@@ -60,7 +60,7 @@ class Configuration:
     members: tuple[Member, ...] = ()
     removed: tuple[str, ...] = ()  # ids of nodes, and names of machines, that may never come back
     secured: bool = False  # members and clients must speak TLS
-    level: int = 1  # what all versions in the cluster know (operations/upgrades.py)
+    level: int = 1  # what all versions in the cluster know (cluster/upgrades.py)
     voters: tuple[str, ...] = field(init=False, compare=False, repr=False)  # their ids, sorted
 
     def __post_init__(self) -> None:

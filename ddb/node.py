@@ -5,7 +5,7 @@ This file is the life of a node, from top to bottom:
 1. Start: lock the data directory, read the log and the snapshot, listen for clients and members.
 2. Find the others: register at the registry, and connect to every member that is known.
 3. Join: a node without a cluster waits for a leader to add it, or founds one (bootstrap.py).
-4. Serve: answer clients (service.py). The leader also keeps the list of members as it should be (membership.py).
+4. Serve: answer clients (service/). The leader also keeps the list of members as it should be (membership.py).
 5. Leave: on SIGTERM or SIGINT, hand over the leadership, give up the vote if the others need that, answer all requests,
    and exit with 0.
 
@@ -27,8 +27,16 @@ from typing import Any, Final
 import ddb.unix_only  # noqa: F401
 from ddb import web, wire
 from ddb.bootstrap import Founder
+from ddb.cluster import upgrades
+from ddb.cluster.admission import PATIENCE_S, REMOVED, Admission
+from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.election import STRATEGIES, Election
+from ddb.engine.backup_copy import BackupCopy
+from ddb.engine.checkpoints import Checkpoints
+from ddb.engine.disk_space import DiskSpace
+from ddb.engine.lease_expiry import LeaseExpiry
+from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import (
     BadRequest,
     CorruptLog,
@@ -52,26 +60,19 @@ from ddb.net.discovery import Discovery
 from ddb.net.peers import Peers
 from ddb.net.server import SOCKET, Access, Limits, raise_descriptor_limit
 from ddb.operating_system import OperatingSystem
-from ddb.operations import node_status, upgrades
-from ddb.operations.administration import best_successor
-from ddb.operations.backup_copy import BackupCopy
-from ddb.operations.repair import member_after_repair, set_data_aside
 from ddb.raft import LOST, UNSAVED_BATCHES_MAX, Raft
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
 from ddb.replica import Replica
 from ddb.replication import Sending
-from ddb.security.admission import PATIENCE_S, REMOVED, Admission
 from ddb.security.joining import CERTIFICATE, REGISTRY, check_certificate, is_exposed, own_certificate, unsecured
 from ddb.security.tls import NO_TLS, machine_of
-from ddb.service import NodeService
+from ddb.service import status as node_status
+from ddb.service.administration import best_successor
+from ddb.service.handlers import NodeService
 from ddb.state.kv import StateMachine
-from ddb.state.lease_expiry import LeaseExpiry
-from ddb.storage.checkpoints import Checkpoints
 from ddb.storage.data_directory import DataDirectory
-from ddb.storage.disk_space import DiskSpace
 from ddb.storage.log import Log
 from ddb.storage.migration import migrate
-from ddb.storage.snapshot_transfer import SnapshotTransfer
 from ddb.store import Store
 from ddb.tracing import standard_error
 

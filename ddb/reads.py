@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from ddb.raft import Raft
     from ddb.replica import Replica
     from ddb.replication import Leadership
-    from ddb.state.waiter import Waiter
     from ddb.store import Store
+    from ddb.waiter import Waiter
 
     Read = tuple[Command, Waiter]
 

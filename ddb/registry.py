@@ -26,9 +26,9 @@ from ddb.net.http_api import Routes, registry_routes
 from ddb.net.loop import Loop
 from ddb.net.replies import Responder
 from ddb.net.server import SOCKET, Access, Limits, Server, raise_descriptor_limit
-from ddb.operations import metrics
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
 from ddb.security.secured_registry import SecuredRegistry
+from ddb.service import metrics
 from ddb.tracing import standard_error
 
 log = logging.getLogger("ddb.registry")

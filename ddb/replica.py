@@ -47,8 +47,8 @@ from ddb.storage.log_writer import STALLED_S, LogWriter
 from ddb.writes import Writes
 
 if TYPE_CHECKING:
-    from ddb.storage.checkpoints import Checkpoints
-    from ddb.storage.snapshot_transfer import SnapshotTransfer
+    from ddb.engine.checkpoints import Checkpoints
+    from ddb.engine.snapshot_transfer import SnapshotTransfer
 
 log = logging.getLogger(__name__)
 

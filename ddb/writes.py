@@ -29,7 +29,7 @@ from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Tim
 from ddb.histogram import Histogram
 from ddb.messages import Batch, Command, Configuration, Forward, ForwardReply, Room
 from ddb.state.commands import cost, removes, well_formed
-from ddb.state.waiter import Waiter
+from ddb.waiter import Waiter
 
 if TYPE_CHECKING:
     from ddb.replica import Replica

@@ -13,7 +13,7 @@ import pytest
 from ddb.config import NodeSettings
 from ddb.errors import CorruptLog, CorruptStore
 from ddb.node import Node
-from ddb.operations.node_status import warnings
+from ddb.service.status import warnings
 from ddb.storage.log import Log
 from tests.storage.test_log import batch
 

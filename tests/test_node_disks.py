@@ -10,7 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from ddb.config import CheckpointPolicy
-from ddb.operations.node_status import survives, warnings
+from ddb.service.status import survives, warnings
 from ddb.sim import cluster
 from ddb.storage.log_record import lines
 from tests.support.simulated import Simulated

@@ -11,15 +11,15 @@ from unittest.mock import Mock
 import pytest
 
 from ddb import node, raft
+from ddb.cluster.admission import Admission
 from ddb.config import NodeSettings, Timing
 from ddb.errors import Forbidden, NoLeader, Overloaded, ShuttingDown
 from ddb.membership import failures_survived
 from ddb.messages import DiskFull, HardState, Leaving, Member
 from ddb.node import Node
 from ddb.operating_system import OperatingSystem
-from ddb.operations.node_status import warnings
 from ddb.replication import Sending
-from ddb.security.admission import Admission
+from ddb.service.status import warnings
 from ddb.sim import cluster
 from tests.support.proving import few
 from tests.support.simulated import Simulated

@@ -10,12 +10,12 @@ from unittest import mock
 
 import pytest
 
+from ddb.engine.snapshot_transfer import IncomingFile
 from ddb.errors import CorruptStore, ReadOnly
 from ddb.messages import InstallSnapshot
 from ddb.sim.disk import Crash, SimDisk, sqlite_error
 from ddb.storage import sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
-from ddb.storage.snapshot_transfer import IncomingFile
 from ddb.store import Store
 from tests.state.test_kv import digest_of
 from tests.test_store import checkpoint, fill, put, remove

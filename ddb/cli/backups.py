@@ -1,6 +1,6 @@
 """`ddb backup`, `ddb restore` and `ddb recover`: data that survives the loss of its nodes.
 
-A backup is the snapshot that a node keeps anyway (operations/backup_copy.py).
+A backup is the snapshot that a node keeps anyway (engine/backup_copy.py).
 
 Invariants:
 - FILE appears when it is complete, verified and on disk. Until then it is FILE.part, from which the same command

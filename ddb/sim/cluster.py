@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from ddb.bootstrap import GrantFile
 from ddb.client.servers import Knowledge
+from ddb.cluster.repair import set_data_aside
 from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
 from ddb.errors import DdbError
 from ddb.membership import VOTERS_MIN, failures_survived
 from ddb.messages import Role
 from ddb.net.server import Access, Limits
 from ddb.node import Node
-from ddb.operations.repair import set_data_aside
 from ddb.raft import LOST
 from ddb.registry import Registry
 from ddb.sim.clients import Caller, Client

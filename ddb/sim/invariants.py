@@ -58,7 +58,7 @@ READ_INDEX: Final = "a read sees all that was committed when it was asked (disse
 CONFIRMED: Final = "a majority has followed the leader after a read was asked (dissertation §6.4)"
 REMOVED: Final = "a leader steps down when its removal is committed (dissertation §4.2.2)"
 SNAPSHOT_CONFIG: Final = "a snapshot has the configuration as of its last entry (Raft §7)"
-SNAPSHOT_LOGGED: Final = "a snapshot contains only entries that the log on disk has (storage/snapshot_transfer.py)"
+SNAPSHOT_LOGGED: Final = "a snapshot contains only entries that the log on disk has (engine/snapshot_transfer.py)"
 ONE_CLUSTER: Final = "one registry founds one cluster"
 ASSERTIONS: Final = "the assertions in the code hold"
 

@@ -31,12 +31,12 @@ from ddb.tracing.observer import Observer, hook
 
 ONCE: Final = "a write of a session is applied once (dissertation §6.3)"
 SAME_REPLY: Final = "all replies to one write are the same (dissertation §6.3)"
-NOT_EARLY: Final = "a lease lives for its ttl after the last keep-alive that was answered (state/lease_expiry.py)"
-NOT_LATE: Final = "a lease without keep-alives ends after about twice its ttl with a leader (state/lease_expiry.py)"
+NOT_EARLY: Final = "a lease lives for its ttl after the last keep-alive that was answered (engine/lease_expiry.py)"
+NOT_LATE: Final = "a lease without keep-alives ends after about twice its ttl with a leader (engine/lease_expiry.py)"
 COUNTED: Final = "a keep-alive that is answered counts with the current leader (dissertation §6.4)"
 BY_LOG: Final = "sessions are used and leases end by entries of the log (state/leases.py)"
 COVERED: Final = "the digest covers all rows, sessions and leases (state/system_records.py)"
-ENDS: Final = "a lease ends when nobody keeps it alive, and its keys with it (state/lease_expiry.py)"
+ENDS: Final = "a lease ends when nobody keeps it alive, and its keys with it (engine/lease_expiry.py)"
 HELD: Final = "a key stays as it is while its lease is alive (state/leases.py)"
 RATE_MAX: Final = 1.03  # of a fast clock
 EPSILON_S: Final = 1e-6

@@ -21,11 +21,11 @@ from zlib import crc32
 from ddb.codec import begins_cluster, decode_batch
 from ddb.errors import BadRequest, Forbidden, Overloaded, SessionExpired, TooLarge, Unauthorized, invariant
 from ddb.messages import Batch, Command
-from ddb.security.rights import Range, Rights
-from ddb.security.users import User, Users
 from ddb.state.commands import READS, SCAN_LIMIT_MAX, with_parts
 from ddb.state.leases import Leases, seconds
+from ddb.state.rights import Range, Rights
 from ddb.state.sessions import Sessions, check_reply
+from ddb.state.users import User, Users
 from ddb.wire import decode_trusted, encode, encode_string, failure
 
 if TYPE_CHECKING:

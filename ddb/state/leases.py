@@ -1,7 +1,7 @@
 """Leases: a key attached to a lease is deleted when the lease ends.
 
 This is the part that every node agrees on: which leases exist, the ttl that each was granted with, and the keys
-attached to it. Only the leader knows how much time a lease has left (state/lease_expiry.py). If the keepalives have
+attached to it. Only the leader knows how much time a lease has left (engine/lease_expiry.py). If the keepalives have
 stopped, the lease is *overdue*, and the leader logs its end: `["lease_time", CLOCK, [[LEASE, END], …], [RENEWED, …]]`.
 These times are by the *lease clock*, which only runs while a leader counts. So one number ages all overdue leases.
 

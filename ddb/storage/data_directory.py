@@ -6,7 +6,7 @@
     certificate.pem proves which machine this is, in a secured cluster (security/joining.py)
     ddb.sock        takes the connections of local programs
     ballast         room for the time when the disk is full (disk_space.py)
-    backup.json     which revision was last backed up from here, and when (operations/backup_copy.py)
+    backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the cluster does without, and why.txt
     migration-…/    new files for the data of an old version, until they take its place (migration.py)
     lock            locked while a process uses the directory
@@ -31,8 +31,8 @@ from typing import Any, Final, TypeGuard
 from zlib import crc32
 
 from ddb.errors import CorruptLog, StartupError
+from ddb.storage.ballast import BALLAST_BYTES, Ballast
 from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, read_file, replace_durably
-from ddb.storage.disk_space import BALLAST_BYTES, Ballast
 from ddb.storage.sqlite_snapshot import remove_database
 
 FORMAT: Final = 2  # of all that is in the directory
@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What identity.json says. security/admission.py explains what starts are for."""
+    """What identity.json says. cluster/admission.py explains what starts are for."""
 
     id: str
     cluster: str | None = None

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ddb.histogram import Histogram
 from ddb.net.calls import Calls
-from ddb.state.waiter import Continuation
+from ddb.waiter import Continuation
 
 if TYPE_CHECKING:
     from ddb.node import Node

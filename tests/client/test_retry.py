@@ -21,7 +21,7 @@ from ddb import errors
 from ddb.client import retry
 from ddb.client.retry import Exchange, Failed, Sleep, Steps
 from ddb.client.servers import Knowledge
-from ddb.service import TIMEOUT_MAX_S
+from ddb.service.handlers import TIMEOUT_MAX_S
 from tests.support.processes import REPOSITORY
 from tests.support.proving import examples, size
 

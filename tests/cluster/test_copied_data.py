@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from ddb.cluster.admission import GIVE_IN_S, PATIENCE_S, Admission
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
 from ddb.membership import Standing, Timeouts
 from ddb.messages import Configuration, Contact, Member
-from ddb.security.admission import GIVE_IN_S, PATIENCE_S, Admission
 from ddb.sim.disk import Crash, SimDisk
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
 from tests.support.harness import Cluster, NodeServer, wait

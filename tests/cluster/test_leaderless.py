@@ -7,8 +7,8 @@ import json
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from ddb.security.authentication import LEADERLESS_METRICS
 from ddb.security.credentials import Credentials, hash_token
+from ddb.service.authentication import LEADERLESS_METRICS
 from tests.support import processes
 from tests.support.harness import Cluster, wait
 

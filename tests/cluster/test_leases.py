@@ -1,6 +1,6 @@
 """Sessions and leases through the death of processes: real nodes on loopback.
 
-No lease ends early here. That none ends late is tested on a simulated clock, in tests/state/test_lease_expiry.py.
+No lease ends early here. That none ends late is tested on a simulated clock, in tests/engine/test_lease_expiry.py.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from ddb.client.client import Client, connect
 from ddb.client.results import IncrResult
 from ddb.errors import DdbError
 from ddb.registry import Registry
-from ddb.service import NodeService
+from ddb.service.handlers import NodeService
 from ddb.state.commands import REMOVALS, WRITES
 from ddb.verify import hostile_values
 from tests.cluster.test_disk_full import Disk

@@ -12,11 +12,12 @@ from typing import Any
 
 import pytest
 
-from ddb import service, wire
+from ddb import wire
+from ddb.engine import checkpoints
 from ddb.raft import Raft
+from ddb.service import handlers as service
 from ddb.sim.host import PORT, Host, SimLoop
 from ddb.state import kv
-from ddb.storage import checkpoints
 from tests.support.proving import few
 from tests.support.simulated import Simulated
 

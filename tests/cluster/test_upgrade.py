@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ddb import __version__
-from ddb.operations.upgrades import LEVELS
+from ddb.cluster.upgrades import LEVELS
 from ddb.verify.hostile_values import marked
 from tests.support import releases
 from tests.support.harness import Cluster, NodeServer, Server, wait

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.planting import Mutant, mutant
 
 SESSIONS = "ddb.state.sessions:Sessions."
-EXPIRY = "ddb.state.lease_expiry:LeaseExpiry."
+EXPIRY = "ddb.engine.lease_expiry:LeaseExpiry."
 MACHINE = "ddb.state.kv:StateMachine."
 
 LEASES: list[Mutant] = [
@@ -58,7 +58,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "_expire_sessions",
         'self._propose(["session_expire", [[client, rev] for client, rev in ending]])',
         "sessions.expire(ending)",
-        claim="state/test_lease_expiry.py::test_an_unused_session_ends_after_an_hour_of_the_leaders_time",
+        claim="engine/test_lease_expiry.py::test_an_unused_session_ends_after_an_hour_of_the_leaders_time",
     ),
     mutant(
         "a session expires though it was used since",
@@ -112,7 +112,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "keep_alive",
         "self._note_granted(now)",
         "now = self._wall_ms() / 1000\n    self._note_granted(now)",
-        claim="state/test_lease_expiry.py::test_the_time_of_day_makes_no_difference",
+        claim="engine/test_lease_expiry.py::test_the_time_of_day_makes_no_difference",
     ),
     mutant(
         "lease keepalive answered without confirming leadership",
@@ -120,7 +120,7 @@ LEASES: list[Mutant] = [
         "ddb.reads:Reads.confirm",
         "self.linearizable(NOTHING, Then(reader, lambda _: then()))",
         'Then(reader, lambda _: then()).reply(b"")',
-        claim="state/test_lease_expiry.py::test_a_leader_that_no_majority_confirms_answers_no_keepalive",
+        claim="engine/test_lease_expiry.py::test_a_leader_that_no_majority_confirms_answers_no_keepalive",
     ),
     mutant(
         "new leader does not renew leases",
@@ -129,7 +129,7 @@ LEASES: list[Mutant] = [
         "self._deadlines, self._newest = {}, 0",
         "leases = self._replica.machine.leases.ttl_ms\n"
         "    self._deadlines, self._newest = dict.fromkeys(leases, now), max(leases, default=0)",
-        claim="state/test_lease_expiry.py::test_a_new_leader_gives_every_lease_its_full_ttl_again",
+        claim="engine/test_lease_expiry.py::test_a_new_leader_gives_every_lease_its_full_ttl_again",
     ),
     mutant(
         "lease deadline from the grant's proposal",
@@ -138,7 +138,7 @@ LEASES: list[Mutant] = [
         "now + ttl_ms[lease] / 1000",
         "now + ttl_ms[lease] / 1000 - (self._wall_ms() - __import__('ddb.codec').codec.decode_batch("
         "self._replica.raft.log.bytes_of(lease)).at_ms) / 1000",
-        claim="state/test_lease_expiry.py::test_the_ttl_begins_when_the_grant_is_applied_not_when_it_is_proposed",
+        claim="engine/test_lease_expiry.py::test_the_ttl_begins_when_the_grant_is_applied_not_when_it_is_proposed",
     ),
     mutant(
         "a keepalive is answered though the end is proposed",
@@ -146,7 +146,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "keep_alive",
         " or lease not in self._deadlines",
         "",
-        claim="state/test_lease_expiry.py::test_a_keepalive_after_the_end_was_proposed_fails",
+        claim="engine/test_lease_expiry.py::test_a_keepalive_after_the_end_was_proposed_fails",
     ),
     mutant(
         "a keepalive is answered and not counted",
@@ -154,7 +154,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "keep_alive",
         "self._deadlines[lease] = now + ttl_ms / 1000",
         "pass",
-        claim="state/test_lease_expiry.py::test_a_keepalive_gives_the_whole_ttl_again",
+        claim="engine/test_lease_expiry.py::test_a_keepalive_gives_the_whole_ttl_again",
     ),
     mutant(
         "a leader ends leases by itself",
@@ -162,7 +162,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "_expire_leases",
         'self._propose(["lease_expire", sorted(ending)])',
         "[leases.end(lease) for lease in ending]",
-        claim="state/test_lease_expiry.py::test_a_lease_and_its_keys_end_one_ttl_after_the_grant_is_applied",
+        claim="engine/test_lease_expiry.py::test_a_lease_and_its_keys_end_one_ttl_after_the_grant_is_applied",
     ),
     mutant(
         "leases end right after a pause",
@@ -170,7 +170,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "tick",
         "if now - self._ticked_at > LATE_S and",
         "if False and",
-        claim="state/test_lease_expiry.py::test_after_a_pause_the_leader_reads_waiting_keepalives_first",
+        claim="engine/test_lease_expiry.py::test_after_a_pause_the_leader_reads_waiting_keepalives_first",
     ),
     mutant(
         "each leader starts an overdue lease anew",

@@ -201,10 +201,10 @@ MEMBERS: list[Mutant] = [
     mutant(
         "stale snapshot overwrites a newer log",
         "a snapshot that comes late takes the state back, and the log with it",
-        "ddb.storage.snapshot_transfer:SnapshotTransfer._is_useless",
+        "ddb.engine.snapshot_transfer:SnapshotTransfer._is_useless",
         "return index <= self._raft.commit and not self._replica.diverged",
         "return False",
-        "ddb.storage.checkpoints:Checkpoints.install",
+        "ddb.engine.checkpoints:Checkpoints.install",
         "if meta.applied > raft.commit:\n        raft.restore",
         "if True:\n        raft.restore",
         RAFT + "restore",

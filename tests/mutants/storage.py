@@ -149,17 +149,17 @@ STORAGE: list[Mutant] = [
     mutant(
         "a checkpoint knows more than the log",
         "the snapshot is written before the log on this disk holds what is in it",
-        "ddb.storage.checkpoints:Checkpoints._write",
+        "ddb.engine.checkpoints:Checkpoints._write",
         "if self._begun is not None and self._raft.durable >= self._begun[1]:",
         "if self._begun is not None:",
     ),
     mutant(
         "the log is cut before the snapshot is written",
         "a crash in between leaves neither",
-        "ddb.storage.checkpoints:Checkpoints.checkpoint",
+        "ddb.engine.checkpoints:Checkpoints.checkpoint",
         "self._write()",
         "self._raft.compact(applied)\n    self._drop_log_below(self._raft.log.base_index)\n    self._write()",
-        claim="storage/test_checkpoints.py::test_a_log_of_large_entries_keeps_only_those_that_are_in_memory",
+        claim="engine/test_checkpoints.py::test_a_log_of_large_entries_keeps_only_those_that_are_in_memory",
     ),
     mutant(
         "snapshot not fsynced before the log is cut",
@@ -188,10 +188,10 @@ STORAGE: list[Mutant] = [
     mutant(
         "a snapshot is installed unverified",
         "what arrived is believed, whatever happened to it on the way",
-        "ddb.storage.snapshot_transfer:IncomingFile.verify",
+        "ddb.engine.snapshot_transfer:IncomingFile.verify",
         "if found != self.chunk.sha256:",
         "if False:",
-        "ddb.storage.snapshot_transfer:IncomingFile.verify",
+        "ddb.engine.snapshot_transfer:IncomingFile.verify",
         "return sqlite_snapshot.verify(self._disk, self._path)",
         "return __import__('tests.mutants.storage').mutants.storage.unverified(self._disk, self._path)",
         claim="test_store_crash.py::test_a_received_copy_with_a_changed_byte_is_refused",
@@ -199,10 +199,10 @@ STORAGE: list[Mutant] = [
     mutant(
         "writes never wait for a checkpoint",
         "what has changed since it began grows in memory without end",
-        "ddb.storage.checkpoints:Checkpoints.holds_writes",
+        "ddb.engine.checkpoints:Checkpoints.holds_writes",
         "excess > 0 and",
         "False and",
-        claim="storage/test_checkpoints.py::test_writes_slow_down_and_then_wait_for_a_checkpoint_that_does_not_keep_up_with_them",
+        claim="engine/test_checkpoints.py::test_writes_slow_down_and_then_wait_for_a_checkpoint_that_does_not_keep_up_with_them",
     ),
     mutant(
         "a flush that failed is not told",
@@ -279,9 +279,9 @@ STORAGE: list[Mutant] = [
     mutant(
         "the file does not shrink",
         "what was deleted takes its place on the disk for ever",
-        "ddb.storage.checkpoints:Checkpoints._shrink",
+        "ddb.engine.checkpoints:Checkpoints._shrink",
         "elif goes_on and",
         "elif False and",
-        claim="storage/test_checkpoints.py::test_what_deleted_history_took_of_the_file_is_given_back",
+        claim="engine/test_checkpoints.py::test_what_deleted_history_took_of_the_file_is_given_back",
     ),
 ]

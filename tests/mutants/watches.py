@@ -5,10 +5,10 @@ from __future__ import annotations
 from tests.mutants.planting import Mutant, mutant
 
 HISTORY = "ddb.state.history:History."
-WATCHERS = "ddb.state.watchers:Watchers."
+WATCHERS = "ddb.service.watchers:Watchers."
 STORE = "ddb.store:Store."
 IN_HISTORY = "state/test_history.py::"
-IN_WATCHERS = "state/test_watchers.py::"
+IN_WATCHERS = "service/test_watchers.py::"
 
 WATCHES: list[Mutant] = [
     mutant(
@@ -21,7 +21,7 @@ WATCHES: list[Mutant] = [
     mutant(
         "no watches after a snapshot",
         "after a snapshot was installed, changes no longer reach the history",
-        "ddb.storage.checkpoints:Checkpoints.install",
+        "ddb.engine.checkpoints:Checkpoints.install",
         "machine.on_changes = self.history.take",
         "pass",
     ),
@@ -95,10 +95,10 @@ WATCHES: list[Mutant] = [
     mutant(
         "history is not in the snapshot",
         "a checkpoint writes no history, so a restart forgets it",
-        "ddb.storage.checkpoints:Checkpoints.checkpoint",
+        "ddb.engine.checkpoints:Checkpoints.checkpoint",
         "extract = self.history.extract(applied)",
         "extract = None",
-        claim="storage/test_snapshot_transfer.py::test_a_checkpoint_takes_history_along_and_a_snapshot_brings_it",
+        claim="engine/test_snapshot_transfer.py::test_a_checkpoint_takes_history_along_and_a_snapshot_brings_it",
     ),
     mutant(
         "changes of one revision overwrite one another on disk",
@@ -111,7 +111,7 @@ WATCHES: list[Mutant] = [
     mutant(
         "a prefix misses the key that equals it",
         "a watcher of the prefix a gets no changes of the key a",
-        "ddb.state.watchers:WatchIndex.find",
+        "ddb.service.watchers:WatchIndex.find",
         "if length <= len(key):",
         "if length < len(key):",
         claim=IN_WATCHERS + "test_the_index_finds_the_same_watchers_as_a_full_search",
@@ -119,7 +119,7 @@ WATCHES: list[Mutant] = [
     mutant(
         "a short key matches a longer prefix",
         "a watcher of a prefix gets changes twice if the key is shorter than another prefix",
-        "ddb.state.watchers:WatchIndex.find",
+        "ddb.service.watchers:WatchIndex.find",
         "if length <= len(key):",
         "if True:",
         claim=IN_WATCHERS + "test_the_index_finds_the_same_watchers_as_a_full_search",

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from ddb.histogram import Histogram
-from ddb.operations import doctor, metrics
+from ddb.operations import doctor
+from ddb.service import metrics
 from tests.support.processes import REPOSITORY
 from tests.test_docs import blocks
 

@@ -17,9 +17,9 @@ from ddb import wire
 from ddb.cli import backups
 from ddb.cli.backups import back_up
 from ddb.config import CheckpointPolicy
+from ddb.engine import backup_copy
 from ddb.errors import Compacted, DdbError, StartupError
 from ddb.node import Node
-from ddb.operations import backup_copy
 from ddb.operations.recovery import Recovery, restore
 from ddb.sim.disk import Crash, SimDisk
 from ddb.sim.host import PORT, SimOperatingSystem

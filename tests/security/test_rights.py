@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from ddb.errors import DdbError, Forbidden
 from ddb.messages import Batch
-from ddb.security.rights import Range, Rights, needs
-from ddb.security.users import Users
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.commands import WRITES, prepare
 from ddb.state.kv import StateMachine
+from ddb.state.rights import Range, Rights, needs
 from ddb.state.system_records import SystemRecords
+from ddb.state.users import Users
 from tests.support.proving import examples
 
 KEYS = ["a", "a/", "a/1", "a/\U0010ffff", "b", "\ud7ff", "\ue000", "\U0010ffff", "\U0010ffff\U0010ffff"]

@@ -19,12 +19,12 @@ from ddb.codec import encode_batch
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.messages import Batch
+from ddb.service.watchers import prepare_watch
 from ddb.sim.memory_table import MemoryTable
 from ddb.state import commands, history
 from ddb.state.commands import prepare_read
 from ddb.state.history import CHANGE_BYTES, History, Record, prepare_history
 from ddb.state.kv import Row, StateMachine, answer
-from ddb.state.watchers import prepare_watch
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.store import Store

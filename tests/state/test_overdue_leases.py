@@ -10,7 +10,7 @@ from ddb import codec
 from ddb.messages import Configuration, HardState, Member
 from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
-from tests.state.test_lease_expiry import LeaseCluster
+from tests.engine.test_lease_expiry import LeaseCluster
 from tests.state.test_sessions import MemoryMachine, whole_digest
 from tests.support import replica_cluster
 

@@ -4,7 +4,7 @@ first and the last feature level that it knows."""
 from __future__ import annotations
 
 from ddb import bootstrap, node
-from ddb.operations import upgrades
+from ddb.cluster import upgrades
 
 
 def main(arguments: list[str]) -> int:

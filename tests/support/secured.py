@@ -25,7 +25,7 @@ def secured() -> Iterator[None]:
         mock.patch.object(Node, "is_secured", True),
         mock.patch.object(ServedConnection, "is_encrypted", True, create=True),
         mock.patch.object(ServedConnection, "machine", "", create=True),
-        mock.patch("ddb.security.admission.machine_of", lambda id: ""),
+        mock.patch("ddb.cluster.admission.machine_of", lambda id: ""),
     ):
         yield
 

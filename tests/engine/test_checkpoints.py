@@ -15,17 +15,18 @@ import pytest
 
 from ddb.codec import encode_batch, encode_config
 from ddb.config import CheckpointPolicy
+from ddb.engine import checkpoints
+from ddb.engine.checkpoints import HOLD_PERIOD_S, Background, Checkpoints
+from ddb.engine.disk_space import DiskSpace
 from ddb.errors import Overloaded, ReadOnly
 from ddb.messages import Configuration, Room
 from ddb.messages import Member as Voter
+from ddb.service.watchers import Watchers
 from ddb.sim.disk import SimDisk, sqlite_error
 from ddb.state.kv import StateMachine
-from ddb.state.watchers import Watchers
-from ddb.storage import checkpoints, sqlite_snapshot
-from ddb.storage.checkpoints import HOLD_PERIOD_S, Background, Checkpoints
-from ddb.storage.disk_space import DiskSpace
+from ddb.storage import sqlite_snapshot
 from ddb.store import Store
-from tests.state.test_watchers import FakeResponder
+from tests.service.test_watchers import FakeResponder
 
 HOME = Path("/data/n2")
 

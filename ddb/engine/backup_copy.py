@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb import wire
+from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.errors import BadRequest, Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
-from ddb.state.waiter import Continuation, Waiter
 from ddb.storage import sqlite_snapshot
-from ddb.storage.checkpoints import Background, Checkpoints
 from ddb.storage.disk import read_file, remove_if_there, replace_durably
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
+from ddb.waiter import Continuation, Waiter
 
 if TYPE_CHECKING:
     from ddb.replica import Replica

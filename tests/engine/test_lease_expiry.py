@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from ddb.cluster.upgrades import LEVELS
+from ddb.engine import lease_expiry
+from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.errors import BadRequest, DdbError, NoLeader
 from ddb.messages import HardState, Room
-from ddb.operations.upgrades import LEVELS
-from ddb.state import lease_expiry, sessions
-from ddb.state.lease_expiry import LeaseExpiry
+from ddb.state import sessions
 from tests.support.replica_cluster import Asked, ReplicaCluster
 
 TICK_S = 0.025  # how much later than due an expiry may be proposed

@@ -49,7 +49,7 @@ class WatchRequest:
 
     @property
     def command(self) -> Command:
-        """The watch as security/rights.py knows it."""
+        """The watch as state/rights.py knows it."""
         return ["watch", {"start": self.name, "end": prefix_end(self.name) if self.is_prefix else self.name + "\0"}]
 
     def includes(self, key: str) -> bool:

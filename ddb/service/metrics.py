@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ddb import __version__
 from ddb.histogram import BOUNDS_S, Histogram
-from ddb.operations import node_status
 from ddb.security.joining import is_exposed
+from ddb.service import status as node_status
 from ddb.tracing.health import memory_bytes
 from ddb.tracing.standard_error import dropped_lines
 

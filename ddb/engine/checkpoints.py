@@ -25,11 +25,11 @@ from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invaria
 from ddb.messages import Batch
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
-from ddb.state.waiter import Waiter
 from ddb.storage import sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint, shrink
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
+from ddb.waiter import Waiter
 
 if TYPE_CHECKING:
     from ddb.replica import Replica

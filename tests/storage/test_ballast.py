@@ -9,8 +9,8 @@ import pytest
 
 from ddb.messages import Room
 from ddb.sim.disk import SimDisk
+from ddb.storage.ballast import Ballast
 from ddb.storage.disk import fsync_directory
-from ddb.storage.disk_space import Ballast
 
 PATH = Path("/data/ballast")
 SIZE = 64 << 10

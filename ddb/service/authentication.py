@@ -2,7 +2,7 @@
 
 Rights are checked against the state from which a request is answered, or to which it is applied:
 
-- A write goes through the log with its user, and is checked when it is applied (security/users.py).
+- A write goes through the log with its user, and is checked when it is applied (state/users.py).
 - A read is checked when it is answered (reads.py). A node that lags may not know yet that a right was taken away, but
   then its data are from before that, too. A watch is checked again whenever the rights of any user change.
 - What only administrators may do is checked once this node has everything that was acknowledged before.
@@ -26,9 +26,9 @@ from ddb.net.client_connection import PLAIN_REFUSED
 from ddb.net.replies import HttpResponder, Responder, attempt
 from ddb.net.request_order import Begin, Kind, RequestOrder
 from ddb.security.credentials import hash_token
-from ddb.security.rights import FOR_ALL
-from ddb.security.users import User
 from ddb.state.commands import READS, WRITES
+from ddb.state.rights import FOR_ALL
+from ddb.state.users import User
 
 if TYPE_CHECKING:
     from ddb.node import Node

@@ -14,18 +14,18 @@ import pytest
 
 from ddb.codec import encode_batch
 from ddb.config import CheckpointPolicy
+from ddb.engine.checkpoints import RETRY_S, Checkpoints
+from ddb.engine.snapshot_transfer import FOLLOW_PATIENCE_S, SEND_PATIENCE_S, IncomingFile, SnapshotTransfer
 from ddb.errors import CorruptStore
 from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply
 from ddb.raft import Ready
 from ddb.sim.disk import SimDisk
 from ddb.state.kv import checksum
 from ddb.storage import sqlite_snapshot
-from ddb.storage.checkpoints import RETRY_S, Checkpoints
 from ddb.storage.disk import read_file
-from ddb.storage.snapshot_transfer import FOLLOW_PATIENCE_S, SEND_PATIENCE_S, IncomingFile, SnapshotTransfer
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
-from tests.storage.test_checkpoints import HOME, StoringMember, at_once
+from tests.engine.test_checkpoints import HOME, StoringMember, at_once
 from tests.support.proving import few
 
 CHUNK_BYTES = 3000
@@ -136,7 +136,7 @@ def test_a_snapshot_that_arrived_damaged_replaces_nothing(receiver: Receiver) ->
 def test_what_the_disk_failed_to_keep_replaces_nothing_and_is_sent_anew(
     receiver: Receiver, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.storage.snapshot_transfer.SYNC_EVERY_BYTES", 2 * CHUNK_BYTES)
+    monkeypatch.setattr("ddb.engine.snapshot_transfer.SYNC_EVERY_BYTES", 2 * CHUNK_BYTES)
     copied, content = leaders_copy()
     assert receiver.offer(copied, content, 0) == [(CHUNK_BYTES, False)]
     with mock.patch.object(receiver.disk, "fdatasync", side_effect=OSError(28, "No space left on device")):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 from ddb.errors import NoLeader, Timeout
-from ddb.service import RangeDelete
+from ddb.service.handlers import RangeDelete
 
 
 def test_a_range_that_was_deleted_in_part_is_not_said_to_be_as_it_was() -> None:

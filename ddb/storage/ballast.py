@@ -1,12 +1,8 @@
-"""What a node does while its disk is full, and the space that it keeps for that time.
+"""The ballast: a file without content, which keeps space for the time when the disk is full.
 
 A full disk must not be a dead end. To free space, people delete keys, and each deletion is written to the log before a
 checkpoint can shrink the data. To serve reads after a restart, the members must elect a leader, and each vote is
-written, too. So each node keeps a file without content, the ballast. What finds no room gives up a part of it, and
-tries again.
-
-A node whose disk is full serves reads, and takes only writes that remove data (see Room). A leader hands over to a
-member that has space. If there is none, it goes on. The same goes for one whose snapshot another program has locked.
+written, too. So a write that finds no free space gives up a part of the ballast, and tries again.
 
 Invariants:
 - Each step gives up half of what is left, so that it lasts. The last bit goes only when a node starts.
@@ -15,27 +11,16 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import threading
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb.messages import Room
 from ddb.storage.disk import Disk
 
-if TYPE_CHECKING:
-    from ddb.replica import Replica
-    from ddb.storage.checkpoints import Background, Checkpoints
-    from ddb.storage.log import Log
-
-log = logging.getLogger("ddb.node")
-
 BALLAST_BYTES: Final = 32 << 20  # more than the largest write and those beside it that may be on their way
 LAST_SHARE: Final = 32  # this part is for the next start
 LOW_SHARE: Final = 4  # with less than this part, not even deletions are taken
-REFILL_EVERY_S: Final = 1.0
-HAND_OVER_EVERY_S: Final = 2.0  # with several full disks, the leadership must not go round
 
 
 class Ballast:
@@ -99,53 +84,3 @@ class Ballast:
             handle, self._handle = self._handle, None
             if handle is not None:
                 self._disk.close(handle)
-
-
-class DiskSpace:
-    """Tells the replica of one node what its disk has room for. What takes long runs in `background`. `hand_over` has
-    another member lead that has space, if there is one."""
-
-    def __init__(
-        self,
-        replica: Replica,
-        checkpoints: Checkpoints,
-        ballast: Ballast,
-        log: Log,
-        background: Background,
-        hand_over: Callable[[], bool],
-    ) -> None:
-        self._replica = replica
-        self._checkpoints = checkpoints
-        self._ballast = ballast
-        self._log = log
-        self._background = background
-        self._hand_over = hand_over
-        self._hand_over_at = 0.0
-        self._refill_at = 0.0
-        ballast.take()
-
-    def look(self, now: float) -> None:
-        """Notice when the disk is full, or is no longer."""
-        ballast, replica, checkpoints = self._ballast, self._replica, self._checkpoints
-        room = Room.NOTHING if replica.log_waits else ballast.room
-        if checkpoints.lacks_room:
-            room = min(room, Room.REMOVALS)
-        if room is not replica.room:
-            if room is Room.EVERYTHING:
-                log.warning("%r: there is room on the disk again", replica)
-            elif replica.room is Room.EVERYTHING:
-                log.error(
-                    "%r: the disk of %s is full: less than %d MiB are free. Free some space, or delete keys.",
-                    replica, ballast.path.parent, ballast.size_bytes >> 20,
-                )  # fmt: skip
-                self._log.begin_segment()
-            replica.room = room
-        if not replica.is_leader:
-            self._hand_over_at = now + HAND_OVER_EVERY_S
-        if room is Room.EVERYTHING and not ballast.lent_bytes and not checkpoints.failure:
-            return
-        if now >= self._refill_at and not (replica.log_waits or checkpoints.writing):
-            self._refill_at = now + REFILL_EVERY_S
-            self._background(ballast.take, lambda result, error: None)
-        if now >= self._hand_over_at and replica.raft.transfer_to is None and self._hand_over():
-            self._hand_over_at = now + HAND_OVER_EVERY_S

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from ddb.errors import BadRequest, Overloaded, Unauthorized
-from ddb.security.rights import Rights
+from ddb.state.rights import Rights
 from ddb.state.system_records import SystemRecords
 from ddb.wire import decode_trusted, encode
 

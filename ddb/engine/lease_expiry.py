@@ -33,13 +33,13 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
+from ddb.cluster.upgrades import LEASE_TIME_LEVEL
 from ddb.errors import BadRequest, Forbidden, NoLeader
 from ddb.messages import Command, Room
-from ddb.operations.upgrades import LEASE_TIME_LEVEL
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
 from ddb.state.sessions import SESSIONS_MAX
-from ddb.state.waiter import Waiter
+from ddb.waiter import Waiter
 from ddb.wire import encode, splice
 
 if TYPE_CHECKING:

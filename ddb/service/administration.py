@@ -1,7 +1,7 @@
 """The operations for administrators. They change who is a member, who leads, which version's features the cluster uses,
 and whether it takes plain connections.
 
-The leader alone decides about these (service.py passes the requests on to it). It refuses a change that no majority
+The leader alone decides about these (handlers.py passes the requests on to it). It refuses a change that no majority
 could commit.
 """
 
@@ -13,12 +13,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb import wire
+from ddb.cluster import upgrades
 from ddb.errors import BadRequest, NoLeader
 from ddb.membership import failures_survived
 from ddb.messages import Configuration, Member
 from ddb.net.calls import Calls
 from ddb.net.replies import Responder
-from ddb.operations import upgrades
 from ddb.security.tls import machine_of
 from ddb.tracing import faults
 

@@ -31,17 +31,18 @@ from ddb.net.calls import Calls
 from ddb.net.http_api import ANY_REV, node_routes
 from ddb.net.replies import Responder, Tally, attempt
 from ddb.net.request_order import Begin, Kind, RequestOrder
-from ddb.operations import metrics, node_status
-from ddb.operations.administration import NOT_SECURED, Administration
 from ddb.reads import NOTHING, Then
-from ddb.security.authentication import Authentication
 from ddb.security.credentials import hash_token
+from ddb.service import metrics
+from ddb.service import status as node_status
+from ddb.service.administration import NOT_SECURED, Administration
+from ddb.service.authentication import Authentication
+from ddb.service.watchers import Watchers
 from ddb.state.commands import WRITES, prepare, prepare_read, whole
 from ddb.state.history import prepare_history
-from ddb.state.waiter import Continuation, Waiter
-from ddb.state.watchers import Watchers
 from ddb.tracing.health import Health
 from ddb.tracing.traces import Traces
+from ddb.waiter import Continuation, Waiter
 
 if TYPE_CHECKING:
     from ddb.node import Node

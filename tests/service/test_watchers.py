@@ -18,11 +18,11 @@ from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, DdbError, NoLeader, ShuttingDown
 from ddb.net import replies
 from ddb.net.replies import Event, Stream, as_frame, as_line, as_sse
+from ddb.service import watchers
+from ddb.service.watchers import DELIVERY_S, PROGRESS_S, Watchers, WatchIndex
 from ddb.sim.memory_table import MemoryTable
-from ddb.state import watchers
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
-from ddb.state.watchers import DELIVERY_S, PROGRESS_S, Watchers, WatchIndex
 from tests.state.test_history import KEYS, batch_of, both, delete, put, requests
 from tests.support.proving import examples
 

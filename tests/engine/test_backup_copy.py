@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from ddb.engine import backup_copy
+from ddb.engine.backup_copy import IN_USE_S
 from ddb.errors import BadRequest, Compacted, DdbError, Overloaded, ReadOnly
-from ddb.operations import backup_copy
-from ddb.operations.backup_copy import IN_USE_S
 from tests.support.simulated import Simulated
 
 COPY = Path("/n1/backup.db")

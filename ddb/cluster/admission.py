@@ -31,6 +31,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from ddb import wire
+from ddb.cluster import upgrades
 from ddb.errors import (
     BadRequest,
     DdbError,
@@ -48,7 +49,6 @@ from ddb.messages import Contact
 from ddb.net.client_connection import ClientConnection
 from ddb.net.connection import PEER_TIMEOUT_S
 from ddb.net.replies import Responder
-from ddb.operations import upgrades
 from ddb.security.tls import machine_of
 from ddb.storage.data_directory import is_start, lacks
 

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ddb.config import Bounds
+from ddb.engine.checkpoints import RETRY_S, Background, Checkpoints
 from ddb.errors import CorruptStore
 from ddb.messages import InstallSnapshot, SnapshotReply, SnapshotRequest
 from ddb.raft import Ready
 from ddb.storage import sqlite_snapshot
-from ddb.storage.checkpoints import RETRY_S, Background, Checkpoints
 from ddb.storage.disk import NO_ROOM, Disk, read_file, remove_if_there, write_all
 from ddb.storage.sqlite_snapshot import Copy, Meta, corrupt
 from ddb.store import Store

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb import __version__, wire
+from ddb.cluster import upgrades
 from ddb.membership import failures_survived, is_spare
-from ddb.operations import upgrades
 from ddb.security.joining import is_exposed
 from ddb.state.commands import whole
 

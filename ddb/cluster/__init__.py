@@ -1,0 +1,1 @@
+"""Who belongs to the cluster. Nothing here knows keys."""
