@@ -187,7 +187,7 @@ class Founder:
         self._ask_at = 0.0
         self._forget_at = 0.0
         self._has_warned = False
-        identity, raft = node.data.identity, node.replica.raft
+        identity, raft = node.data.identity, node.engine.replica.raft
         founding = identity.founding
         if founding is not None and "former" in founding:  # `ddb restore` and `ddb recover`
             if raft.config.cluster != identity.cluster:
@@ -220,22 +220,22 @@ class Founder:
 
     def _has_administrator(self, token_hash: str | None, now: float) -> bool:
         """Whether the cluster has its first administrator, whose token has this hash. If not, add it."""
-        if token_hash is None or self._node.replica.machine.users.with_token(token_hash):
+        if token_hash is None or self._node.engine.replica.machine.users.with_token(token_hash):
             return True
         request = {"op": "user_add", "name": "admin", "hash": token_hash, "allow": {"": "admin"}}
-        self._node.replica.writes.add(*prepare(request), Continuation(now + IDENTITY_RETRY_S))
+        self._node.engine.replica.writes.add(*prepare(request), Continuation(now + IDENTITY_RETRY_S))
         self._forget_at = now + ASK_EVERY_S
         return False
 
     def _refuses_removed(self, now: float) -> bool:
         """Whether this cluster refuses all machines that the registry knows to be removed. A backup may be older than
         the removal of some. If so, remove them again."""
-        raft, discovery = self._node.replica.raft, self._discovery
+        raft, discovery = self._node.engine.replica.raft, self._discovery
         removed = set(discovery.removed if discovery is not None else ()).difference(raft.config.removed)
         if removed and raft.role is Role.LEADER:
             config = replace(raft.config, removed=(*raft.config.removed, *sorted(removed)))
             with contextlib.suppress(DdbError):  # another change is under way
-                self._node.replica.writes.change(config, Continuation(now + IDENTITY_RETRY_S), now)
+                self._node.engine.replica.writes.change(config, Continuation(now + IDENTITY_RETRY_S), now)
             self._forget_at = now + ASK_EVERY_S
         return not removed
 
@@ -246,7 +246,7 @@ class Founder:
         node, discovery = self._node, self._discovery
         if "former" in (node.data.identity.founding or ()) and discovery is not None and not discovery.registered:
             return False
-        config = node.replica.raft.config_at(node.replica.raft.commit)
+        config = node.engine.replica.raft.config_at(node.engine.replica.raft.commit)
         return bool(config.members) and config.cluster == node.cluster
 
     def _on_reply(self, reply: dict[str, Any]) -> None:
@@ -273,4 +273,4 @@ class Founder:
         # the byte. Others may hold that entry, though it is not in this node's log.
         at_ms = node.system.wall_ms()
         node.data.change(cluster=cluster, founding={**config.to_json(), "at": at_ms, "admin": admin})
-        node.replica.raft.bootstrap(config, at_ms)
+        node.engine.replica.raft.bootstrap(config, at_ms)

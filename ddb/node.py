@@ -31,12 +31,7 @@ from ddb.cluster import upgrades
 from ddb.cluster.admission import PATIENCE_S, REMOVED, Admission
 from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
-from ddb.election import STRATEGIES, Election
-from ddb.engine.backup_copy import BackupCopy
-from ddb.engine.checkpoints import Checkpoints
-from ddb.engine.disk_space import DiskSpace
-from ddb.engine.lease_expiry import LeaseExpiry
-from ddb.engine.snapshot_transfer import SnapshotTransfer
+from ddb.engine.engine import Engine
 from ddb.errors import (
     BadRequest,
     CorruptLog,
@@ -60,20 +55,15 @@ from ddb.net.discovery import Discovery
 from ddb.net.peers import Peers
 from ddb.net.server import SOCKET, Access, Limits, raise_descriptor_limit
 from ddb.operating_system import OperatingSystem
-from ddb.raft import LOST, UNSAVED_BATCHES_MAX, Raft
-from ddb.raftlog import HELD_BYTES_MAX, RaftLog
-from ddb.replica import Replica
+from ddb.raft import LOST
 from ddb.replication import Sending
 from ddb.security.joining import CERTIFICATE, REGISTRY, check_certificate, is_exposed, own_certificate, unsecured
 from ddb.security.tls import NO_TLS, machine_of
 from ddb.service import status as node_status
 from ddb.service.administration import best_successor
 from ddb.service.handlers import NodeService
-from ddb.state.kv import StateMachine
 from ddb.storage.data_directory import DataDirectory
-from ddb.storage.log import Log
 from ddb.storage.migration import migrate
-from ddb.store import Store
 from ddb.tracing import standard_error
 
 log = logging.getLogger("ddb.node")
@@ -124,7 +114,7 @@ class Node:
             raise
 
     def __repr__(self) -> str:
-        return repr(self.replica)
+        return repr(self.engine.replica)
 
     # --- start --------------------------------------------------------------------------------------------------
 
@@ -157,7 +147,9 @@ class Node:
         self.name = settings.name or f"{socket.gethostname().partition('.')[0][:40]}-{port}-{self.id[:4]}"
         self.address = settings.advertise or _advertised(settings.host, port)
         log.info("listening on %s", wire.format_address(settings.host, port))
-        self._open_replica(settings)
+        self.engine = Engine(self.name, self.data, settings, system, self._send, self._hand_over)
+        self._closing.append(self.engine.close)
+        self._logged_at_start = self.engine.replica.raft.log.last_index
         self._closing.append(self.server.close)  # before the workers, which may need long: clients should go elsewhere
         self.peers = Peers(self.loop, self, self.id, None if settings.host in ALL_ADDRESSES else self.server.address[0])
         self._closing.append(self.peers.close)
@@ -173,70 +165,9 @@ class Node:
             )
             self._closing.append(self.discovery.close)
         self._founder = Founder(self, self.discovery)
-        self._on_config(self.replica.raft.config)
+        self._on_config(self.engine.replica.raft.config)
         for warning in node_status.warnings(self):
             log.warning("%s", warning)
-
-    def _open_replica(self, settings: NodeSettings) -> None:
-        """Read the log and the snapshot, and put the replica together from them."""
-        system, data, bounds = self.system, self.data, settings.bounds
-        data.expect_log()
-        self.log = Log(data.log_path, disk=system.disk, segment_bytes_max=settings.segment_bytes_max)
-        self._closing.append(self.log.close)
-        data.change(born=True)
-        try:
-            store = Store.open(data.store_path, disk=system.disk, cache_bytes_max=settings.cache_bytes_max)
-            self._closing.append(store.close)
-            raft_log = recovered_log(self.log, store)
-        except CorruptStore as error:
-            raise CorruptStore(
-                f"{error.message} Start the node once with --repair to set its data aside and join the cluster anew."
-            ) from error
-        config = store.meta.configuration or Configuration(data.identity.cluster or "", settings.election)
-        raft = Raft(
-            self.id, self.name, raft_log, self.log.hard_state, config, self._election(config.election),
-            self.now(), store.meta.applied, settings.timing, bounds, system.rng.getrandbits(48),
-        )  # fmt: skip
-        self._logged_at_start = raft_log.last_index
-        self.log_writer = system.writer(
-            self.log,
-            on_saved=lambda ticket: self.replica.saved(ticket, self.now()),
-            on_failure=_disk_failed,
-            on_space=lambda room: self.replica.wait_for_room(not room),
-        )
-        self._closing.append(self.log_writer.close)
-        background, leisure, verification = system.background(), system.background(), system.background()
-        self.log_writer.make_room = data.ballast.give
-        self._closing += [background.close, leisure.close, verification.close]
-        machine = StateMachine(store, store.meta.applied)
-        first_ticket = system.rng.getrandbits(48)
-        self.replica = Replica(raft, machine, self.log_writer, self._send, system.wall_ms, bounds, first_ticket)
-        self.checkpoints = Checkpoints(
-            self.replica, store, background.run, leisure.run, self.log.drop_below, settings.policy, verification.run
-        )
-        self._closing.append(self.checkpoints.close)
-        self.snapshots = SnapshotTransfer(
-            self.replica, store, self.checkpoints, data.path, background.run, bounds.snapshot_chunk_bytes
-        )
-        self._closing.append(self.snapshots.close)
-        self.backup = BackupCopy(self.replica, store, self.checkpoints, data.path, verification.run, system.wall_ms)
-        self._closing.append(self.backup.close)
-        self.lease_expiry = LeaseExpiry(self.replica, self.now, system.wall_ms, settings.session_unused_s)
-        self.replica.checkpoints = self.checkpoints
-        self.replica.snapshots = self.snapshots
-        self.replica.push = self.loop.flush
-        self.log_writer.on_loop_stalled = self.replica.loop_stalled
-        self.replica.reads.clock = self.now
-        self.replica.writes.led_since = self.now()
-        store.lend_room = data.ballast.lend
-        self._disk_space = DiskSpace(
-            self.replica, self.checkpoints, data.ballast, self.log, leisure.run, self._hand_over
-        )
-        self._disk_space.look(self.now())
-        log.info("%r: node %s, data in %s, %d keys", self, self.id, data.path, store.key_count)
-
-    def _election(self, name: str) -> Election:
-        return STRATEGIES[name](self.settings.timing.election_timeout_s, self.system.rng)
 
     # --- find the others ----------------------------------------------------------------------------------------
 
@@ -265,7 +196,7 @@ class Node:
         """Hold connections to the members, and to the nodes that are or have members which this node should meet."""
         if self.asks_registry:
             return
-        raft = self.replica.raft
+        raft = self.engine.replica.raft
         wanted = {m.id for m in raft.config.members} | self.peers.introduced().keys() | self._newcomers.keys()
         if self._registry_cluster is not None and (
             raft.config.member(self.id) is None or not raft.hears_leader(self.now())
@@ -295,7 +226,7 @@ class Node:
     @property
     def is_closed(self) -> bool:
         """Whether this node refuses plain connections. While a running cluster is being secured, it takes both."""
-        config = self.replica.raft.config
+        config = self.engine.replica.raft.config
         return self.is_secured and (config.secured or not config.members)
 
     def encryption(self, peer: str, failure: str) -> Encrypt | None:
@@ -325,17 +256,16 @@ class Node:
             if not message.may_go:
                 self._leaving.setdefault(message.src, self.now())
         else:
-            self.replica.step(message, self.now())
+            self.engine.replica.step(message, self.now())
 
     def connected(self, peer: str) -> None:
         self._connected_at[peer] = self.now()
-        self.replica.connected(peer)
+        self.engine.replica.connected(peer)
 
     def disconnected(self, peer: str) -> None:
         """A connection with `peer` has closed, in either direction. Its process may be dead."""
         self._connected_at.pop(peer, None)
-        self.replica.disconnected(peer, self.now())
-        self.snapshots.disconnected(peer)
+        self.engine.disconnected(peer)
         self.service.disconnected(peer)
         self._keep_peers()
 
@@ -360,8 +290,8 @@ class Node:
         may have been replaced, and then it has had no leader for long."""
         agree = {id for id, said in self.peers.refusals().items() if said.get("error") == Forbidden.code}
         if agree:
-            others = set(self.replica.raft.config.voters) - {self.id}
-            is_lost = self.replica.leaderless_s(self.now()) >= PATIENCE_S
+            others = set(self.engine.replica.raft.config.voters) - {self.id}
+            is_lost = self.engine.replica.leaderless_s(self.now()) >= PATIENCE_S
             if not others or is_lost or 2 * len(others & agree) > len(others):
                 self._end_removed()
 
@@ -394,29 +324,24 @@ class Node:
 
     def _flush(self) -> None:
         """The end of each turn of the loop."""
-        self.replica.flush(self.now())
+        self.engine.replica.flush(self.now())
         if self.service.flushed():
-            self.replica.flush(self.now())
-        if self.replica.has_more:
+            self.engine.replica.flush(self.now())
+        if self.engine.replica.has_more:
             self.loop.post(lambda: None)  # turn again at once
         self.service.watching.turn()
 
     def _tick(self) -> None:
         now = self.now()
         if not self.admission.tick(now):
-            self.replica.writes.expire(now)
-            self.replica.reads.expire(now)
+            self.engine.expire_requests(now)
             if self.is_leaving:
                 self.loop.stop()
             return
-        raft = self.replica.raft
+        raft = self.engine.replica.raft
         for peer in self.peers.sending():
             raft.receiving(peer, now)
-        self.replica.tick(now)
-        self.lease_expiry.tick(now)
-        self.checkpoints.tick(now)
-        self.snapshots.tick(now)
-        self.backup.tick(now)
+        self.engine.tick(now)
         self.service.tick(now)
         if raft.config is not self._known_config:
             self._on_config(raft.config)
@@ -427,19 +352,16 @@ class Node:
             self._newcomers = {id: s for id, s in self._newcomers.items() if now - s.at_s < NEWCOMER_S}
             if self.is_leaving:
                 self._tell_others_of_leaving()
-            elif self.replica.is_leader:
+            elif self.engine.replica.is_leader:
                 self._tend_members(now)
             else:
                 self._tell_leader_of_newcomers()
                 self.end_if_removed()
-        self._disk_space.look(now)
-        may_hand_over = self.replica.is_leader and raft.transfer_to is None
-        if may_hand_over and (self.replica.stalled or 2 * raft.unsaved > UNSAVED_BATCHES_MAX):
-            self._hand_over()  # soon this node could take no more writes
+        self.engine.check_disk(now)
         state = (raft.role, raft.term, raft.leader)
         if state != self._shown_state:
             self._shown_state = state
-            leader = self.replica.leader
+            leader = self.engine.replica.leader
             log.info("%r%s", self, f", led by {leader.name}" if leader and leader.id != self.id else "")
         if self._departure is not None:
             next(self._departure, None)
@@ -448,8 +370,8 @@ class Node:
 
     def standings(self) -> dict[str, Standing]:
         """What the leader knows of the others."""
-        raft, now = self.replica.raft, self.now()
-        full, stalled = self.replica.full_members, self.replica.stalled_members
+        raft, now = self.engine.replica.raft, self.now()
+        full, stalled = self.engine.replica.full_members, self.engine.replica.stalled_members
         return {
             id: Standing(
                 silent_s=now - p.heard_at,
@@ -459,7 +381,7 @@ class Node:
                     and now - p.saved_at < self.timeouts.unsure_after_s
                     and id not in (*full, *stalled)
                 ),
-                connected=p.has_answered and self.replica.reaches(id),
+                connected=p.has_answered and self.engine.replica.reaches(id),
                 present_s=now - self._connected_at.get(id, now),
                 leaving=now - self._leaving.get(id, now) >= STOP_TOGETHER_S,
                 stalled=id in stalled,
@@ -469,13 +391,15 @@ class Node:
 
     def _tend_members(self, now: float) -> None:
         """As the leader, bring the configuration one step closer to what it should be."""
-        raft = self.replica.raft
+        raft = self.engine.replica.raft
         if not raft.has_committed_in_term or raft.config_index > raft.commit or raft.transfer_to is not None:
             return
-        if self.replica.stalled:  # each change counts on the leader's disk
+        if self.engine.replica.stalled:  # each change counts on the leader's disk
             return
         present = {**self._newcomers, **self.peers.introduced()}
-        present = {id: seen for id, seen in present.items() if self.replica.reaches(id) and not self.is_removed(id)}
+        present = {
+            id: seen for id, seen in present.items() if self.engine.replica.reaches(id) and not self.is_removed(id)
+        }
         present[self.id] = Contact(self.id, self.name, self.address)
         standings = self.standings()
         change = next_change(raft.config, self.id, present, standings, self.timeouts)
@@ -489,14 +413,14 @@ class Node:
 
     def _hand_over(self) -> bool:
         """Have a member lead whose disk takes writes. Returns whether there is one."""
-        successor = best_successor(self, but=self.replica.full_members)
+        successor = best_successor(self, but=self.engine.replica.full_members)
         if successor is not None:
-            self.replica.raft.transfer(successor.id, self.now())
+            self.engine.replica.raft.transfer(successor.id, self.now())
         return successor is not None
 
     def _tell_leader_of_newcomers(self) -> None:
         """The leader may not be able to reach the registry, and a newcomer may not know who leads."""
-        raft = self.replica.raft
+        raft = self.engine.replica.raft
         if raft.leader is not None:
             for id, seen in self.peers.introduced().items():
                 if raft.config.member(id) is None:
@@ -520,10 +444,7 @@ class Node:
         self.server.pages = web.origins(member.address for member in config.members)
         if not config.members:
             return
-        if config.election != self.replica.raft.election.name:
-            log.warning("%r: the cluster holds its elections by %r; so does this node now", self, config.election)
-            self.replica.raft.election = self._election(config.election)
-            self.replica.raft.election.heard_leader(self.now())
+        self.engine.use_election(config.election)
         voters = sorted(m.name for m in config.members if m.voter)
         learners = sorted(m.name for m in config.members if not m.voter)
         log.info("%r: voters %s%s", self, ", ".join(voters), f"; learners {', '.join(learners)}" if learners else "")
@@ -545,7 +466,7 @@ class Node:
         A node that has just started does not know how far its log is committed, so all of it counts. A removed machine
         that still has its certificate could otherwise pose as the leader.
         """
-        raft = self.replica.raft
+        raft = self.engine.replica.raft
         is_new = self.is_secured and raft.commit < self._logged_at_start
         return (raft.config if is_new else raft.config_at(raft.commit)).removed
 
@@ -595,7 +516,7 @@ class Node:
             yield
         self.service.leave()
         deadline = self.now() + DRAIN_S
-        while not self.replica.idle and self.now() < deadline:
+        while not self.engine.replica.idle and self.now() < deadline:
             yield
         deadline = self.now() + LINGER_S  # so that the others notice
         while self.now() < deadline:
@@ -605,16 +526,16 @@ class Node:
     def _lacks_successor(self) -> bool:
         """Whether this node leads, and the others still apply what they missed. They could answer nobody yet."""
         successor = best_successor(self, but=self._leaving)
-        return successor is not None and not self.replica.raft.progress[successor.id].has_applied
+        return successor is not None and not self.engine.replica.raft.progress[successor.id].has_applied
 
     def _is_needed(self, since_s: float) -> bool:
         """Whether this node, which began to leave `since_s` ago, should stay a moment: until another one leads, and
         that one has taken its vote if need be."""
-        raft = self.replica.raft
+        raft = self.engine.replica.raft
         others = set(self._reached_members()).intersection(raft.config.voters)
         if self._may_go or not others or self.id not in raft.config.voters:
             return False
-        if self.replica.is_leader and raft.transfer_to is None:
+        if self.engine.replica.is_leader and raft.transfer_to is None:
             if others <= self._leaving.keys():  # the whole cluster stops, and keeps its voters
                 self._let_go(others)
                 return False
@@ -632,35 +553,20 @@ class Node:
     def _let_go(self, ids: Iterable[str]) -> None:
         """Tell the members `ids` that the others can do without them, or won't be there."""
         for id in ids:
-            if self.replica.reaches(id):
+            if self.engine.replica.reaches(id):
                 self.peers.send(Leaving(self.id, id, may_go=True))
 
     def _reached_members(self) -> list[str]:
-        return [m.id for m in self.replica.raft.config.members if m.id != self.id and self.replica.reaches(m.id)]
+        return [
+            m.id
+            for m in self.engine.replica.raft.config.members
+            if m.id != self.id and self.engine.replica.reaches(m.id)
+        ]
 
     def close(self) -> None:
         """End everything, the newest first. Saves under way are finished first. May be called twice."""
         while self._closing:
             self._closing.pop()()
-
-
-def _disk_failed(error: BaseException) -> None:
-    raise Fatal(f"The log can't be written any more ({error}); the node ends rather than promise what it can't keep.")
-
-
-def recovered_log(disk_log: Log, store: Store) -> RaftLog:
-    """The log as Raft sees it. It goes on where the snapshot ends, or begins anew behind that."""
-    let_go = disk_log.last_before(HELD_BYTES_MAX)  # or each start would allow the log so much more
-    raft_log = RaftLog(disk_log.read, *disk_log.base, disk_log.batches, let_go=let_go)
-    meta = store.meta
-    if raft_log.term_at(meta.applied) == meta.term:
-        return raft_log
-    if meta.applied < raft_log.base_index:
-        raise CorruptStore(f"{store.path} ends at {meta.applied}, but the log begins after {raft_log.base_index}.")
-    disk_log.write(None, [], (meta.applied, meta.term))
-    disk_log.sync()
-    raft_log.reset(meta.applied, meta.term)
-    return raft_log
 
 
 def _advertised(host: str, port: int) -> str:

@@ -89,6 +89,7 @@ class Replica:
         bounds: Bounds | None = None,
         first_ticket: int = 0,
     ) -> None:
+        self.state = self
         self.raft = raft
         self.machine = machine
         self.send = send
@@ -153,6 +154,11 @@ class Replica:
     def leaderless_s(self, now: float) -> float:
         """For how long this member has known of no leader."""
         return now - self.writes.led_since if self.raft.leader is None else 0.0
+
+    @property
+    def led_since(self) -> float:
+        """When the leader last changed."""
+        return self.writes.led_since
 
     @property
     def patience_s(self) -> float:

@@ -66,6 +66,6 @@ def test_a_node_that_ends_closes_its_connections_before_it_waits_for_its_workers
                 client.recv(1)
             closed.set()
 
-        node.backup._background(work, lambda result, error: None)
+        node.engine.backup._background(work, lambda result, error: None)
         node.close()
         assert closed.is_set()

@@ -70,7 +70,7 @@ def test_a_leader_whose_disk_stalls_counts_itself_as_failed_if_it_can_not_hand_o
 def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
     sim = settled()
     name = sim.followers[0]
-    host, replica = sim.cluster.hosts[name], sim.node(name).replica
+    host, replica = sim.cluster.hosts[name], sim.node(name).engine.replica
     host.is_stalled = True
     sim.put(sim.leader)
     host.pause()

@@ -142,18 +142,18 @@ def test_a_leader_that_leaves_hands_over_to_a_member_that_has_applied_the_log() 
     sim.cluster.kill(busy, power=False, restart_s=0.5)
     sim.wait(lambda: sim.cluster.node(busy) is None)
     sim.wait(lambda: sim.cluster.node(busy))
-    sim.node(busy).replica.digests.answer = lambda question: None  # it has not come that far
+    sim.node(busy).engine.replica.digests.answer = lambda question: None  # it has not come that far
     sim.run(2.0)
-    progress = sim.node(leader).replica.raft.progress[sim.node(successor).id]
-    answer, sim.node(successor).replica.digests.answer = (
-        sim.node(successor).replica.digests.answer,
+    progress = sim.node(leader).engine.replica.raft.progress[sim.node(successor).id]
+    answer, sim.node(successor).engine.replica.digests.answer = (
+        sim.node(successor).engine.replica.digests.answer,
         lambda question: None,
     )
     progress.has_applied = False
     sim.cluster.terminate(leader, restart_s=60.0)
     sim.run(2.5)
     assert sim.leader == leader, "it waits until the first of them has applied the log"
-    sim.node(successor).replica.digests.answer = answer
+    sim.node(successor).engine.replica.digests.answer = answer
     assert sim.wait(lambda: sim.cluster.leader == successor) < 1.0
 
 
@@ -288,7 +288,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
     assert discovery is not None
     discovery.register()
     sim.run(1.0)
-    assert sim.node(leader).replica.reaches(moved.id)
+    assert sim.node(leader).engine.replica.reaches(moved.id)
     assert moved.replica.raft.hears_leader(moved.now())
 
 
@@ -310,7 +310,7 @@ def test_nodes_that_were_started_by_mistake_may_stop_again(
         sim.run(pause_s)
     sim.run(3.0)
     assert len(sim.voters.split()) == nodes
-    assert sim.node(sim.leader).replica.raft.has_committed_in_term
+    assert sim.node(sim.leader).engine.replica.raft.has_committed_in_term
 
 
 @pytest.mark.parametrize("order", ["n1 n2 n3", "n3 n2 n1", "n2 n3 n1"])
@@ -319,7 +319,7 @@ def test_three_voters_that_are_stopped_in_turn_stay_voters_and_any_two_serve_aga
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     for name in order.split():
         sim.run(10.0)
-        assert all(len(node.replica.raft.config.voters) == 3 for node in sim.cluster.running)
+        assert all(len(node.engine.replica.raft.config.voters) == 3 for node in sim.cluster.running)
         sim.cluster.terminate(name, restart_s=1e9)
     sim.wait(lambda: not sim.cluster.running)
     for name in order.split()[:2]:
@@ -343,13 +343,13 @@ def test_a_rolling_restart_of_three_nodes_changes_no_member() -> None:
     sim = Simulated(3)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.run(1.0)
-    index = sim.node("n1").replica.raft.config_index
+    index = sim.node("n1").engine.replica.raft.config_index
     for name in ("n1", "n2", "n3"):
         sim.cluster.terminate(name, restart_s=0.5)
         assert sim.wait(lambda name=name: sim.cluster.node(name) is None) < 1.0
         sim.wait(lambda name=name: sim.cluster.node(name) and sim.cluster.leader)
         sim.run(2.0)
-    assert {node.replica.raft.config_index for node in sim.cluster.running} == {index}
+    assert {node.engine.replica.raft.config_index for node in sim.cluster.running} == {index}
 
 
 def test_a_member_that_is_far_behind_or_has_a_full_disk_does_not_count_as_able_to_take_over() -> None:
@@ -399,7 +399,7 @@ def test_a_node_that_is_no_member_yet_contacts_all_nodes_that_the_registry_knows
     node = sim.node("n4")
     sim.cluster.kill(leader, power=False, restart_s=40.0)
     assert {sim.node(name).id for name in followers} <= node.peers._outbound.keys()
-    sim.wait(lambda: node.replica.raft.config.member(node.id))
+    sim.wait(lambda: node.engine.replica.raft.config.member(node.id))
     assert sim.cluster.node(leader) is None
 
 
@@ -420,7 +420,7 @@ def test_a_leader_that_knows_of_its_removal_ends_though_nobody_can_tell_it() -> 
     sim.settle()
     name, node, raft = sim.leader, sim.node(sim.leader), sim.raft(sim.leader)
     sim.wait(lambda: raft.config_index <= raft.commit)
-    node.replica.writes.change(raft.config.without(node.id), Mock(done=False, deadline=float("inf")), node.now())
+    node.engine.replica.writes.change(raft.config.without(node.id), Mock(done=False, deadline=float("inf")), node.now())
     sim.wait(lambda: raft.config_index <= raft.commit)
     sim.cut_off(name)
     sim.wait(lambda: sim.cluster.node(name) is not node, 5.0)
@@ -458,9 +458,9 @@ def test_a_founder_that_lost_its_first_entry_founds_the_cluster_with_the_same_by
     for wall_ms, term in ((1_700_000_000_000, 1), (1_700_000_009_999, 3), (1_700_000_009_999, 3)):
         node = Node(NodeSettings(tmp_path, port=0), OtherTime(wall_ms))  # it never runs, so its log stays empty
         try:
-            firsts.add(node.replica.raft.log.batch_at(1).data)
-            assert node.replica.raft.term == term
-            node.replica._log_writer.save(HardState(3, "n2"), [], None, in_place=True)
+            firsts.add(node.engine.replica.raft.log.batch_at(1).data)
+            assert node.engine.replica.raft.term == term
+            node.engine.replica._log_writer.save(HardState(3, "n2"), [], None, in_place=True)
         finally:
             node.close()
     assert len(firsts) == 1 and b'"at":1700000000000,' in firsts.pop()

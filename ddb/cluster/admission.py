@@ -76,7 +76,7 @@ class Admission:
         self._node = node
         self._is_aside = False
         self._began_at = node.now()
-        self._has_data = node.replica.raft.log.last_index > 0
+        self._has_data = node.engine.replica.raft.log.last_index > 0
         self._refusal = ""  # the last sentence that refused this node for good
         self._give_up_at: float | None = None
         self._has_taken_part = False  # since the start
@@ -96,7 +96,7 @@ class Admission:
 
     def _led_by(self) -> list[Any] | None:
         """The term and the leader of the majority to which this node belongs now, or None."""
-        replica, raft = self._node.replica, self._node.replica.raft
+        replica, raft = self._node.engine.replica, self._node.engine.replica.raft
         is_led = raft.has_committed_in_term if replica.is_leader else raft.hears_leader(self._node.now())
         return [raft.term, raft.leader] if is_led else None
 
@@ -129,7 +129,7 @@ class Admission:
     def _check_identity(self, request: dict[str, Any], connection: ClientConnection) -> None:
         """Raise an error unless the node that introduces itself means this one, is what it says, and fits the
         cluster."""
-        node, raft, cluster = self._node, self._node.replica.raft, request.get("cluster")
+        node, raft, cluster = self._node, self._node.engine.replica.raft, request.get("cluster")
         machine = machine_of(request["id"])
         if node.is_secured and connection.is_encrypted and connection.machine != machine:
             raise Unauthorized(
@@ -191,7 +191,7 @@ class Admission:
             if not is_suspect and (registry.registered or node.asks_registry):
                 return registry.registered
         introduced = {id: said.get("removed", ()) for id, said in node.peers.introductions().items()}
-        voters, said = node.replica.raft.config.voters, {**introduced, **self._removed, node.id: ()}
+        voters, said = node.engine.replica.raft.config.voters, {**introduced, **self._removed, node.id: ()}
         vouching = [v for v in voters if names.isdisjoint(said.get(v, names)) and not (is_suspect and v == id)]
         return 2 * len(vouching) > len(voters)
 
@@ -233,7 +233,7 @@ class Admission:
         dispensable = self._does_without(id)
         is_outdated = request.get("missing") is not None or lacks(starts, start)
         if is_outdated and request.get("led_by") and self._has_data:
-            node.replica.raft.suspects_loss = True
+            node.engine.replica.raft.suspects_loss = True
         if is_outdated and not is_double and self._gives_in(request, known_address):
             log.warning("Node %s has come back with older data, and a majority has gone on with it.", request["name"])
             self._outdated_members.pop(id, None)
@@ -266,7 +266,7 @@ class Admission:
             return bool(led_by == self._led_by())
         # At another address, this may be a copy of the whole cluster, beside originals that are slow to answer.
         patience_s = GIVE_IN_S if request["address"] == known_address else PATIENCE_S
-        return node.replica.leaderless_s(node.now()) >= patience_s
+        return node.engine.replica.leaderless_s(node.now()) >= patience_s
 
     def refused_as_outdated(self) -> list[str]:
         """A sentence for each member that this node refuses now because its data is outdated."""
@@ -285,8 +285,8 @@ class Admission:
 
     def _does_without(self, id: str) -> bool:
         """Whether this node leads a majority of which the member `id` is no part."""
-        node, raft = self._node, self._node.replica.raft
-        if not node.replica.is_leader or not raft.has_committed_in_term:
+        node, raft = self._node, self._node.engine.replica.raft
+        if not node.engine.replica.is_leader or not raft.has_committed_in_term:
             return False
         standings = {other: standing for other, standing in node.standings().items() if other != id}
         return failures_survived(raft.config, node.id, standings, node.timeouts) >= 0
@@ -294,7 +294,7 @@ class Admission:
     def note(self) -> None:
         """Remember the latest start of each member that has introduced itself, before anything that it says is
         heard."""
-        data, members = self._node.data, {member.id for member in self._node.replica.raft.config.members}
+        data, members = self._node.data, {member.id for member in self._node.engine.replica.raft.config.members}
         if members:
             seen = {id: start for id, start in data.identity.seen.items() if id in members}
             for id, said in self._node.peers.introductions().items():
@@ -307,7 +307,7 @@ class Admission:
     def _believes(self, id: str) -> bool:
         """Whether to believe the node `id` that the data here is outdated."""
         node = self._node
-        config = node.replica.raft.config
+        config = node.engine.replica.raft.config
         if not config.members:
             return True  # the backup is from before this node joined, and has no data that a stranger could condemn
         now = node.now()
@@ -375,5 +375,5 @@ class Admission:
         """Whether this node's data says that it is the only voter, and others may still tell that it is outdated."""
         if not self._has_data or now - self._began_at >= ALONE_S:
             return False
-        voters = [member.id for member in self._node.replica.raft.config.members if member.voter]
+        voters = [member.id for member in self._node.engine.replica.raft.config.members if member.voter]
         return voters == [self._node.id] and self._node.may_have_company

@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.cluster.repair import ask
+from ddb.engine.engine import recovered_log
 from ddb.errors import CorruptStore, StartupError
 from ddb.messages import Configuration
-from ddb.node import recovered_log
 from ddb.raft import LOST
 from ddb.security.tls import machine_of
 from ddb.storage import sqlite_snapshot

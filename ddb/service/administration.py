@@ -46,7 +46,7 @@ class Administration:
         name = request.get(field)
         if type(name) is not str or not name:
             raise BadRequest(f"`{field}` is the name or the id of a member.")
-        members = self._node.replica.raft.config.members
+        members = self._node.engine.replica.raft.config.members
         found = [m for m in members if m.id == name] or [m for m in members if m.name == name]
         if not found:
             known = ", ".join(sorted(m.name for m in members))
@@ -61,7 +61,7 @@ class Administration:
 
     def remove(self, request: Request, responder: Responder) -> None:
         """Remove a member for good. Or refuse the machine of a node that has a certificate and is no member."""
-        node, config, id = self._node, self._node.replica.raft.config, str(request.get("name"))
+        node, config, id = self._node, self._node.engine.replica.raft.config, str(request.get("name"))
         is_member = config.member(id) is not None or not (node.is_secured and NODE_ID.fullmatch(id))
         member = self._named(request, "name") if is_member else Member(id, id, "", voter=False)
         config = config.without(member.id)
@@ -80,7 +80,7 @@ class Administration:
 
     def promote(self, request: Request, responder: Responder) -> None:
         """Let a learner vote."""
-        config = self._node.replica.raft.config
+        config = self._node.engine.replica.raft.config
         member = self._named(request, "name")
         if member.voter:
             self._change(config, responder)
@@ -102,24 +102,24 @@ class Administration:
     def _lacks_majority(self, config: Configuration) -> bool:
         """Whether too few voters of `config` are alive, and have the data, to go on."""
         node = self._node
-        progress = node.replica.raft.progress
+        progress = node.engine.replica.raft.progress
         able = {id: standing for id, standing in node.standings().items() if progress[id].has_applied}
         return failures_survived(config, node.id, able, node.timeouts) < 0
 
     def _change(self, config: Configuration, responder: Responder) -> None:
         """Make `config` the configuration, unless that is committed already. Raises what Raft.change raises."""
-        raft = self._node.replica.raft
+        raft = self._node.engine.replica.raft
         if config == raft.config and raft.config_index <= raft.commit:
             responder.reply(b'{"ok":true,"rev":%d}' % raft.config_index)
         else:
-            self._node.replica.writes.change(config, responder, self._node.now())
+            self._node.engine.replica.writes.change(config, responder, self._node.now())
 
     def secure(self, request: Request, responder: Responder) -> None:
         """Close plain access."""
-        node, config = self._node, self._node.replica.raft.config
+        node, config = self._node, self._node.engine.replica.raft.config
         if not node.is_secured:
             raise BadRequest(NOT_SECURED.format(node.name))
-        if not any(user.rights.is_admin for user in node.replica.machine.users.by_id.values()):
+        if not any(user.rights.is_admin for user in node.engine.replica.machine.users.by_id.values()):
             raise BadRequest("Nobody could rule this cluster any more; first run `ddb user add NAME --admin`.")
         certified = {id for id, said in node.peers.introductions().items() if said.get("certified") is True}
         if lacking := sorted(m.name for m in config.members if m.id not in {node.id, *certified}):
@@ -133,7 +133,7 @@ class Administration:
         """Use what the new version brings."""
         node = self._node
         introductions = {node.id: {"levels": upgrades.LEVELS}, **node.peers.introductions()}
-        self._change(upgrades.upgraded(node.replica.raft.config, introductions), responder)
+        self._change(upgrades.upgraded(node.engine.replica.raft.config, introductions), responder)
 
     # --- the leader ---------------------------------------------------------------------------------------------
 
@@ -151,12 +151,12 @@ class Administration:
             raise BadRequest(f"{member.name!r} does not answer, so it can't lead.")
         if standing is not None and standing.stalled:
             raise BadRequest(f"The disk of {member.name!r} has stalled, so it can't lead.")
-        node.replica.raft.transfer(member.id, node.now())
+        node.engine.replica.raft.transfer(member.id, node.now())
         self._transfers.append((node.id, responder))
 
     def tick(self, now: float) -> None:
         """Answer the clients that wait for a new leader, or whose time is up."""
-        replica = self._node.replica
+        replica = self._node.engine.replica
         leader = replica.leader
         transfers, self._transfers = self._transfers, []
         for old, responder in transfers:
@@ -184,7 +184,7 @@ class Administration:
             raise BadRequest("Only nodes that `ddb up` runs can be broken for a lesson.")
         member = self._named(request, "name")
         if member.id != self._node.id and request.get("do") != "restart":
-            if not self._node.replica.reaches(member.id):
+            if not self._node.engine.replica.reaches(member.id):
                 raise BadRequest(f"{member.name} can't be reached, so it can only be restarted.")
             self._calls.ask(member.id, request, 0, responder)
         else:
@@ -199,7 +199,7 @@ def _leads(leader: Member) -> bytes:
 def best_successor(node: Node, silent_s: float | None = None, but: Collection[str] = ()) -> Member | None:
     """Of the voters that have answered the leader `node` within `silent_s`, `but` for these ids, the one whose log is
     closest to the leader's. One that still has to apply much of it is the last choice."""
-    raft, standings = node.replica.raft, node.standings()
+    raft, standings = node.engine.replica.raft, node.standings()
     silent_s = node.timeouts.unsure_after_s if silent_s is None else silent_s
     alive = [
         member

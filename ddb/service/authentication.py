@@ -86,7 +86,7 @@ class Authentication:
             self.check(user, [request["op"]])
             begin(request, responder)
 
-        self._node.replica.reads.confirm(responder, partial(attempt, checked, responder))
+        self._node.engine.replica.reads.confirm(responder, partial(attempt, checked, responder))
 
     # --- who asks -----------------------------------------------------------------------------------------------
 
@@ -105,7 +105,7 @@ class Authentication:
 
     def is_stranger(self, responder: Responder) -> bool:
         """Whether the client of `responder` lacks the credentials that it would need for `status`."""
-        connection, users = responder.connection, self._node.replica.machine.users
+        connection, users = responder.connection, self._node.engine.replica.machine.users
         if connection.is_local or not self._node.is_closed:
             return False
         if not connection.is_encrypted:
@@ -132,7 +132,7 @@ class Authentication:
             connection.belong_to(None)
         if connection.user is not None:
             try:
-                user = self._node.replica.machine.users.require(connection.user)
+                user = self._node.engine.replica.machine.users.require(connection.user)
             except Unauthorized:
                 connection.belong_to(None)  # so that it can't hold much, nor for long
                 raise
@@ -148,7 +148,7 @@ class Authentication:
         """Call `then` with the user who has this `token`, and asks for `op`. Raises Unauthorized and NoLeader."""
 
         def look_up() -> User:
-            users = self._node.replica.machine.users
+            users = self._node.engine.replica.machine.users
             user = users.with_token(hash_token(token))
             if not users.by_id and self._awaits_administrator:
                 raise NoLeader("This cluster is new, and its first node has yet to add the administrator; try again.")
@@ -161,7 +161,7 @@ class Authentication:
                 raise Unauthorized("Nobody has this token (any more); ask an administrator for new credentials.")
             return user
 
-        replica, is_new = self._node.replica, self._node.cluster is None
+        replica, is_new = self._node.engine.replica, self._node.cluster is None
         user = replica.machine.users.with_token(hash_token(token))
         if user is not None and self._changed_in_log.get(user.name, 0) <= replica.machine.applied:
             then(user)
@@ -179,15 +179,15 @@ class Authentication:
     def _awaits_administrator(self) -> bool:
         """Whether the founder has yet to add the first user (bootstrap.py). Other nodes only see that the log has
         nothing but the entry with which each term begins."""
-        replica, founding = self._node.replica, self._node.data.identity.founding or {}
+        replica, founding = self._node.engine.replica, self._node.data.identity.founding or {}
         return founding.get("admin") is not None or replica.machine.applied <= replica.raft.term
 
     @cached_property
     def _changed_in_log(self) -> dict[str, int]:
         """The users that the log changes or removes, each with the last revision that does, as far as that was not
         applied when the first user came. The snapshot alone would give them back their rights after a restart."""
-        log, changed = self._node.replica.raft.log, {}
-        for batch in log.batches(self._node.replica.machine.applied):
+        log, changed = self._node.engine.replica.raft.log, {}
+        for batch in log.batches(self._node.engine.replica.machine.applied):
             data = batch.data or log.bytes_of(batch.first)
             entries = wire.decode_trusted(data).get("entries", ()) if b'["user_' in data else ()
             for revision, command in enumerate(entries, batch.first):
@@ -201,4 +201,4 @@ class Authentication:
 
     def check(self, user: int, command: Command) -> None:
         """Raise Forbidden or Unauthorized if `user` may not do `command`, as far as this node knows."""
-        self._node.replica.machine.users.require(user).rights.check(command)
+        self._node.engine.replica.machine.users.require(user).rights.check(command)

@@ -104,8 +104,8 @@ class NodeService:
             "transfer": (None, partial(self._at_leader, administration.transfer)),
             "secure": (None, partial(self._at_leader, administration.secure)),
             "upgrade": (None, partial(self._at_leader, administration.upgrade)),
-            "snapshot": (None, lambda request, responder: node.checkpoints.checkpoint(responder, node.now())),
-            "backup": (None, lambda request, responder: node.backup.answer(request, responder)),
+            "snapshot": (None, lambda request, responder: node.engine.checkpoints.checkpoint(responder, node.now())),
+            "backup": (None, lambda request, responder: node.engine.backup.answer(request, responder)),
             "trace": (None, self._traces.trace),
             "health": (None, administration.health),
             "fault": (None, administration.fault),
@@ -116,7 +116,7 @@ class NodeService:
     def watching(self) -> Watchers:
         """The watchers of this node."""
         node = self._node
-        return Watchers(node.replica, node.checkpoints.history, node.now, self._authentication.check)
+        return Watchers(node.engine.replica, node.engine.checkpoints.history, node.now, self._authentication.check)
 
     def request(self, request: Request, responder: Responder) -> None:
         """Begin to answer `request`. Raises what is wrong with it."""
@@ -137,7 +137,7 @@ class NodeService:
         else:
             responder.deadline = self._node.now() + timeout_s
         kind, begin = known
-        if self._node.replica.stalled and (kind is not None or op == "ready"):
+        if self._node.engine.replica.stalled and (kind is not None or op == "ready"):
             self._refuse_at_stalled_disk(request)
         if self._is_secured:
             self._authentication.begin(kind, begin, request, responder)
@@ -149,12 +149,12 @@ class NodeService:
     def _refuse_at_stalled_disk(self, request: Request) -> None:
         """A follower that can't save falls behind, and may not even learn the leader's term. Its clients should not
         wait for it."""
-        if not self._node.replica.is_leader and request.get("read") != "stale":
+        if not self._node.engine.replica.is_leader and request.get("read") != "stale":
             raise ShuttingDown("The disk of this node has stalled; ask another.")
 
     def knows(self, token: str) -> bool:
         """Whether somebody has this `token`."""
-        return self._node.replica.machine.users.with_token(hash_token(token)) is not None
+        return self._node.engine.replica.machine.users.with_token(hash_token(token)) is not None
 
     def flushed(self) -> bool:
         """The turn's work is done: begin the requests that waited for it. Returns whether there were any."""
@@ -162,7 +162,7 @@ class NodeService:
 
     def tick(self, now: float) -> None:
         """Let time pass."""
-        if self._node.replica.follows:  # else watchers must not believe that they miss nothing
+        if self._node.engine.replica.follows:  # else watchers must not believe that they miss nothing
             self.watching.tick(now)
         self._traces.tick(now)
         self._calls.expire(now)
@@ -185,7 +185,7 @@ class NodeService:
         elif user:
             self._add_if_allowed(entry, command, responder, responder, user)
         else:
-            self._node.replica.writes.add(entry, command, responder)
+            self._node.engine.replica.writes.add(entry, command, responder)
 
     def _write_at_any_rev(self, request: Request, responder: Responder, user: int) -> None:
         """Write if the key has one of several revisions. The log has no "or", so read which one it has, and make that
@@ -198,7 +198,7 @@ class NodeService:
             attempt(partial(self._write, request, responder, user), responder)
 
         responder.connection.await_reply(responder)  # later writes must not overtake this one
-        self._node.replica.reads.linearizable(["get", request["key"]], Then(responder, write))
+        self._node.engine.replica.reads.linearizable(["get", request["key"]], Then(responder, write))
 
     def _delete_range(self, request: Request, responder: Responder, user: int = 0) -> None:
         entry, command = prepare(request, user)
@@ -208,12 +208,12 @@ class NodeService:
         if user:
             self._add_if_allowed(entry, command, responder, waiter, user)
         else:
-            self._node.replica.writes.add(entry, command, waiter)
+            self._node.engine.replica.writes.add(entry, command, waiter)
 
     def _add_if_allowed(self, entry: bytes, command: Command, responder: Responder, waiter: Waiter, user: int) -> None:
         """Have a write of a `user` done, whose result `waiter` gets. It is checked when it is applied, but a user who
         may not do it must not fill the log."""
-        replica = self._node.replica
+        replica = self._node.engine.replica
 
         def add_if_allowed() -> None:
             self._authentication.check(user, command[-1])
@@ -232,7 +232,7 @@ class NodeService:
         is_of_the_past = op == "history" or request.get("rev") is not None
         command = asked = prepare_history(request) if is_of_the_past else prepare_read(request)
         reader: Waiter = responder
-        if op == "count" and command[1] != ALL_KEYS and node.replica.machine.table.count() > COUNTED_AT_ONCE:
+        if op == "count" and command[1] != ALL_KEYS and node.engine.replica.machine.table.count() > COUNTED_AT_ONCE:
             if is_of_the_past:
                 raise TooLarge("There are too many keys here to count them as they were; ask without `rev`.")
             command, reader = ["count", ALL_KEYS], Then(responder, partial(self._count, command[1], responder))
@@ -243,16 +243,16 @@ class NodeService:
             if self._must_ask_leader:
                 self._ask_leader(request, responder, user)
             else:
-                node.replica.reads.linearizable(command, reader)
+                node.engine.replica.reads.linearizable(command, reader)
         elif mode == "stale":
             now = node.now()
             max_lag_s = request.get("max_lag")
             if max_lag_s is not None:
                 if max_lag_s.__class__ not in (int, float) or max_lag_s < 0:
                     raise BadRequest("`max_lag` is a number of seconds.")
-                if node.replica.reads.lag_s(now) > max_lag_s:
+                if node.engine.replica.reads.lag_s(now) > max_lag_s:
                     raise NoLeader(f"The data here may be older than {max_lag_s} s; ask another node.")
-            node.replica.reads.stale(command, reader, now)
+            node.engine.replica.reads.stale(command, reader, now)
         else:
             raise BadRequest('`read` is "linearizable" or "stale".')
 
@@ -262,7 +262,7 @@ class NodeService:
 
         def counted(count: int | None, error: Exception | None) -> None:
             if isinstance(error, CorruptStore):
-                self._node.replica.distrust(error.message)
+                self._node.engine.replica.distrust(error.message)
             if isinstance(error, DdbError):
                 responder.fail(NoLeader("The keys could not be counted here; ask another node."))
             elif error is not None:
@@ -270,7 +270,7 @@ class NodeService:
             else:
                 responder.reply(wire.encode({**wire.decode_trusted(body), "count": count}))
 
-        self._node.checkpoints.count(range["start"], range["end"], counted)
+        self._node.engine.checkpoints.count(range["start"], range["end"], counted)
 
     def _watch(self, request: Request, responder: Responder, user: int = 0) -> None:
         # Later requests on this connection wait: if the watch succeeds, the connection belongs to it.
@@ -279,16 +279,16 @@ class NodeService:
 
     def _keep_alive(self, request: Request, responder: Responder, user: int = 0) -> None:
         whole(request, "lease")  # raises what is wrong with it, also at a follower
-        self._at_leader(partial(self._node.lease_expiry.answer_keepalive, user=user), request, responder, user)
+        self._at_leader(partial(self._node.engine.lease_expiry.answer_keepalive, user=user), request, responder, user)
 
     def _list_leases(self, request: Request, responder: Responder, user: int = 0) -> None:
         if self._must_ask_leader:
             self._ask_leader(request, responder, user)
         else:
-            self._node.lease_expiry.answer_list(request, responder, user)
+            self._node.engine.lease_expiry.answer_list(request, responder, user)
 
     def _list_users(self, request: Request, responder: Responder) -> None:
-        replica = self._node.replica
+        replica = self._node.engine.replica
 
         def listed() -> bytes:
             users = sorted(replica.machine.users.by_id.values(), key=lambda user: user.name)
@@ -308,7 +308,7 @@ class NodeService:
         """Whether linearizable reads can be served here. The proof is a count of no keys. A stranger must not learn its
         revision."""
         responder.deadline = min(responder.deadline, self._node.now() + READY_S)
-        reads = self._node.replica.reads
+        reads = self._node.engine.replica.reads
         if self._is_secured and self._authentication.is_stranger(responder):
             reads.confirm(responder, lambda: b'{"ok":true}')
         else:
@@ -319,7 +319,7 @@ class NodeService:
 
     def _members(self, request: Request, responder: Responder) -> None:
         """The leader knows more. Without one, the bare list is better than nothing."""
-        replica = self._node.replica
+        replica = self._node.engine.replica
         if not replica.is_leader and replica.leader is not None and request.get("forward") is not False:
             self._ask_leader(request, responder)
         else:
@@ -331,12 +331,12 @@ class NodeService:
     @property
     def _must_ask_leader(self) -> bool:
         """Whether this node falls behind, because its full disk can't take the log."""
-        replica = self._node.replica
+        replica = self._node.engine.replica
         return replica.log_waits and replica.leader is not None and not replica.is_leader
 
     def _check_forward(self, request: Request) -> None:
-        if request.get("forward") is False and not self._node.replica.is_leader:
-            leader = self._node.replica.leader
+        if request.get("forward") is False and not self._node.engine.replica.is_leader:
+            leader = self._node.engine.replica.leader
             if leader is None:
                 raise NoLeader("This node knows no leader now; try again.")
             raise NotLeader(f"The leader is {leader.name!r}; ask it.", leader=leader.address)
@@ -346,7 +346,7 @@ class NodeService:
     ) -> None:
         """Handle the request if this node leads, or else pass it on."""
         self._check_forward(request)
-        if not self._node.replica.is_leader:
+        if not self._node.engine.replica.is_leader:
             self._ask_leader(request, responder, user)
         elif responder.deadline <= self._node.now():
             raise Overloaded("The request waited too long, and nothing was done; try again.")
@@ -354,11 +354,11 @@ class NodeService:
             handle(request, responder)
 
     def _ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
-        leader = self._node.replica.leader
+        leader = self._node.engine.replica.leader
         if leader is None:
             raise NoLeader("This node knows no leader now; try again.")
         known = {name: value for name, value in request.items() if name in PASSED_ON}
-        self._calls.ask(leader.id, known, self._node.replica.leaders_ms(responder.deadline), responder, user)
+        self._calls.ask(leader.id, known, self._node.engine.replica.leaders_ms(responder.deadline), responder, user)
 
     def on_call(self, call: Call) -> None:
         """A follower passes on a client's request."""
@@ -386,7 +386,7 @@ class NodeService:
 
     def on_call_reply(self, reply: CallReply) -> None:
         """The leader answers a request that was passed on to it."""
-        leader = self._node.replica.leader
+        leader = self._node.engine.replica.leader
         self._calls.answered(reply, leader.address if leader is not None else None)
 
     def disconnected(self, peer: str) -> None:
@@ -434,7 +434,7 @@ class RangeDelete:
     def _go_on(self) -> None:
         if not self.done:
             request = {"op": "delete_range", "start": self._next, "end": self._end}
-            self._node.replica.writes.add(*prepare(request, self._user), self)
+            self._node.engine.replica.writes.add(*prepare(request, self._user), self)
 
     def fail(self, error: DdbError) -> None:
         """One step failed."""

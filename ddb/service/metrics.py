@@ -30,10 +30,10 @@ Metric = tuple[str, str, Any]
 
 def of_node(node: Node) -> str:
     """The metrics of `node`."""
-    replica, service = node.replica, node.service
+    replica, service = node.engine.replica, node.service
     raft, machine = replica.raft, replica.machine
     table = machine.table
-    config, backup = raft.config, node.backup.last
+    config, backup = raft.config, node.engine.backup.last
     others = [member.id for member in config.members if member.id != node.id]
     requests = {
         f'op="{op}",error="{error}"': count for op, tally in service.answered.items() for error, count in tally.items()
@@ -50,7 +50,7 @@ def of_node(node: Node) -> str:
         ("ddb_commit_seconds", "From the proposal of a batch of writes to its commit, at the leader.",
          replica.writes.commit_times),
         ("ddb_read_seconds", "How long linearizable reads wait for the leader's word.", replica.reads.confirm_times),
-        ("ddb_log_fsync_seconds", "How long the disk takes to save the log.", node.log_writer.sync_times),
+        ("ddb_log_fsync_seconds", "How long the disk takes to save the log.", node.engine.log_writer.sync_times),
         ("ddb_requests_total", "Requests that were answered, by operation and error.", requests),
         ("ddb_applied_revision", "The last entry of the log that was applied here.", machine.applied),
         ("ddb_apply_lag_entries", "Entries that are in the log here and not applied yet.",

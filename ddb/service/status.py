@@ -27,14 +27,14 @@ Answer = dict[str, Any]
 def status_for(node: Node, user: int) -> Answer:
     """The part of `status` that `user` may see, or all of it if nobody has to say who asks (0)."""
     shown = status(node)
-    if user and not node.replica.machine.users.require(user).rights.is_admin:
+    if user and not node.engine.replica.machine.users.require(user).rights.is_admin:
         return {name: value for name, value in shown.items() if name not in OF_ALL_DATA}
     return shown
 
 
 def status(node: Node) -> Answer:
     """How `node` is, and what it knows of its cluster."""
-    replica, raft = node.replica, node.replica.raft
+    replica, raft = node.engine.replica, node.engine.replica.raft
     leader = replica.leader
     now = node.now()
     table = replica.machine.table
@@ -57,8 +57,8 @@ def status(node: Node) -> Answer:
             "persisted": raft.durable,
         },
         "snapshot": {"rev": table.meta.applied},
-        "backup": node.backup.last,
-        "history": {"oldest": node.checkpoints.history.floor + 1},
+        "backup": node.engine.backup.last,
+        "history": {"oldest": node.engine.checkpoints.history.floor + 1},
         "watchers": node.service.watching.count,
         **members(node),
         "lag": None if lag_s == float("inf") else round(lag_s, 3),
@@ -78,11 +78,11 @@ def status(node: Node) -> Answer:
 
 def members(node: Node) -> Answer:
     """The members, and how many of them may fail. Only the leader knows how they are."""
-    raft, standings = node.replica.raft, node.standings()
+    raft, standings = node.engine.replica.raft, node.standings()
     shown: list[Answer] = []
     for m in raft.config.members:
         known: Answer = dict.fromkeys(("spare", "alive", "match", "last_heard"))
-        if node.replica.is_leader:
+        if node.engine.replica.is_leader:
             standing = standings.get(m.id)  # None for this node
             silent_s = standing.silent_s if standing else 0.0
             known = {
@@ -91,15 +91,15 @@ def members(node: Node) -> Answer:
                 "match": raft.progress[m.id].match if standing else raft.durable,
                 "last_heard": round(silent_s, 3),
             }
-        role, is_reached = "voter" if m.voter else "learner", m.id == node.id or node.replica.reaches(m.id)
-        known["stalled"] = m.id in node.replica.stalled_members
+        role, is_reached = "voter" if m.voter else "learner", m.id == node.id or node.engine.replica.reaches(m.id)
+        known["stalled"] = m.id in node.engine.replica.stalled_members
         shown.append({"name": m.name, "id": m.id, "address": m.address, "role": role, "reached": is_reached, **known})
     return {"members": shown, "survives": survives(node)}
 
 
 def survives(node: Node) -> int | None:
     """How many more voters may fail before writes stop. Only the leader knows."""
-    replica = node.replica
+    replica = node.engine.replica
     if not replica.is_leader:
         return None
     able = {id: standing for id, standing in node.standings().items() if not standing.leaving}
@@ -109,8 +109,8 @@ def survives(node: Node) -> int | None:
 
 def warnings(node: Node) -> list[str]:
     """Tell the people who run `node` what is wrong, and what to do."""
-    replica = node.replica
-    found = [why for why in (node.discovery and node.discovery.warning, node.checkpoints.failure) if why]
+    replica = node.engine.replica
+    found = [why for why in (node.discovery and node.discovery.warning, node.engine.checkpoints.failure) if why]
     found += [*node.certificate_warnings, *node.admission.too_old().values()]
     for folder, loss in node.losses.items():
         if node.system.disk.exists(folder):
@@ -147,7 +147,7 @@ def warnings(node: Node) -> list[str]:
         found.append(f"The disk of {node.name} is full. Free some space for {node.data.path}, or delete keys.")
     if not replica.raft.may_apply:
         found.append(f"The checkpoints of {node.name} are slower than the writes, so it falls behind. Check its disk.")
-    if node.snapshots.lacks_room:
+    if node.engine.snapshots.lacks_room:
         found.append(
             f"The disk of {node.name} has no room for the leader's data. Free some space for {node.data.path}; what is "
             "called `set-aside` there is old data."
@@ -175,7 +175,7 @@ def warnings(node: Node) -> list[str]:
 
 def log(node: Node, request: dict[str, Any]) -> Answer:
     """The entries of the log that `request` asks for, or the latest ones. Raises BadRequest."""
-    raft = node.replica.raft
+    raft = node.engine.replica.raft
     limit = whole(request, "limit", 0, LOG_LIMIT_MAX, LOG_LIMIT)
     first = raft.log.base_index + 1
     start = whole(request, "from", 0, default=max(first, raft.log.last_index - limit + 1))

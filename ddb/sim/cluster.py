@@ -264,13 +264,13 @@ class Cluster:
     @property
     def leader(self) -> str | None:
         """The host of the leader of the highest term."""
-        leading = [node for node in self.running if node.replica.is_leader]
-        return max(leading, key=lambda node: node.replica.raft.term).name if leading else None
+        leading = [node for node in self.running if node.engine.replica.is_leader]
+        return max(leading, key=lambda node: node.engine.replica.raft.term).name if leading else None
 
     @property
     def has_cluster(self) -> bool:
         """Whether a running node belongs to a cluster."""
-        return any(node.replica.raft.commit for node in self.running)
+        return any(node.engine.replica.raft.commit for node in self.running)
 
     @property
     def all_belong(self) -> bool:
@@ -301,7 +301,7 @@ class Cluster:
 
     def _may_be_damaged(self, hosts: set[str], votes_given_up: int) -> bool:
         """Whether the others are a majority, also after so many more voters have left."""
-        rafts = [node.replica.raft for node in self.running]
+        rafts = [node.engine.replica.raft for node in self.running]
         configs = [config for raft in rafts for index, config in raft._configs if index > raft.commit]
         configs += [raft.config_at(raft.commit) for raft in rafts]
         smallest = min((len(config.voters) for config in configs if config.members), default=0)
@@ -317,7 +317,7 @@ class Cluster:
         node = self.node(name)
         if node is None:
             # The host may have a new member by now, which votes beside the lost one until that is forgotten.
-            configs = [config for other in self.running for _, config in other.replica.raft._configs]
+            configs = [config for other in self.running for _, config in other.engine.replica.raft._configs]
             ids = {member.id for config in configs for member in config.members if member.name == name}
             return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data are lost
         if name in self._damaged and self._damaged[name][0] != node.id:
@@ -335,12 +335,12 @@ class Cluster:
         """Whether the member `id` has its data again, or is no member any more."""
         node = self.node(name)
         if node is not None and node.id == id:
-            return not node.replica.diverged and node.replica.machine.applied >= committed
+            return not node.engine.replica.diverged and node.engine.replica.machine.applied >= committed
         leader = self.node(self.leader) if self.leader is not None else None
-        if leader is None or not leader.replica.raft.has_committed_in_term:
+        if leader is None or not leader.engine.replica.raft.has_committed_in_term:
             return False
-        raft = leader.replica.raft
-        if any(node.replica.raft.term > raft.term for node in self.running):
+        raft = leader.engine.replica.raft
+        if any(node.engine.replica.raft.term > raft.term for node in self.running):
             return False  # it has been replaced, and does not know that yet
         return raft.config_at(raft.commit).member(id) is None and raft.config.member(id) is None
 
@@ -493,22 +493,22 @@ class Cluster:
             if self.node(name) is None:
                 return f"{name} is down"
         leader = self.node(self.leader) if self.leader is not None else None
-        if leader is None or not leader.replica.raft.has_committed_in_term:
+        if leader is None or not leader.engine.replica.raft.has_committed_in_term:
             return "there is no leader"
-        if leader.replica.full_members:
-            return f"the disks of {leader.replica.full_members} are full, as far as {leader!r} knows"
-        applied, digest = leader.replica.machine.applied, leader.replica.machine.table.digest
-        config = leader.replica.raft.config
+        if leader.engine.replica.full_members:
+            return f"the disks of {leader.engine.replica.full_members} are full, as far as {leader!r} knows"
+        applied, digest = leader.engine.replica.machine.applied, leader.engine.replica.machine.table.digest
+        config = leader.engine.replica.raft.config
         survives = failures_survived(config, leader.id, leader.standings(), leader.timeouts)
         count = len(self.nodes) + (self._temporary is not None and self._temporary.program is not None)
         if survives != (count - 1) // 2:
             return f"{count} nodes survive {survives} failures, with the voters {config.voters}"
         ids = {member.id for member in config.members}
         for node in self.running:
-            machine, raft = node.replica.machine, node.replica.raft
+            machine, raft = node.engine.replica.machine, node.engine.replica.raft
             if node.id not in ids:
                 return f"{node!r} is not among the members {sorted(ids)}"
-            if (machine.applied, machine.table.digest) != (applied, digest) or node.replica.diverged:
+            if (machine.applied, machine.table.digest) != (applied, digest) or node.engine.replica.diverged:
                 return f"{node!r} has not the state of {leader!r}"
             if raft.role is not Role.LEADER and raft.leader != leader.id:
                 return f"{node!r} does not follow {leader!r}"

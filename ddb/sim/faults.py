@@ -310,7 +310,7 @@ def _restore(fault: Fault, cluster: Cluster) -> None:
     if restores:
         cluster.restore_disk(name)
     else:
-        cluster.copy_disk(name, node.replica.raft.config.voters)
+        cluster.copy_disk(name, node.engine.replica.raft.config.voters)
 
 
 # --- operations

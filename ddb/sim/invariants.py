@@ -108,7 +108,7 @@ class Invariants(Observer):
     def __init__(self, host: str, node: Node, history: History) -> None:
         self.host = host
         self.node = node
-        self.raft = node.replica.raft
+        self.raft = node.engine.replica.raft
         self.history = history
         raft = self.raft
         self._term = raft.term
@@ -131,7 +131,7 @@ class Invariants(Observer):
         if raft.term < history.terms[node.id]:
             self.fail(TERM_BACK, f"term {history.terms[node.id]} was sent: {raft}")
         history.on_disk[node.id] = {batch.last: batch.term for batch in raft.log.batches()}
-        self.restored(node.replica.machine)
+        self.restored(node.engine.replica.machine)
 
     def fail(self, invariant: str, evidence: str) -> None:
         """End the run."""
@@ -159,7 +159,7 @@ class Invariants(Observer):
     def _check_promise(self, m: Any) -> None:
         """Compare what `m` says with what is on disk."""
         id, kind, history = self.node.id, type(m), self.history
-        saved = self.node.log.hard_state
+        saved = self.node.engine.log.hard_state
         if m.term > saved.term:
             self.fail(TERM_ON_DISK, f"{m!r}, and the disk has {saved}")
         history.terms[id] = max(history.terms[id], m.term)
@@ -167,8 +167,8 @@ class Invariants(Observer):
             if history.leaders.get(m.term) != id and self.raft.role is not Role.LEADER:
                 self.fail(ONE_LEADER, f"{m!r}: {history.leaders}")
         elif kind is AppendReply and m.ok and m.match:
-            store: Any = self.node.replica.machine.table
-            last = max(self.node.log.last[0], store.meta.applied)
+            store: Any = self.node.engine.replica.machine.table
+            last = max(self.node.engine.log.last[0], store.meta.applied)
             if last < m.match:
                 self.fail(ACK_ON_DISK, f"{m!r}, and the disk has {last}")
             if m.term == self.raft.term and self._compared[1] < m.match:
@@ -300,10 +300,12 @@ class Invariants(Observer):
             self._check_end(end)
         if raft.role is Role.LEADER and raft.id not in raft.config.voters and raft.config_index <= raft.commit:
             self.fail(REMOVED, f"{raft}: {raft.config}")
-        if node.checkpoints.writing:
-            store: Any = node.replica.machine.table
-            if store._checkpoint.meta.applied > node.log.last[0]:
-                self.fail(SNAPSHOT_LOGGED, f"{store._checkpoint.meta}, and the log on disk ends at {node.log.last}")
+        if node.engine.checkpoints.writing:
+            store: Any = node.engine.replica.machine.table
+            if store._checkpoint.meta.applied > node.engine.log.last[0]:
+                self.fail(
+                    SNAPSHOT_LOGGED, f"{store._checkpoint.meta}, and the log on disk ends at {node.engine.log.last}"
+                )
         if node.cluster != history.cluster and node.cluster is not None:
             if history.cluster is not None:
                 self.fail(ONE_CLUSTER, f"{node.cluster} beside {history.cluster}")

@@ -76,14 +76,14 @@ class LeaseInvariants(Observer):
 
     def watch(self, node: Node) -> None:
         """Observe how `node` counts leases while it leads."""
-        hook(node.lease_expiry, "_begin", before=lambda term, _: self._leads_since.append((self._now(), term)))
+        hook(node.engine.lease_expiry, "_begin", before=lambda term, _: self._leads_since.append((self._now(), term)))
         hook(
-            node.lease_expiry, "keep_alive",
+            node.engine.lease_expiry, "keep_alive",
             after=lambda _, lease, now: self._renewed.setdefault(lease, []).append(
-                (self._now(), node.replica.raft.term, self._jumped_s())
+                (self._now(), node.engine.replica.raft.term, self._jumped_s())
             ),
         )  # fmt: skip
-        expiry, replica, raft = node.lease_expiry, node.replica, node.replica.raft
+        expiry, replica, raft = node.engine.lease_expiry, node.engine.replica, node.engine.replica.raft
         was_idle = False
 
         def ticked(_: None, now: float) -> None:
@@ -102,8 +102,8 @@ class LeaseInvariants(Observer):
 
     def check_digest(self, host: str, node: Node) -> None:
         """Compute the digest of `node` from its rows, and compare."""
-        table = node.replica.machine.table
-        if node.replica.diverged:
+        table = node.engine.replica.machine.table
+        if node.engine.replica.diverged:
             return
         try:
             rows = [b"%b\n%b\n%d %d %d" % (key.encode(), *row[:4]) for key, row in table.rows()]

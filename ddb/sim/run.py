@@ -214,7 +214,7 @@ class Simulation:
             raise Violation(ENDS, "the cluster", f"{LEASES_END_S:g} s after the last keep-alive there are {left}")
 
     def _leased_keys(self) -> list[str]:
-        tables = [node.replica.machine.table for node in self.cluster.running]
+        tables = [node.engine.replica.machine.table for node in self.cluster.running]
         return [key for table in tables for key, _ in table.rows(LEASED, LEASED + "\uffff")]
 
     def _check_history(self) -> None:

@@ -29,7 +29,7 @@ class Trace(Observer):
 
     def __init__(self, host: str, node: Node, write: Callable[[str], None]) -> None:
         self._host = host
-        self._raft = node.replica.raft
+        self._raft = node.engine.replica.raft
         self._write = write
         self._role = self._raft.role
         self._saving: list[tuple[int, Sequence[Batch]]] = []
@@ -77,7 +77,7 @@ class RareEvents(Observer):
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
         self._node = node
-        self._raft = node.replica.raft
+        self._raft = node.engine.replica.raft
         self._count = count
         self._leading_in = 0  # the term in which the node led at its last turn
         self._voters = set(self._raft.config.voters)

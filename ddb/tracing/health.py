@@ -33,12 +33,12 @@ class Health:
         self._node.loop.every(EVERY_S, self._sample)
 
     def _sample(self) -> None:
-        node, replica = self._node, self._node.replica
+        node, replica = self._node, self._node.engine.replica
         latency_ms: dict[str, float] = {}
         self.samples.append({
             "at": node.system.wall_ms(),
             "commit_ms": self._mean_ms("commit", replica.writes.commit_times),
-            "fsync_ms": self._mean_ms("fsync", node.log_writer.sync_times),
+            "fsync_ms": self._mean_ms("fsync", node.engine.log_writer.sync_times),
             "leader_changes": replica.leader_changes,
             "disk_free_bytes": replica.machine.table.disk.free_bytes(node.data.path),
             "memory_bytes": memory_bytes(),

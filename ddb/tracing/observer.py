@@ -55,14 +55,16 @@ class Observer:
 
 def observe(node: Node, observer: Observer) -> Undo:
     """Have `observer` called from now on, until the returned function is called."""
-    replica, raft = node.replica, node.replica.raft
+    replica, raft = node.engine.replica, node.engine.replica.raft
     hooks = [
         hook(replica, "send", before=observer.sending),
         hook(raft, "step", before=observer.receiving, after=lambda _, *args: observer.received(*args)),
         hook(raft, "read", before=observer.asking),
         hook(raft, "ready", after=lambda ready, now: observer.ready(ready)),
         hook(
-            node.log_writer, "save", after=lambda ticket, _, batches=(), *rest, **more: observer.saving(ticket, batches)
+            node.engine.log_writer,
+            "save",
+            after=lambda ticket, _, batches=(), *rest, **more: observer.saving(ticket, batches),
         ),
         hook(replica, "saved", before=lambda ticket, now: observer.saved(ticket)),
         hook(replica, "restored", after=lambda _, machine: observer.restored(machine)),

@@ -65,7 +65,7 @@ class Recorder(Observer):
         self.asked_at = node.now()
         self._node = node
         self._now = node.now
-        self._raft = node.replica.raft
+        self._raft = node.engine.replica.raft
         self._number = node.system.wall_ms() * 1000  # higher than any of an earlier recorder
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT)
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
@@ -75,7 +75,7 @@ class Recorder(Observer):
         self._told: dict[tuple[str, str, str], int] = {}  # the latest index in each kind of message with each peer
         self._state: object = None
         self._config: object = self._raft.config
-        replica = node.replica
+        replica = node.engine.replica
         self._names = {member.id: member.name for member in self._raft.config.members}  # also of those removed since
         self._there = {member.id for member in self._raft.config.members if replica.reaches(member.id)}
         self._undo = [

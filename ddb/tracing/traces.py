@@ -130,12 +130,12 @@ class Traces:
         self._followed = {rev: until for rev, until in self._followed.items() if until > now}
         revs = list(self._followed)
         shown, are_awaited = [], False
-        for one in sorted(node.replica.raft.config.members, key=lambda one: one.name):
+        for one in sorted(node.engine.replica.raft.config.members, key=lambda one: one.name):
             member = self._members[one.id]
             if one.id == node.id:
                 member.begin(now)
                 member.take(self._report(member.last, revs))
-            elif member.done and node.replica.reaches(one.id):
+            elif member.done and node.engine.replica.reaches(one.id):
                 member.begin(now)
                 request = {"op": "trace", "after": member.last, "revs": revs}
                 self._calls.ask(one.id, request, 0, member)  # type: ignore[arg-type]

@@ -122,7 +122,7 @@ def test_a_range_delete_that_is_held_up_says_how_far_it_has_come(sim: Healthy, m
     pipe = sim.pipe(sim.first)
     pipe.send(*(put(f"p{n}", 1) for n in range(7)))
     sim.wait(lambda: len(pipe.replies) == 7)
-    table = sim.node(sim.first).replica.machine.table
+    table = sim.node(sim.first).engine.replica.machine.table
     monkeypatch.setattr(Raft, "accepts_writes", property(lambda raft: table.count() > 5))
     pipe.send({"op": "delete_range", "prefix": "p", "timeout": 1})
     sim.wait(lambda: len(pipe.replies) == 8)

@@ -55,7 +55,7 @@ def test_a_node_makes_one_copy_at_a_time_and_removes_it(monkeypatch: pytest.Monk
     assert reader.disk.exists(COPY)
     assert reader.ask(copy=2, done=True)["ok"]  # type: ignore[index]
     assert not reader.disk.exists(COPY)
-    made = reader.cluster.node("n1").backup.last
+    made = reader.cluster.node("n1").engine.backup.last
     assert made is not None and made["rev"] == first["rev"]
     reader.read(3)
     reader.cluster.run(31.0)
@@ -64,7 +64,7 @@ def test_a_node_makes_one_copy_at_a_time_and_removes_it(monkeypatch: pytest.Monk
     reader.cluster.cluster.kill("n1", power=False, restart_s=1.0)
     reader.cluster.run(2.0)
     assert not reader.disk.exists(COPY)
-    assert reader.cluster.node("n1").backup.last == made
+    assert reader.cluster.node("n1").engine.backup.last == made
 
 
 def test_a_node_without_room_for_a_copy_says_so_and_tries_again_when_asked() -> None:
@@ -83,10 +83,10 @@ def test_a_node_with_a_full_disk_makes_no_copy_which_it_would_remove_at_once() -
     reader = Reader()
     reader.read(1)
     reader.ask(copy=1, done=True)
-    reader.cluster.node("n1").checkpoints.lacks_room = True
+    reader.cluster.node("n1").engine.checkpoints.lacks_room = True
     reader.cluster.run(0.1)
     assert isinstance(reader.ask(copy=2), ReadOnly)
-    reader.cluster.node("n1").checkpoints.lacks_room = False
+    reader.cluster.node("n1").engine.checkpoints.lacks_room = False
     reader.cluster.run(0.1)
     assert reader.read(2)["size"]
 

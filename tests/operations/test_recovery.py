@@ -92,7 +92,7 @@ def model(cluster: Simulated, upto: int) -> State:
 
 def state_of(cluster: Simulated, name: str) -> State:
     """The state of the node `name`."""
-    rows = cluster.node(name).replica.machine.table.rows()
+    rows = cluster.node(name).engine.replica.machine.table.rows()
     return {key: (wire.decode_trusted(row[0]), row[1], row[3]) for key, row in rows}
 
 
@@ -108,7 +108,7 @@ def started(name: str, disk: SimDisk, nodes: int = 1, crash_in: int | None = Non
     def boot(system: SimOperatingSystem) -> Node:
         node = new.cluster._boot_node(host, system)
         if not invariants._last:  # nothing new was applied
-            leases = node.replica.machine.leases.ttl_ms
+            leases = node.engine.replica.machine.leases.ttl_ms
             invariants.leases = {lease: _Lease(ttl_ms / 1000, new.clock.now, 0.0) for lease, ttl_ms in leases.items()}
         return node
 

@@ -50,7 +50,7 @@ class Healthy(Simulated):
         host.on_turn_done(host)
 
     def sends(self, src: str, kind: type[Any], dst: str, **fields: Any) -> None:
-        self.node(src).replica.send(kind(self.id(src), self.id(dst), **fields))
+        self.node(src).engine.replica.send(kind(self.id(src), self.id(dst), **fields))
 
     def receives(self, dst: str, kind: type[Any], src: str, **fields: Any) -> None:
         self.raft(dst).step(kind(self.id(src), self.id(dst), **fields), self.node(dst).now())
@@ -60,7 +60,7 @@ class Healthy(Simulated):
         raft = self.raft(name)
         raft.log.append(batch)
         raft.commit = max(raft.commit, batch.last)
-        self.node(name).replica._apply(batch, 0.0)
+        self.node(name).engine.replica._apply(batch, 0.0)
 
     def restart(self, name: str) -> None:
         self.cluster.hosts[name].die(power=False)
@@ -220,7 +220,7 @@ def a_leader_truncates_its_log(c: Healthy) -> None:
 @violates(invariants.LOG_MATCHING)
 def two_entries_have_one_index_and_term(c: Healthy) -> None:
     last = c.raft(c.follower).log.batches()[-1]
-    c.node(c.follower).log_writer.save(None, [a_batch(last.first, last.term)])
+    c.node(c.follower).engine.log_writer.save(None, [a_batch(last.first, last.term)])
 
 
 @violates(invariants.LOG_MATCHING)
@@ -229,11 +229,11 @@ def one_entry_has_two_pasts(c: Healthy) -> None:
     index = raft.log.last_index + 1
     batch = a_batch(index, raft.term)
     raft.log.append(batch)
-    c.node(c.follower).log_writer.save(None, [batch])
+    c.node(c.follower).engine.log_writer.save(None, [batch])
     other.log.truncate(index - 1)
     other.log.append(a_batch(index - 1, raft.term - 1))
     other.log.append(batch)
-    c.node(c.other).log_writer.save(None, [batch])
+    c.node(c.other).engine.log_writer.save(None, [batch])
 
 
 @violates(invariants.COMPLETENESS)
@@ -271,9 +271,9 @@ def a_leader_commits_an_entry_of_another_term_by_counting(c: Healthy) -> None:
 
 @violates(invariants.DIGEST)
 def two_members_have_different_digests(c: Healthy) -> None:
-    machine = c.node(c.other).replica.machine
+    machine = c.node(c.other).engine.replica.machine
     machine.table.digest ^= 1
-    c.node(c.other).replica.restored(machine)
+    c.node(c.other).engine.replica.restored(machine)
 
 
 @violates(invariants.READ_INDEX)
@@ -281,7 +281,7 @@ def a_read_sees_the_past(c: Healthy) -> None:
     raft = c.raft(c.first)
     raft.read(4711)
     raft._out.reads.append((4711, raft.commit - 1))
-    c.node(c.first).replica.flush(c.node(c.first).now())
+    c.node(c.first).engine.replica.flush(c.node(c.first).now())
 
 
 @violates(invariants.CONFIRMED)
@@ -329,7 +329,7 @@ def a_leader_leads_after_its_removal(c: Healthy) -> None:
 
 @violates(invariants.SNAPSHOT_CONFIG)
 def a_snapshot_has_a_later_configuration(c: Healthy) -> None:
-    replica = c.node(c.follower).replica
+    replica = c.node(c.follower).engine.replica
     replica.raft._configs = [(0, Configuration("x"))]
     replica.restored(replica.machine)
 
@@ -337,7 +337,7 @@ def a_snapshot_has_a_later_configuration(c: Healthy) -> None:
 @violates(invariants.SNAPSHOT_LOGGED)
 def a_snapshot_is_ahead_of_the_log(c: Healthy) -> None:
     node = c.node(c.follower)
-    store: Any = node.replica.machine.table
+    store: Any = node.engine.replica.machine.table
     store.begin_checkpoint(node.log.last[0] + 1, 1, None)
     c.turn(c.follower)
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ddb import node
 from ddb.codec import decode_batch, encode_batch, encode_config
+from ddb.engine import engine
 from ddb.errors import Compacted, CorruptLog, InvariantError, ReadOnly, StartupError
 from ddb.messages import Batch, Configuration, HardState, Member
 from ddb.sim.disk import SimDisk
@@ -245,13 +245,13 @@ def test_segments_wholly_below_an_index_go_and_the_active_one_stays(tmp_path: Pa
 
 def test_a_start_lets_go_of_all_but_the_newest_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Then the next checkpoint drops them. Otherwise a log of large entries would grow with each start."""
-    monkeypatch.setattr(node, "HELD_BYTES_MAX", 1500)
+    monkeypatch.setattr(engine, "HELD_BYTES_MAX", 1500)
     disk = SimDisk()
     with Log(SIMULATED, disk=disk, segment_bytes_max=1000) as log:
         for index in range(1, 8):
             synced(log, batch(index, index, value="v" * 1000))
     with Log(SIMULATED, disk=disk) as log, Store.open("/data/state.db", disk=disk) as store:
-        assert len(log.segments) == 7 and node.recovered_log(log, store).let_go == 5
+        assert len(log.segments) == 7 and engine.recovered_log(log, store).let_go == 5
 
 
 def test_a_log_with_a_part_that_cant_be_read_is_damaged() -> None:

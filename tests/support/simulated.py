@@ -62,7 +62,7 @@ class Simulated:
         return node
 
     def raft(self, name: str) -> Raft:
-        return self.node(name).replica.raft
+        return self.node(name).engine.replica.raft
 
     @property
     def leader(self) -> str:

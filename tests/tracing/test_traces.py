@@ -53,7 +53,7 @@ def write(sim: Simulated, name: str, value: str = "secret") -> int:
     """Write at the node `name`, and return the revision."""
     writer = Writer()
     command = prepare({"op": "put", "key": "hidden", "value": value})
-    sim.cluster.hosts[name].happens(sim.node(name).replica.writes.add, (*command, writer))
+    sim.cluster.hosts[name].happens(sim.node(name).engine.replica.writes.add, (*command, writer))
     sim.wait(lambda: writer.done)
     return writer.rev
 
@@ -62,7 +62,7 @@ def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() ->
     sim = Simulated(3)
     sim.settle()
     leader, (here, other) = sim.leader, sim.followers
-    before = {name: vars(sim.node(name).replica).copy() for name in sim.cluster.nodes}
+    before = {name: vars(sim.node(name).engine.replica).copy() for name in sim.cluster.nodes}
     reader = Reader()
     traces = sim.node(here).service._traces
     sim.cluster.hosts[here].happens(traces.trace, ({}, reader))
@@ -98,8 +98,8 @@ def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() ->
     reader.connection.on_close()
     sim.run(RECORD_S + 2.0)
     for name in (here, other):
-        assert sim.node(name).replica.send == before[name]["send"]
-        assert vars(sim.node(name).replica).keys() == before[name].keys()
+        assert sim.node(name).engine.replica.send == before[name]["send"]
+        assert vars(sim.node(name).engine.replica).keys() == before[name].keys()
 
 
 def test_a_slow_reader_and_too_many_events_are_told_of_a_gap() -> None:
@@ -140,7 +140,7 @@ def test_a_voter_says_why_it_refuses() -> None:
     sim.settle()
     here, other = sim.followers
     node = sim.node(here)
-    recorder, raft = Recorder(node), node.replica.raft
+    recorder, raft = Recorder(node), node.engine.replica.raft
     last_term, last_index = raft.log.last_entry
 
     def why(term: int, index: int, now: float) -> Any:
@@ -175,7 +175,7 @@ def test_an_isolated_leader_is_replaced_and_comes_back_by_itself() -> None:
     sim.wait(lambda: sim.cluster.leader in (one, other))
     assert sim.raft(leader).leader is None
     rev = write(sim, one)
-    assert sim.node(leader).replica.machine.applied < rev
+    assert sim.node(leader).engine.replica.machine.applied < rev
     sim.run(5.0)
     sim.settle()
-    assert sim.node(leader).replica.machine.applied == rev
+    assert sim.node(leader).engine.replica.machine.applied == rev
