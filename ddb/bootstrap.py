@@ -1,6 +1,6 @@
-"""How a cluster is founded, and how a node joins it.
+"""The registry decides which node may found its cluster.
 
-1. A node that has no cluster asks the registry whether it may found one (`Founder`).
+1. A node that has no cluster asks the registry whether it may found one (cluster/founder.py).
 2. The registry says yes to one node, and never to another (`Bootstrap`). That node becomes the first voter, or, with
    `--expect N`, one of the first N. Without a registry, a node founds a cluster of its own at once.
 3. All others only introduce themselves to the members, and the leader adds them (membership.py).
@@ -18,29 +18,16 @@ import logging
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb import wire
-from ddb.cluster.upgrades import LEVELS
-from ddb.errors import DdbError, ReadOnly, StartupError, WrongCluster
-from ddb.messages import Configuration, Member, Role
-from ddb.net.discovery import Discovery
-from ddb.state.commands import prepare
+from ddb.errors import ReadOnly, StartupError, WrongCluster
 from ddb.storage.data_directory import lock_directory
 from ddb.storage.disk import Disk, fsync_directory, read_file, replace_durably
-from ddb.waiter import Continuation
-
-if TYPE_CHECKING:
-    from ddb.node import Node
 
 log = logging.getLogger(__name__)
 
 LISTEN_S: Final = 0.75
-ASK_EVERY_S: Final = 0.1
-IDENTITY_RETRY_S: Final = 5.0
-
-
-# ---------------------------------------------------------- the registry's side
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +112,7 @@ class Bootstrap:
             raise WrongCluster(
                 f"The cluster {cluster} is over. The cluster {grant.cluster} has taken its place at the registry.",
                 replaced=True,
-            )  # fmt: skip
+            )
         elif grant.cluster != cluster:
             raise WrongCluster(
                 f"This registry serves the cluster {grant.cluster}, not {cluster}; "
@@ -172,105 +159,3 @@ class Bootstrap:
         if grant != self._saved:
             with contextlib.suppress(ReadOnly):
                 self.change()
-
-
-# -------------------------------------------------------------- the node's side
-
-
-class Founder:
-    """Founds the cluster of `node` if that is up to this node. `discovery` is its connection to the registry, if it has
-    one."""
-
-    def __init__(self, node: Node, discovery: Discovery | None) -> None:
-        self._node = node
-        self._discovery = discovery
-        self._ask_at = 0.0
-        self._forget_at = 0.0
-        self._has_warned = False
-        identity, raft = node.data.identity, node.engine.replica.raft
-        founding = identity.founding
-        if founding is not None and "former" in founding:  # `ddb restore` and `ddb recover`
-            if raft.config.cluster != identity.cluster:
-                me = Member(node.id, node.name, node.address, voter=True)
-                config = Configuration.from_json(founding).with_member(me)
-                is_secured = config.secured or node.is_secured  # the old cluster may have been open
-                raft.bootstrap(replace(config, secured=is_secured), founding["at"], founding["last"])
-        elif founding is not None and raft.log.last_index == 0:
-            raft.bootstrap(Configuration.from_json(founding), founding["at"])
-        elif identity.cluster is None and discovery is None:
-            self._found(node.system.new_id(), [])
-
-    def tick(self, now: float) -> None:
-        """Ask the registry, as long as this node has no cluster."""
-        node, discovery = self._node, self._discovery
-        if node.cluster is None and discovery is not None and discovery.registered and now >= self._ask_at:
-            self._ask_at = now + ASK_EVERY_S
-            request: dict[str, Any] = {"op": "bootstrap", "id": node.id, "cluster": node.system.new_id()}
-            if node.settings.expect > 1:
-                request["expect"] = node.settings.expect
-            discovery.ask(request, self._on_reply)
-        founding = node.data.identity.founding
-        if founding is not None and self._is_known and now >= self._forget_at:
-            self._forget_at = now + IDENTITY_RETRY_S
-            if self._has_administrator(founding.get("admin"), now) and self._refuses_removed(now):
-                try:
-                    node.data.change(founding=None)
-                except StartupError as error:
-                    log.warning("%s", error.message)
-
-    def _has_administrator(self, token_hash: str | None, now: float) -> bool:
-        """Whether the cluster has its first administrator, whose token has this hash. If not, add it."""
-        if token_hash is None or self._node.engine.replica.machine.users.with_token(token_hash):
-            return True
-        request = {"op": "user_add", "name": "admin", "hash": token_hash, "allow": {"": "admin"}}
-        self._node.engine.replica.writes.add(*prepare(request), Continuation(now + IDENTITY_RETRY_S))
-        self._forget_at = now + ASK_EVERY_S
-        return False
-
-    def _refuses_removed(self, now: float) -> bool:
-        """Whether this cluster refuses all machines that the registry knows to be removed. A backup may be older than
-        the removal of some. If so, remove them again."""
-        raft, discovery = self._node.engine.replica.raft, self._discovery
-        removed = set(discovery.removed if discovery is not None else ()).difference(raft.config.removed)
-        if removed and raft.role is Role.LEADER:
-            config = replace(raft.config, removed=(*raft.config.removed, *sorted(removed)))
-            with contextlib.suppress(DdbError):  # another change is under way
-                self._node.engine.replica.writes.change(config, Continuation(now + IDENTITY_RETRY_S), now)
-            self._forget_at = now + ASK_EVERY_S
-        return not removed
-
-    @property
-    def _is_known(self) -> bool:
-        """Whether the committed log has the cluster that this node founds, and the registry, too, if it has to let
-        another cluster go for that."""
-        node, discovery = self._node, self._discovery
-        if "former" in (node.data.identity.founding or ()) and discovery is not None and not discovery.registered:
-            return False
-        config = node.engine.replica.raft.config_at(node.engine.replica.raft.commit)
-        return bool(config.members) and config.cluster == node.cluster
-
-    def _on_reply(self, reply: dict[str, Any]) -> None:
-        if self._node.cluster is None and reply.get("granted") is True and type(reply.get("cluster")) is str:
-            self._found(reply["cluster"], reply.get("nodes") or [], reply.get("admin"))
-            if self._discovery is not None:
-                self._discovery.register()
-        elif self._node.cluster is None and type(warning := reply.get("warning")) is str and not self._has_warned:
-            self._has_warned = True
-            log.warning("%s", warning)
-
-    def _found(self, cluster: str, nodes: list[dict[str, Any]], admin: str | None = None) -> None:
-        """Found `cluster`, with these `nodes` as its first voters, or with this one alone. `admin` is the hash of its
-        first administrator's token."""
-        node = self._node
-        members = [Member(str(n["id"]), str(n["name"]), str(n["address"]), voter=True) for n in nodes]
-        members = [m for m in members if m.id != node.id] + [Member(node.id, node.name, node.address, voter=True)]
-        members.sort(key=lambda m: m.id)
-        config = Configuration(
-            cluster, node.settings.election, tuple(members), secured=node.is_secured, level=LEVELS[-1]
-        )
-        log.info("%r: founds cluster %s of %d", node, cluster, len(members))
-        # After a crash between these two steps, the node founds the same cluster again, with the same first entry to
-        # the byte. Others may hold that entry, though it is not in this node's log.
-        at_ms = node.system.wall_ms()
-        node.data.change(cluster=cluster, founding={**config.to_json(), "at": at_ms, "admin": admin})
-        node.engine.replica.raft.bootstrap(config, at_ms)

@@ -27,7 +27,7 @@ VOTERS_MIN: Final = 3  # once there are so many
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class MemberHealth:
     """What the leader knows of another member."""
 
     silent_s: float  # since its last answer, or since the election if it has not answered this leader yet
@@ -53,41 +53,43 @@ def next_change(
     config: Configuration,
     leader: str,
     present: Mapping[str, Contact],
-    standings: Mapping[str, Standing],
+    health_by_id: Mapping[str, MemberHealth],
     timeouts: Timeouts,
 ) -> Configuration | None:
     """The configuration to propose next, or None if everything is as it should be.
 
-    `present` are the nodes that have introduced themselves and can be reached, by id. `standings` are of all members
+    `present` are the nodes that have introduced themselves and can be reached, by id. `health_by_id` has all members
     but the `leader`.
     """
     return (
         _correct_address(config, present)
         or _add_learner(config, present)
-        or _forget_learner(config, standings, timeouts)
-        or _change_voters(config, leader, standings, timeouts)
+        or _forget_learner(config, health_by_id, timeouts)
+        or _change_voters(config, leader, health_by_id, timeouts)
     )
 
 
-def failures_survived(config: Configuration, leader: str, standings: Mapping[str, Standing], timeouts: Timeouts) -> int:
+def failures_survived(
+    config: Configuration, leader: str, health_by_id: Mapping[str, MemberHealth], timeouts: Timeouts
+) -> int:
     """How many more voters of `config` may fail. Negative if there is no live majority, which could commit `config`.
 
     A voter that has only just fallen silent counts as failed, and so does one that could not save a change at once:
     nobody could take the change back.
     """
-    able = {id for id, standing in standings.items() if standing.caught_up and _is_alive(standing, timeouts)}
+    able = {id for id, health in health_by_id.items() if health.caught_up and _is_alive(health, timeouts)}
     return sum(voter == leader or voter in able for voter in config.voters) - len(config.voters) // 2 - 1
 
 
-def is_spare(member: Member, standing: Standing | None, timeouts: Timeouts) -> bool:
+def is_spare(member: Member, health: MemberHealth | None, timeouts: Timeouts) -> bool:
     """Whether `member` is a learner that could vote at once."""
-    if member.voter or standing is None or standing.leaving:
+    if member.voter or health is None or health.leaving:
         return False
-    return standing.caught_up and _is_alive(standing, timeouts)
+    return health.caught_up and _is_alive(health, timeouts)
 
 
-def _is_alive(standing: Standing | None, timeouts: Timeouts) -> bool:
-    return standing is not None and standing.connected and standing.silent_s < timeouts.unsure_after_s
+def _is_alive(health: MemberHealth | None, timeouts: Timeouts) -> bool:
+    return health is not None and health.connected and health.silent_s < timeouts.unsure_after_s
 
 
 def _correct_address(config: Configuration, present: Mapping[str, Contact]) -> Configuration | None:
@@ -106,26 +108,26 @@ def _add_learner(config: Configuration, present: Mapping[str, Contact]) -> Confi
 
 
 def _forget_learner(
-    config: Configuration, standings: Mapping[str, Standing], timeouts: Timeouts
+    config: Configuration, health_by_id: Mapping[str, MemberHealth], timeouts: Timeouts
 ) -> Configuration | None:
     for member in config.members:
-        if member.voter or standings[member.id].stalled:  # that one is there, and `status` should go on naming it
+        if member.voter or health_by_id[member.id].stalled:  # that one is there, and `status` should go on naming it
             continue
-        if standings[member.id].silent_s >= timeouts.drop_learner_after_s:
+        if health_by_id[member.id].silent_s >= timeouts.drop_learner_after_s:
             return _forget(config, member)
     return None
 
 
 def _change_voters(
-    config: Configuration, leader: str, standings: Mapping[str, Standing], timeouts: Timeouts
+    config: Configuration, leader: str, health_by_id: Mapping[str, MemberHealth], timeouts: Timeouts
 ) -> Configuration | None:
     """Take the vote of a voter that is lost, or let a spare vote."""
 
     def is_alive(member: Member) -> bool:
-        return _is_alive(standings[member.id], timeouts)
+        return _is_alive(health_by_id[member.id], timeouts)
 
     def survives(step: Configuration) -> int:
-        return failures_survived(step, leader, standings, timeouts)
+        return failures_survived(step, leader, health_by_id, timeouts)
 
     others = sorted((m for m in config.members if m.id != leader), key=lambda m: (m.name, m.id))
     voters = [m for m in others if m.voter]
@@ -135,13 +137,13 @@ def _change_voters(
     def is_lost(voter: Member) -> bool:
         """Whether `voter` leaves, can't save, has been silent for too long, or has come back with an empty disk under a
         new id."""
-        standing = standings[voter.id]
-        stalled = standing.stalled and len(config.voters) > 2  # else the leader would go on with a single disk
+        health = health_by_id[voter.id]
+        stalled = health.stalled and len(config.voters) > 2  # else the leader would go on with a single disk
         replaced = voter.address in alive and not is_alive(voter)
-        return standing.leaving or stalled or replaced or standing.silent_s >= timeouts.replace_after_s
+        return health.leaving or stalled or replaced or health.silent_s >= timeouts.replace_after_s
 
-    spares = [m for m in others if is_spare(m, standings[m.id], timeouts)]
-    wanted = [_take_vote(config, m, standings[m.id]) for m in voters if is_lost(m)]
+    spares = [m for m in others if is_spare(m, health_by_id[m.id], timeouts)]
+    wanted = [_take_vote(config, m, health_by_id[m.id]) for m in voters if is_lost(m)]
     wanted += [config.with_member(replace(m, voter=True)) for m in spares]
     # Beside three voters, a spare votes first. Only then does the voter go whose place it takes.
     steps = [step for step in wanted if len(step.voters) >= voters_min]
@@ -149,9 +151,11 @@ def _change_voters(
     is_even = len(config.voters) % 2 == 0
     if steps and (is_even or len(wanted) >= 2):
         change = max(steps, key=survives)
-    elif len(config.voters) == 1 and spares and standings[spares[0].id].present_s >= timeouts.second_after_s:
+    elif len(config.voters) == 1 and spares and health_by_id[spares[0].id].present_s >= timeouts.second_after_s:
         change = steps[0]  # a second copy of the data is worth more than the odd number
-    elif is_even and len(config.voters) > 2 and not any(_will_catch_up(m, standings[m.id], timeouts) for m in others):
+    elif (
+        is_even and len(config.voters) > 2 and not any(_will_catch_up(m, health_by_id[m.id], timeouts) for m in others)
+    ):
         # The voter that would make the number odd again has died before it could vote. Instead, one voter becomes a
         # spare.
         last = max(voters, key=lambda m: (not is_alive(m), m.name, m.id))
@@ -161,15 +165,15 @@ def _change_voters(
     return change if survives(change) >= 0 else None
 
 
-def _will_catch_up(member: Member, standing: Standing, timeouts: Timeouts) -> bool:
+def _will_catch_up(member: Member, health: MemberHealth, timeouts: Timeouts) -> bool:
     """Whether `member` is a learner that will soon be able to vote."""
-    is_lost = standing.leaving or standing.stalled or standing.silent_s >= timeouts.dead_after_s
+    is_lost = health.leaving or health.stalled or health.silent_s >= timeouts.dead_after_s
     return not member.voter and not is_lost
 
 
-def _take_vote(config: Configuration, voter: Member, standing: Standing) -> Configuration:
+def _take_vote(config: Configuration, voter: Member, health: MemberHealth) -> Configuration:
     """`config` without the vote of `voter`. One that is still there stays a learner."""
-    is_there = standing.leaving or standing.stalled
+    is_there = health.leaving or health.stalled
     return config.with_member(replace(voter, voter=False)) if is_there else _forget(config, voter)
 
 

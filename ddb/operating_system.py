@@ -12,10 +12,11 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from ddb.net.loop import Loop
-from ddb.net.server import Access, Limits, Server, Service
+from ddb.net.server import Access, Limits, Server
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
 from ddb.storage.log_writer import LogWriter
@@ -39,9 +40,9 @@ class OperatingSystem:
         """An id that nobody else has."""
         return str(uuid.uuid4())
 
-    def listen(self, service: Service, host: str, port: int, limits: Limits, access: Access) -> Server:
-        """Serve `service` there. Raises StartupError."""
-        return Server(self.loop, service, host, port, limits, access)
+    def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
+        """A server at this address, and at this Unix socket. Raises StartupError."""
+        return Server(self.loop, None, host, port, limits, Access(socket_path))
 
     def writer(
         self,

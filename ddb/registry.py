@@ -28,8 +28,7 @@ from ddb.net.replies import Responder
 from ddb.net.server import SOCKET, Access, Limits, Server, raise_descriptor_limit
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
 from ddb.security.secured_registry import SecuredRegistry
-from ddb.service import metrics
-from ddb.tracing import standard_error
+from ddb.tracing import prometheus, standard_error
 
 log = logging.getLogger("ddb.registry")
 
@@ -79,7 +78,7 @@ class Registry:
             "join": self.security.join,
             "invite": self.security.invite,
             "status": self._status,
-            "metrics": lambda request: {"text": metrics.of_registry(self)},
+            "metrics": self._metrics,
             "ping": lambda request: {"node": "registry", "time": time.time()},
             "ready": lambda request: {},
         }
@@ -113,6 +112,9 @@ class Registry:
             log.info("Forgot node %s (%s) at %s: silent for %g s", node.id, node.name, node.address, self._ttl_s)
 
     # --- operations ---------------------------------------------------------------------------------------------
+
+    def _metrics(self, request: Request) -> Request:
+        return {"text": prometheus.text([("ddb_registry_nodes", "Nodes that are registered.", len(self.nodes))])}
 
     def _register(self, request: Request) -> Request:
         cluster = None if request.get("cluster") is None else _word(request, "cluster")

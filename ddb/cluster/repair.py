@@ -17,7 +17,7 @@ from ddb.storage.data_directory import DataDirectory
 
 log = logging.getLogger(__name__)
 
-PATIENCE_S: Final = 10.0
+TIMEOUT_S: Final = 10.0
 
 
 def set_data_aside(data_dir: Path, why: str, system: OperatingSystem, id: str | None = None) -> None:
@@ -47,10 +47,12 @@ def member_after_repair(
     take part with nothing, as the member that it was. Raises StartupError if the damaged data may be the only copy.
     """
     data = DataDirectory(data_dir, disk=system.disk, new_id=system.new_id)
-    id, cluster, seen = data.identity.id, data.identity.cluster, data.identity.seen
+    id = data.identity.id
+    cluster = data.identity.cluster
+    seen = data.identity.seen
     known = [address for _, address in seen.values()]
     data.close()
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline_s:
         listed = ask(data_dir, registry, "nodes").get("nodes", []) if registry is not None else []
         for address in sorted({*known, *(node["address"] for node in listed)}):

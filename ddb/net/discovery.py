@@ -46,7 +46,8 @@ class Discovery:
         on_replaced: Callable[[str], None],
         encrypt: Encrypt | None = None,
     ) -> None:
-        self.was_asked = self.registered = False
+        self.was_asked = False
+        self.registered = False
         self.warning: str | None = None
         self.removed: tuple[str, ...] = ()
         self._loop = loop
@@ -62,6 +63,9 @@ class Discovery:
         self._reasons: set[str] = set()  # of failed connections, that were logged since the node was last registered
         self._was_refused = False  # on the present connection
         self._closed = False
+
+    def start(self) -> None:
+        """Connect, and register."""
         self._connect()
 
     def ask(self, request: dict[str, Any], answer: Callable[[dict[str, Any]], None]) -> None:
@@ -90,13 +94,15 @@ class Discovery:
     def _connect(self) -> None:
         if not self._closed:
             self._channel = channel = self._loop.connect(self._address, encrypt=self._encrypt)
-            channel.on_open, channel.on_payload = self.register, self._on_payload
+            channel.on_open = self.register
+            channel.on_payload = self._on_payload
             channel.on_close = lambda: self._on_close(channel)
 
     def _on_close(self, channel: Connection) -> None:
         self._channel = None
         self.registered = False
-        was_refused, self._was_refused = self._was_refused, False
+        was_refused = self._was_refused
+        self._was_refused = False
         self._waiting.clear()
         if self._closed:
             return
@@ -150,7 +156,8 @@ class Discovery:
         except (KeyError, TypeError, ValueError, DdbError):
             self._refused(NOT_A_REGISTRY)
             return
-        self.was_asked = self.registered = True
+        self.was_asked = True
+        self.registered = True
         self._was_refused = False
         self._reasons.clear()
         self._on_replaced = None

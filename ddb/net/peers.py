@@ -12,22 +12,47 @@ reason and closes. After that, each frame is a message of codec.py.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from ddb import codec, wire
 from ddb.errors import BadRequest, DdbError, IdentityInUse
 from ddb.messages import Append, Contact, Message
-from ddb.net.connection import Connection
+from ddb.net.connection import Connection, Encrypt
 from ddb.net.loop import Loop, Timer
-
-if TYPE_CHECKING:
-    from ddb.node import Node
 
 log = logging.getLogger(__name__)
 
 RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the last one is repeated
 SETTLED_S: Final = 1.0  # a connection that has been open for so long was not refused
 OUTPUT_BYTES_MAX: Final = 128 << 20
+
+
+class PeerEvents(Protocol):
+    """What the connections ask of their owner, and tell it."""
+
+    def encryption(self, peer: str, failure: str) -> Encrypt | None:
+        """How to connect to `peer`, or None for a plain connection. `failure` is why the last one ended."""
+
+    def introduction(self, to: str) -> dict[str, Any]:
+        """The first frame for the node `to`."""
+
+    def received(self, message: Message) -> None:
+        """A peer has sent `message`. BadRequest closes its connection."""
+
+    def connected(self, peer: str) -> None:
+        """A connection to `peer` is open."""
+
+    def disconnected(self, peer: str) -> None:
+        """A connection with `peer` has closed, in either direction. Its process may be dead."""
+
+    def greeted(self, peer: str) -> None:
+        """`peer` has introduced itself. It may not be a member."""
+
+    def vanished(self, peer: str) -> None:
+        """The connection from `peer` has broken, and nobody closed it. Its machine may be gone for some time."""
+
+    def refused(self, peer: str, address: str, reply: dict[str, Any]) -> None:
+        """`peer`, or another node at its `address`, refuses our connection."""
 
 
 class _Inbound(NamedTuple):
@@ -39,12 +64,13 @@ class _Inbound(NamedTuple):
 class Peers:
     """All connections of one node with others. Outgoing ones come from `bind_host`."""
 
-    def __init__(self, loop: Loop, node: Node, own_id: str, bind_host: str | None) -> None:
+    def __init__(self, loop: Loop, events: PeerEvents, own_id: str, bind_host: str | None) -> None:
         self.loop = loop
-        self.node = node
+        self.events = events
         self.bind_host = bind_host
         self.contacts: dict[str, Contact] = {}
         self.silent = False
+        self.isolated = False  # for a lesson: all messages are lost, and the connections stay open
         self._own_id = own_id
         self._last_error = ""
         self._outbound: dict[str, _Outbound] = {}
@@ -99,7 +125,7 @@ class Peers:
     def send(self, message: Message) -> None:
         """Send `message` to its `dst`, or drop it if there is no connection."""
         outbound = self._outbound.get(message.dst)
-        if outbound is None or not outbound.open or outbound.channel.output_bytes > OUTPUT_BYTES_MAX:
+        if outbound is None or not outbound.open or outbound.channel.output_bytes > OUTPUT_BYTES_MAX or self.isolated:
             return
         payload = self._encode(message)
         if len(payload) <= codec.LARGE_BYTES:
@@ -123,13 +149,14 @@ class Peers:
         """Listen to the member that has introduced itself on `channel`."""
         peer = contact.id
         self.heard_of(contact)
-        old, self._inbound[peer] = self._inbound.get(peer), _Inbound(channel, contact, introduction)
+        old = self._inbound.get(peer)
+        self._inbound[peer] = _Inbound(channel, contact, introduction)
         channel.on_payload = lambda payload: self._receive(peer, channel, payload)
         channel.on_close = lambda: self._inbound_closed(peer, channel)
         if old is not None:  # the member has seen it break, and this node has not
             old.channel.close()
             self._lost(peer)
-        self.node.greeted(peer)
+        self.events.greeted(peer)
         if outbound := self._outbound.get(peer):
             outbound.move(contact.address)
             outbound.connect_now()
@@ -142,8 +169,10 @@ class Peers:
             self._inbound_closed(id, found.channel)
 
     def _receive(self, peer: str, channel: Connection, payload: bytes) -> None:
+        if self.isolated:
+            return
         try:
-            self.node.received(codec.decode_message(payload, peer, self._own_id))
+            self.events.received(codec.decode_message(payload, peer, self._own_id))
         except BadRequest as error:
             if error.message != self._last_error:  # the member will connect and send it again
                 self._last_error = error.message
@@ -154,14 +183,14 @@ class Peers:
         if peer in self._inbound and self._inbound[peer].channel is channel:
             del self._inbound[peer]
             if channel.reason != "closed by the other side":
-                self.node.vanished(peer)
+                self.events.vanished(peer)
             self._lost(peer)
 
     def _lost(self, peer: str) -> None:
         """The messages that were on their way from `peer` will never arrive."""
-        self.node.disconnected(peer)
+        self.events.disconnected(peer)
         if (outbound := self._outbound.get(peer)) and outbound.open:
-            self.node.connected(peer)
+            self.events.connected(peer)
 
     # --- the end ------------------------------------------------------------------------------------------------
 
@@ -217,16 +246,18 @@ class _Outbound:
         self.channel = channel = self._peers.loop.connect(
             wire.parse_address(self._address),
             bind_host=self._peers.bind_host,
-            encrypt=self._peers.node.encryption(self._peer, self.failure),
+            encrypt=self._peers.events.encryption(self._peer, self.failure),
         )
-        channel.on_open, channel.on_close, channel.on_payload = self._on_open, self._on_close, self._on_refused
+        channel.on_open = self._on_open
+        channel.on_close = self._on_close
+        channel.on_payload = self._on_refused
 
     def _on_open(self) -> None:
-        node = self._peers.node
-        self.channel.send(wire.frame(wire.encode(node.introduction(self._peer))))
+        events = self._peers.events
+        self.channel.send(wire.frame(wire.encode(events.introduction(self._peer))))
         if not self._peers.silent:
             self.open = True
-            node.connected(self._peer)
+            events.connected(self._peer)
 
     def _on_refused(self, payload: bytes) -> None:
         """The other side only sends something here to refuse us."""
@@ -238,10 +269,12 @@ class _Outbound:
             return
         if reply != self.refusal:
             self.refusal = reply
-            self._peers.node.refused(self._peer, self._address, reply)
+            self._peers.events.refused(self._peer, self._address, reply)
 
     def _on_close(self) -> None:
-        was_open, was_settled, self.open = self.open, self.is_settled, False
+        was_open = self.open
+        was_settled = self.is_settled
+        self.open = False
         if self._closed:
             return
         if was_settled:
@@ -259,7 +292,7 @@ class _Outbound:
         self.failure = self.channel.reason
         self._retry = self._peers.loop.call_later(delay_s, self._connect)
         if was_open:
-            self._peers.node.disconnected(self._peer)
+            self._peers.events.disconnected(self._peer)
 
     def connect_now(self) -> None:
         """The member has just connected to us, so don't wait for the next attempt."""

@@ -126,6 +126,12 @@ class Server:
         loop.every(SWEEP_S, self._sweep)
         loop.every(1.0, self._end_strangers)
 
+    def serve(self, service: Service, access: Access | None = None) -> None:
+        from dataclasses import replace
+
+        self.service = service
+        self.access = replace(access or Access(), socket_path=self.access.socket_path)
+
     # -- accept
 
     def _listen(self, listener: socket.socket) -> None:

@@ -4,41 +4,34 @@ Rights are checked against the state from which a request is answered, or to whi
 
 - A write goes through the log with its user, and is checked when it is applied (state/users.py).
 - A read is checked when it is answered (reads.py). A node that lags may not know yet that a right was taken away, but
-  then its data are from before that, too. A watch is checked again whenever the rights of any user change.
+  then its data is from before that, too. A watch is checked again whenever the rights of any user change.
 - What only administrators may do is checked once this node has everything that was acknowledged before.
 
 A node that has restarted applies its log only when there is a leader. Until then it can't vouch for users that the log
 adds, changes or removes. It tells them that it runs and has no leader, and nothing else: `ready` tells everybody that.
 
-While plain access is not closed, clients without credentials may do everything: a running cluster is being secured.
+Until the node requires TLS, clients without credentials may do everything: a running cluster is being secured.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb import wire
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.removals import Removals
 from ddb.errors import BadRequest, NoLeader, Unauthorized
 from ddb.messages import Command
 from ddb.net.client_connection import PLAIN_REFUSED
 from ddb.net.replies import HttpResponder, Responder, attempt
-from ddb.net.request_order import Begin, Kind, RequestOrder
+from ddb.net.request_order import Begin, RequestOrder
+from ddb.protocol import OPERATIONS, Operation, Who
+from ddb.replica import Replica
 from ddb.security.credentials import hash_token
-from ddb.state.commands import READS, WRITES
-from ddb.state.rights import FOR_ALL
 from ddb.state.users import User
 
-if TYPE_CHECKING:
-    from ddb.node import Node
-
-WITHOUT_CREDENTIALS: Final = frozenset({"auth", "peer", "ready"})
-"""Members show a certificate instead."""
-BY_USER: Final = WRITES | READS | {"history", "watch", "lease_keepalive", "lease_list", "status", "trace"}
-"""The service tells these for which user they are done, and they check the rights."""
-AT_ONCE: Final = frozenset({"auth", "status", "metrics"})
-"""These don't wait for a leader to confirm a token, because a node that does not answer them looks dead."""
 NEW: Final = "This node is new, and waits to join a cluster. Its log says why if that takes long."
 LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check credentials. Start the other nodes."
 LEADERLESS_METRICS: Final = (
@@ -49,44 +42,51 @@ LEADERLESS_METRICS: Final = (
 class Authentication:
     """The checks of one node. `order` is that of the requests on its connections."""
 
-    def __init__(self, node: Node, order: RequestOrder) -> None:
-        self._node = node
+    def __init__(self, identity: NodeIdentity, replica: Replica, removals: Removals, order: RequestOrder) -> None:
+        self._identity = identity
+        self._replica = replica
+        self._removals = removals
         self._order = order
 
-    def begin(self, kind: Kind | None, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
+    def requires_tls(self) -> bool:
+        """Whether this node refuses plain connections, and clients without credentials."""
+        return self._identity.requires_tls(self._replica.raft.config)
+
+    def begin(self, operation: Operation, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
         """Call `begin(request, responder)` in its turn, if the client may do that. Raises a DdbError."""
-        op, connection = request["op"], responder.connection
-        asks_as_machine = op == "status" and connection.user is None and self._admits(connection.machine)
-        if op in WITHOUT_CREDENTIALS or connection.is_local or asks_as_machine:
-            self._begin(kind, begin, request, responder, None)
+        connection = responder.connection
+        asks_as_machine = request["op"] == "status" and connection.user is None and self._admits(connection.machine)
+        if operation.who is Who.ANYONE or connection.is_local or asks_as_machine:
+            self._begin(operation, begin, request, responder, None)
         else:
-            self._identify(op, responder, partial(self._begin, kind, begin, request, responder))
+            self._identify(request["op"], responder, partial(self._begin, operation, begin, request, responder))
 
     def _admits(self, machine: str) -> bool:
         """Whether `machine` has a certificate, and was not removed. It may join, also if it is no member now."""
-        return machine != "" and machine not in self._node.removed
+        return machine != "" and machine not in self._removals.ids
 
     def _begin(
-        self, kind: Kind | None, begin: Begin, request: dict[str, Any], responder: Responder, user: User | None
+        self, operation: Operation, begin: Begin, request: dict[str, Any], responder: Responder, user: User | None
     ) -> None:
-        op = request["op"]
-        if user is not None and op in BY_USER:
+        if user is None:
+            pass  # nobody has to say who asks
+        elif operation.takes_user:
             begin = partial(begin, user=user.id)
-        elif user is not None and op == "metrics":  # they also tell that there is no leader
-            self.check(user.id, [op])
-        elif user is not None and op not in FOR_ALL:
+        elif operation.without_leader:
+            self.check(user.id, [request["op"]])
+        elif operation.who is not Who.USERS:
             begin = partial(self._begin_checked, begin, user.id)
-        if kind is None:
+        if operation.ordering is None:
             begin(request, responder)
         else:
-            self._order.add(kind, begin, request, responder)
+            self._order.add(operation.ordering, begin, request, responder)
 
     def _begin_checked(self, begin: Begin, user: int, request: dict[str, Any], responder: Responder) -> None:
         def checked() -> None:
             self.check(user, [request["op"]])
             begin(request, responder)
 
-        self._node.engine.replica.reads.confirm(responder, partial(attempt, checked, responder))
+        self._replica.reads.confirm(responder, partial(attempt, checked, responder))
 
     # --- who asks -----------------------------------------------------------------------------------------------
 
@@ -103,10 +103,15 @@ class Authentication:
 
         self._find(request["token"], "auth", responder, known)
 
-    def is_stranger(self, responder: Responder) -> bool:
+    def knows(self, token: str) -> bool:
+        """Whether somebody has this `token`."""
+        return self._replica.machine.users.with_token(hash_token(token)) is not None
+
+    def lacks_credentials(self, responder: Responder) -> bool:
         """Whether the client of `responder` lacks the credentials that it would need for `status`."""
-        connection, users = responder.connection, self._node.engine.replica.machine.users
-        if connection.is_local or not self._node.is_closed:
+        connection = responder.connection
+        users = self._replica.machine.users
+        if connection.is_local or not self.requires_tls():
             return False
         if not connection.is_encrypted:
             return True
@@ -117,13 +122,14 @@ class Authentication:
     def _identify(self, op: str, responder: Responder, then: Callable[[User | None], None]) -> None:
         """Call `then` with the user who asks for `op` at `responder`, or with None if it is nobody, and that is
         allowed. Raises Unauthorized."""
-        connection, is_closed = responder.connection, self._node.is_closed
+        connection = responder.connection
+        requires_tls = self.requires_tls()
 
         def known(user: User) -> None:
             connection.belong_to(user.id)
             then(user)
 
-        if is_closed and not connection.is_encrypted:
+        if requires_tls and not connection.is_encrypted:
             raise Unauthorized(PLAIN_REFUSED)
         if type(responder) is HttpResponder:  # a proxy may send the requests of several users on one connection
             if responder.token is not None:
@@ -132,12 +138,12 @@ class Authentication:
             connection.belong_to(None)
         if connection.user is not None:
             try:
-                user = self._node.engine.replica.machine.users.require(connection.user)
+                user = self._replica.machine.users.require(connection.user)
             except Unauthorized:
                 connection.belong_to(None)  # so that it can't hold much, nor for long
                 raise
             then(user)
-        elif is_closed:
+        elif requires_tls:
             raise Unauthorized(
                 'Say first who you are: {"op":"auth","token":…}, or over HTTP `Authorization: Bearer …`.'
             )
@@ -148,11 +154,11 @@ class Authentication:
         """Call `then` with the user who has this `token`, and asks for `op`. Raises Unauthorized and NoLeader."""
 
         def look_up() -> User:
-            users = self._node.engine.replica.machine.users
+            users = self._replica.machine.users
             user = users.with_token(hash_token(token))
             if not users.by_id and self._awaits_administrator:
                 raise NoLeader("This cluster is new, and its first node has yet to add the administrator; try again.")
-            if user is None and not users.by_id:  # the data are those of a cluster that was not secured
+            if user is None and not users.by_id:  # the data is that of a cluster that was not secured
                 raise Unauthorized(
                     "This cluster has no users yet. Make an administrator on the host of a node: "
                     "ddb --server DATA-DIR/ddb.sock user add NAME --admin"
@@ -161,33 +167,36 @@ class Authentication:
                 raise Unauthorized("Nobody has this token (any more); ask an administrator for new credentials.")
             return user
 
-        replica, is_new = self._node.engine.replica, self._node.cluster is None
+        replica = self._replica
+        is_new = self._identity.cluster_id is None
         user = replica.machine.users.with_token(hash_token(token))
         if user is not None and self._changed_in_log.get(user.name, 0) <= replica.machine.applied:
             then(user)
             return
         responder.connection.belong_to(None)
-        if not is_new and (op not in AT_ONCE or replica.raft.leader is not None):
+        if not is_new and (not OPERATIONS[op].without_leader or replica.raft.leader is not None):
             responder.connection.await_reply(responder)  # the user may be so new that this node does not know it yet
             replica.reads.confirm(responder, lambda: attempt(lambda: then(look_up()), responder))
         elif op == "metrics":
             responder.reply(wire.encode({"ok": True, "text": LEADERLESS_METRICS}))
         else:
-            raise NoLeader(NEW if is_new else LEADERLESS.format(self._node.address), unchecked=True)
+            raise NoLeader(NEW if is_new else LEADERLESS.format(self._identity.address), unchecked=True)
 
     @property
     def _awaits_administrator(self) -> bool:
-        """Whether the founder has yet to add the first user (bootstrap.py). Other nodes only see that the log has
+        """Whether the founder has yet to add the first user (cluster/founder.py). Other nodes only see that the log has
         nothing but the entry with which each term begins."""
-        replica, founding = self._node.engine.replica, self._node.data.identity.founding or {}
+        replica = self._replica
+        founding = self._identity.data.identity.founding or {}
         return founding.get("admin") is not None or replica.machine.applied <= replica.raft.term
 
     @cached_property
     def _changed_in_log(self) -> dict[str, int]:
         """The users that the log changes or removes, each with the last revision that does, as far as that was not
         applied when the first user came. The snapshot alone would give them back their rights after a restart."""
-        log, changed = self._node.engine.replica.raft.log, {}
-        for batch in log.batches(self._node.engine.replica.machine.applied):
+        log = self._replica.raft.log
+        changed = {}
+        for batch in log.batches(self._replica.machine.applied):
             data = batch.data or log.bytes_of(batch.first)
             entries = wire.decode_trusted(data).get("entries", ()) if b'["user_' in data else ()
             for revision, command in enumerate(entries, batch.first):
@@ -201,4 +210,4 @@ class Authentication:
 
     def check(self, user: int, command: Command) -> None:
         """Raise Forbidden or Unauthorized if `user` may not do `command`, as far as this node knows."""
-        self._node.engine.replica.machine.users.require(user).rights.check(command)
+        self._replica.machine.users.require(user).rights.check(command)

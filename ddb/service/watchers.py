@@ -17,17 +17,15 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, DdbError, NoLeader, ShuttingDown
 from ddb.messages import Command
 from ddb.net.replies import STREAM_BYTES_MAX, Event, Responder, Stream
+from ddb.replica import Replica
 from ddb.state.commands import prefix_end
 from ddb.state.history import History, Page, event, first_revision, key_range
-
-if TYPE_CHECKING:
-    from ddb.replica import Replica
 
 log = logging.getLogger(__name__)
 

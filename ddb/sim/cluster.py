@@ -20,7 +20,7 @@ from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
 from ddb.errors import DdbError
 from ddb.membership import VOTERS_MIN, failures_survived
 from ddb.messages import Role
-from ddb.net.server import Access, Limits
+from ddb.net.server import Limits
 from ddb.node import Node
 from ddb.raft import LOST
 from ddb.registry import Registry
@@ -120,7 +120,8 @@ class RegistryProgram:
     def __init__(self, system: SimOperatingSystem, ttl_s: float) -> None:
         self.file = GrantFile(Path("/registry"), system.disk)
         self.service = Registry(self.file, ttl_s, system.loop.now)
-        self.listener = system.listen(self.service, "registry", PORT, Limits(), Access())
+        self.listener = system.listen("registry", PORT, Limits())
+        self.listener.serve(self.service)
         system.loop.every(REGISTRY_TICK_S, self.service.tick)
 
     def __repr__(self) -> str:
@@ -241,7 +242,7 @@ class Cluster:
             self.trace(f"{host.name} has started: {node!r}")
             observers.append(Trace(host.name, node, self.trace))
         for observer in observers:
-            observe(node, observer)
+            observe(node.engine.replica, node.engine.log_writer, observer)
         self.lease_invariants.watch(node)
 
         def turn_done(host: Host) -> None:
@@ -265,7 +266,7 @@ class Cluster:
     def leader(self) -> str | None:
         """The host of the leader of the highest term."""
         leading = [node for node in self.running if node.engine.replica.is_leader]
-        return max(leading, key=lambda node: node.engine.replica.raft.term).name if leading else None
+        return max(leading, key=lambda node: node.engine.replica.raft.term).identity.name if leading else None
 
     @property
     def has_cluster(self) -> bool:
@@ -275,7 +276,9 @@ class Cluster:
     @property
     def all_belong(self) -> bool:
         """Whether all nodes run and belong to the cluster."""
-        return all((node := self.node(name)) is not None and node.cluster is not None for name in self.nodes)
+        return all(
+            (node := self.node(name)) is not None and node.identity.cluster_id is not None for name in self.nodes
+        )
 
     @property
     def registry_knows(self) -> bool:
@@ -320,9 +323,9 @@ class Cluster:
             configs = [config for other in self.running for _, config in other.engine.replica.raft._configs]
             ids = {member.id for config in configs for member in config.members if member.name == name}
             return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data are lost
-        if name in self._damaged and self._damaged[name][0] != node.id:
+        if name in self._damaged and self._damaged[name][0] != node.identity.id:
             return False
-        self._damaged[name] = (node.id, self.history.committed)
+        self._damaged[name] = (node.identity.id, self.history.committed)
         return True
 
     @property
@@ -334,7 +337,7 @@ class Cluster:
     def _has_recovered(self, name: str, id: str, committed: int) -> bool:
         """Whether the member `id` has its data again, or is no member any more."""
         node = self.node(name)
-        if node is not None and node.id == id:
+        if node is not None and node.identity.id == id:
             return not node.engine.replica.diverged and node.engine.replica.machine.applied >= committed
         leader = self.node(self.leader) if self.leader is not None else None
         if leader is None or not leader.engine.replica.raft.has_committed_in_term:
@@ -358,13 +361,17 @@ class Cluster:
         if node is None or name not in self._copies:
             return False
         copy, voters = self._copies[name]
-        back = {id for id, _ in self.damaged.values()} | {node.id}
+        back = {id for id, _ in self.damaged.values()} | {node.identity.id}
         for then in (voters, *[self._old_voters.get(host, ()) for host in self.damaged]):
             if len(back.intersection(then)) > len(then) // 2:
                 return False
-        identity = json.loads(copy.content(node.data.path / "identity.json"))
-        others = [other.data.identity.seen.get(node.id) for other in self.running if other is not node]
-        return identity["id"] == node.id and all(seen and lacks(identity["starts"], seen[0]) for seen in others)
+        identity = json.loads(copy.content(node.identity.data.path / "identity.json"))
+        others = [
+            other.identity.data.identity.seen.get(node.identity.id) for other in self.running if other is not node
+        ]
+        return identity["id"] == node.identity.id and all(
+            seen and lacks(identity["starts"], seen[0]) for seen in others
+        )
 
     def restore_disk(self, name: str) -> None:
         """Replace the disk of `name`, which is down, by its older copy."""
@@ -499,17 +506,19 @@ class Cluster:
             return f"the disks of {leader.engine.replica.full_members} are full, as far as {leader!r} knows"
         applied, digest = leader.engine.replica.machine.applied, leader.engine.replica.machine.table.digest
         config = leader.engine.replica.raft.config
-        survives = failures_survived(config, leader.id, leader.standings(), leader.timeouts)
+        survives = failures_survived(
+            config, leader.identity.id, leader.cluster.autopilot.health(), leader.cluster.autopilot.timeouts
+        )
         count = len(self.nodes) + (self._temporary is not None and self._temporary.program is not None)
         if survives != (count - 1) // 2:
             return f"{count} nodes survive {survives} failures, with the voters {config.voters}"
         ids = {member.id for member in config.members}
         for node in self.running:
             machine, raft = node.engine.replica.machine, node.engine.replica.raft
-            if node.id not in ids:
+            if node.identity.id not in ids:
                 return f"{node!r} is not among the members {sorted(ids)}"
             if (machine.applied, machine.table.digest) != (applied, digest) or node.engine.replica.diverged:
                 return f"{node!r} has not the state of {leader!r}"
-            if raft.role is not Role.LEADER and raft.leader != leader.id:
+            if raft.role is not Role.LEADER and raft.leader != leader.identity.id:
                 return f"{node!r} does not follow {leader!r}"
         return None

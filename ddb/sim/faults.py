@@ -352,7 +352,7 @@ def _temporary_node(fault: Fault, cluster: Cluster) -> None:
 def _remove(fault: Fault, cluster: Cluster) -> None:
     """An operator removes a member. If one has lost its data, that one is removed."""
     node = cluster.node(cluster.victim(fault.where))
-    ids = [id for id, _ in cluster.damaged.values()] or ([node.id] if node is not None else [])
+    ids = [id for id, _ in cluster.damaged.values()] or ([node.identity.id] if node is not None else [])
     if ids:
         cluster.ask({"op": "member_remove", "name": ids[0]})
 

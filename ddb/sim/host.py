@@ -14,11 +14,12 @@ import contextlib
 import random
 from collections import deque
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final, Protocol, cast
 
 from ddb.errors import DdbError, Fatal, InvariantError, Superseded
 from ddb.net.connection import Encrypt
-from ddb.net.server import Access, Limits, Server, Service
+from ddb.net.server import Limits, Server
 from ddb.operating_system import OperatingSystem, Worker
 from ddb.sim.clock import Clock
 from ddb.sim.disk import Crash, SimDisk
@@ -479,8 +480,8 @@ class SimOperatingSystem(OperatingSystem):
         host = self._host
         return f"{host.name}.{host.life}.{host.rng.getrandbits(16):04x}"
 
-    def listen(self, service: Service, host: str, port: int, limits: Limits, access: Access) -> Server:
-        return cast(Server, Listener(self._host, service, (self._host.name, PORT)))
+    def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
+        return cast(Server, Listener(self._host, None, (self._host.name, PORT)))
 
     def writer(
         self,

@@ -128,9 +128,9 @@ class Invariants(Observer):
         self._echoed: dict[str, int] = {}  # member -> the highest round that it has answered
         self._reads_asked: dict[tuple[str, int], int] = {}  # (member, ticket) -> the round at that time
         self._reads: dict[int, int] = {}  # ticket -> what was committed when the read was asked
-        if raft.term < history.terms[node.id]:
-            self.fail(TERM_BACK, f"term {history.terms[node.id]} was sent: {raft}")
-        history.on_disk[node.id] = {batch.last: batch.term for batch in raft.log.batches()}
+        if raft.term < history.terms[node.identity.id]:
+            self.fail(TERM_BACK, f"term {history.terms[node.identity.id]} was sent: {raft}")
+        history.on_disk[node.identity.id] = {batch.last: batch.term for batch in raft.log.batches()}
         self.restored(node.engine.replica.machine)
 
     def fail(self, invariant: str, evidence: str) -> None:
@@ -158,7 +158,7 @@ class Invariants(Observer):
 
     def _check_promise(self, m: Any) -> None:
         """Compare what `m` says with what is on disk."""
-        id, kind, history = self.node.id, type(m), self.history
+        id, kind, history = self.node.identity.id, type(m), self.history
         saved = self.node.engine.log.hard_state
         if m.term > saved.term:
             self.fail(TERM_ON_DISK, f"{m!r}, and the disk has {saved}")
@@ -249,7 +249,7 @@ class Invariants(Observer):
                     self.fail(LOG_MATCHING, f"{batch!r} after an entry of term {before}, elsewhere {known}")
 
     def saved(self, ticket: int) -> None:
-        on_disk = self.history.on_disk[self.node.id]
+        on_disk = self.history.on_disk[self.node.identity.id]
         while self._saving and self._saving[0][0] <= ticket:
             for batch in self._saving.pop(0)[1]:
                 while on_disk and next(reversed(on_disk)) >= batch.first:
@@ -306,10 +306,10 @@ class Invariants(Observer):
                 self.fail(
                     SNAPSHOT_LOGGED, f"{store._checkpoint.meta}, and the log on disk ends at {node.engine.log.last}"
                 )
-        if node.cluster != history.cluster and node.cluster is not None:
+        if node.identity.cluster_id != history.cluster and node.identity.cluster_id is not None:
             if history.cluster is not None:
-                self.fail(ONE_CLUSTER, f"{node.cluster} beside {history.cluster}")
-            history.cluster = node.cluster
+                self.fail(ONE_CLUSTER, f"{node.identity.cluster_id} beside {history.cluster}")
+            history.cluster = node.identity.cluster_id
 
     def _check_term(self) -> None:
         raft = self.raft

@@ -486,6 +486,9 @@ class Listener:
         self._service = service
         host.listener = self
 
+    def serve(self, service: Service, access: object = None) -> None:
+        self._service = service
+
     def open(self, network: Network) -> ServedConnection:
         """Accept a connection."""
         return ServedConnection(network, self._host, self._service)

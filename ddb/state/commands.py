@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ddb.errors import BadRequest, TooLarge
 from ddb.net.foreign_fields import refuse_foreign
+from ddb.protocol import OPERATIONS
 from ddb.wire import check_own, encode, encode_string, optional
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ USER_NAME_MAX: Final = 100  # characters
 PREFIXES_MAX: Final = 100  # with a right of one user
 RIGHTS: Final = ("r", "rw", "")
 
-REMOVALS: Final = frozenset({"delete", "delete_range", "lease_revoke", "session_close", "user_allow", "user_remove"})
+REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
 READS: Final = frozenset({"get", "scan", "count"})
 COMPOUND: Final = frozenset({"once", "as", "batch", "txn"})  # they have other commands in them
 ON_RANGES: Final = frozenset({"scan", "count", "delete_range"})

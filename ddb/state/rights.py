@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from ddb.errors import Forbidden
 from ddb.messages import Command
+from ddb.protocol import OPERATIONS, Who
 from ddb.state.commands import prefix_end
 
 READ: Final = "r"
@@ -27,16 +28,15 @@ WRITE: Final = "rw"
 ADMIN: Final = "admin"  # of the empty prefix
 METRICS: Final = "metrics"  # of the empty prefix
 
-FOR_ALL: Final = frozenset({"auth", "authority", "ping", "ready", "status", "members", "peer"})
-"""They touch no key. For users, `status` leaves out what tells of all keys."""
-OF_ONES_OWN: Final = frozenset({"session_close", "lease_revoke", "lease_keepalive", "lease_list"})
-"""They touch only sessions and leases, and the keys on these. A user has no others than its own (state/kv.py), and may
-write all keys that are on them."""
-FOR_ADMINISTRATORS: Final = frozenset(
-    {"log", "trace", "health", "fault", "snapshot", "backup"}
-    | {"transfer", "member_remove", "member_promote", "secure", "upgrade"}
-    | {"user_add", "user_allow", "user_remove", "user_list"}
-)
+_NEEDED: Final[Mapping[Who, tuple[str, ...]]] = {
+    Who.ANYONE: (),
+    Who.USERS: (),  # they touch no key. For users, `status` leaves out what tells of all keys
+    Who.OWNER: (),  # a user has only its own sessions and leases (state/kv.py), and may write all keys on them
+    Who.WRITERS: (WRITE,),
+    Who.MONITORS: (METRICS,),
+    Who.ADMINISTRATORS: (ADMIN,),
+}
+"""The rights that an operation needs if it does not depend on keys."""
 
 
 class Range(NamedTuple):
@@ -74,14 +74,8 @@ def needs(command: Command) -> Iterator[Range | str]:
                 yield from needs(part)
         case ["once", _, _, inner]:
             yield from needs(inner)
-        case ["metrics"]:
-            yield METRICS
-        case ["session_open" | "lease_grant", *_]:
-            yield WRITE
-        case [op, *_] if op in FOR_ADMINISTRATORS:
-            yield ADMIN
-        case [op, *_] if op in FOR_ALL or op in OF_ONES_OWN:
-            pass
+        case [op, *_] if op in OPERATIONS and OPERATIONS[op].who in _NEEDED:
+            yield from _NEEDED[OPERATIONS[op].who]
         case _:
             raise Forbidden(f"There is no rule about who may do {command[0]!r:.50}, so only administrators may.")
 

@@ -2,69 +2,80 @@
 
 from __future__ import annotations
 
-import os
 from collections import deque
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from ddb.histogram import Histogram
 from ddb.net.calls import Calls
+from ddb.net.loop import Loop
+from ddb.replica import Replica
+from ddb.storage.log_writer import LogWriter
+from ddb.store import Store
+from ddb.tracing.prometheus import memory_bytes
 from ddb.waiter import Continuation
-
-if TYPE_CHECKING:
-    from ddb.node import Node
 
 EVERY_S: Final = 10.0
 KEPT: Final = 360
 
 
 class Health:
-    """The samples of `node`, from `begin` on. `calls` measure how far away the other members are."""
+    """The samples of one node, from `begin` on. `calls` measure how far away the other members are."""
 
-    def __init__(self, node: Node, calls: Calls) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        log_writer: LogWriter,
+        store: Store,
+        calls: Calls,
+        loop: Loop,
+        wall_ms: Callable[[], int],
+    ) -> None:
         self.samples: deque[dict[str, Any]] = deque(maxlen=KEPT)
-        self._node = node
+        self._state = replica.state
+        self._commit_times = replica.writes.commit_times
+        self._fsync_times = log_writer.sync_times
+        self._store = store
         self._calls = calls
+        self._loop = loop
+        self._wall_ms = wall_ms
         self._before: dict[str, tuple[int, float]] = {}  # how often it was measured, and the sum in seconds
 
     def begin(self) -> None:
         """Take a sample now, and then regularly."""
         self._sample()
-        self._node.loop.every(EVERY_S, self._sample)
+        self._loop.every(EVERY_S, self._sample)
 
     def _sample(self) -> None:
-        node, replica = self._node, self._node.engine.replica
-        latency_ms: dict[str, float] = {}
-        self.samples.append({
-            "at": node.system.wall_ms(),
-            "commit_ms": self._mean_ms("commit", replica.writes.commit_times),
-            "fsync_ms": self._mean_ms("fsync", node.engine.log_writer.sync_times),
-            "leader_changes": replica.leader_changes,
-            "disk_free_bytes": replica.machine.table.disk.free_bytes(node.data.path),
+        sample = {
+            "at": self._wall_ms(),
+            "commit_ms": self._mean_ms("commit", self._commit_times),
+            "fsync_ms": self._mean_ms("fsync", self._fsync_times),
+            "leader_changes": self._state.leader_changes,
+            "disk_free_bytes": self._store.disk.free_bytes(self._store.path.parent),
             "memory_bytes": memory_bytes(),
-            "latency_ms": latency_ms,
-        })  # fmt: skip
-        began_s = node.now()
-        for member in replica.raft.config.members:
-            if member.id != node.id and replica.reaches(member.id):
+            "latency_ms": self._ping_members(),
+        }
+        self.samples.append(sample)
+
+    def _ping_members(self) -> dict[str, float]:
+        """The round trip to each member, by name. The dict fills as the replies come."""
+        latency_ms: dict[str, float] = {}
+        raft = self._state.raft
+        began_s = self._loop.now()
+        for member in raft.config.members:
+            if member.id != raft.id and self._state.reaches(member.id):
 
                 def note(_: bytes, name: str = member.name) -> None:
-                    latency_ms[name] = round(1000 * (node.now() - began_s), 3)
+                    latency_ms[name] = round(1000 * (self._loop.now() - began_s), 3)
 
-                waiter: Any = Continuation(began_s + EVERY_S / 2, note)
-                self._calls.ask(member.id, {"op": "ping"}, 0, waiter)
+                self._calls.ask(member.id, {"op": "ping"}, 0, Continuation(began_s + EVERY_S / 2, note))
+        return latency_ms
 
     def _mean_ms(self, name: str, times: Histogram) -> float | None:
         """The mean since the last sample, if there was anything."""
-        count, sum_s = sum(times.counts), times.sum_s
+        count = sum(times.counts)
+        sum_s = times.sum_s
         old_count, old_sum_s = self._before.get(name, (0, 0.0))
         self._before[name] = count, sum_s
         return round(1000 * (sum_s - old_sum_s) / (count - old_count), 3) if count > old_count else None
-
-
-def memory_bytes() -> int | None:
-    """The memory that this process takes, if the system tells it."""
-    try:
-        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return None

@@ -1,20 +1,19 @@
 """How to look into a running node: for the live page (recorder.py), and for the simulator.
 
-`observe` puts itself in front of a few methods of the node and calls an `Observer` at each of them. The core knows
+`observe` puts itself in front of a few methods of the replica and calls an `Observer` at each of them. The core knows
 nothing of this, so a node that nobody observes does not pay for it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ddb.messages import Batch
 from ddb.raft import Ready
+from ddb.replica import Replica
 from ddb.state.kv import StateMachine
-
-if TYPE_CHECKING:
-    from ddb.node import Node
+from ddb.storage.log_writer import LogWriter
 
 Undo = Callable[[], None]
 
@@ -53,16 +52,16 @@ class Observer:
         """The node's loop has finished a turn."""
 
 
-def observe(node: Node, observer: Observer) -> Undo:
+def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo:
     """Have `observer` called from now on, until the returned function is called."""
-    replica, raft = node.engine.replica, node.engine.replica.raft
+    raft = replica.raft
     hooks = [
         hook(replica, "send", before=observer.sending),
         hook(raft, "step", before=observer.receiving, after=lambda _, *args: observer.received(*args)),
         hook(raft, "read", before=observer.asking),
         hook(raft, "ready", after=lambda ready, now: observer.ready(ready)),
         hook(
-            node.engine.log_writer,
+            log_writer,
             "save",
             after=lambda ticket, _, batches=(), *rest, **more: observer.saving(ticket, batches),
         ),

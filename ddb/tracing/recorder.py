@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Final
 
 from ddb.election import Vote, decide_vote
 from ddb.messages import (
@@ -30,12 +30,12 @@ from ddb.messages import (
     VoteReply,
     VoteRequest,
 )
+from ddb.net.peers import PeerEvents
 from ddb.raft import Ready
+from ddb.replica import Replica
 from ddb.state.kv import StateMachine
+from ddb.storage.log_writer import LogWriter
 from ddb.tracing.observer import Observer, hook, observe
-
-if TYPE_CHECKING:
-    from ddb.node import Node
 
 EVENTS_KEPT: Final = 500
 STEPS_KEPT: Final = 4096
@@ -59,14 +59,20 @@ ticket of a forwarded write."""
 
 
 class Recorder(Observer):
-    """Records `node` until `close`."""
+    """Records one member until `close`."""
 
-    def __init__(self, node: Node) -> None:
-        self.asked_at = node.now()
-        self._node = node
-        self._now = node.now
-        self._raft = node.engine.replica.raft
-        self._number = node.system.wall_ms() * 1000  # higher than any of an earlier recorder
+    def __init__(
+        self,
+        replica: Replica,
+        log_writer: LogWriter,
+        peer_events: PeerEvents,
+        now: Callable[[], float],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.asked_at = now()
+        self._now = now
+        self._raft = replica.raft
+        self._number = wall_ms() * 1000  # higher than any of an earlier recorder
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT)
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
         self._links = defaultdict[str, Counter[str]](Counter)  # by peer: what was sent to it, and answered
@@ -75,17 +81,16 @@ class Recorder(Observer):
         self._told: dict[tuple[str, str, str], int] = {}  # the latest index in each kind of message with each peer
         self._state: object = None
         self._config: object = self._raft.config
-        replica = node.engine.replica
         self._names = {member.id: member.name for member in self._raft.config.members}  # also of those removed since
-        self._there = {member.id for member in self._raft.config.members if replica.reaches(member.id)}
+        self._there = {member.id for member in self._raft.config.members if replica.state.reaches(member.id)}
         self._undo = [
-            observe(node, self),
-            hook(node, "greeted", before=lambda peer: self._note_peer(peer, True)),
+            observe(replica, log_writer, self),
+            hook(peer_events, "greeted", before=lambda peer: self._note_peer(peer, True)),
             hook(replica, "disconnected", before=lambda peer, _: self._note_peer(peer, False)),
             hook(replica.writes, "on_forward", before=self._forwarded),
             hook(replica.writes, "on_forward_reply", before=self._forwarded),
         ]
-        self._note_role(at=round(1000 * (replica.writes.led_since or self._now()), 3))
+        self._note_role(at=round(1000 * (replica.state.led_since or self._now()), 3))
 
     def close(self) -> None:
         """Observe the node no more."""
@@ -107,7 +112,7 @@ class Recorder(Observer):
 
     def _add(self, event: str, **fields: Any) -> None:
         self._number += 1
-        common = {"event": event, "node": self._node.name, "n": self._number, "at": round(1000 * self._now(), 3)}
+        common = {"event": event, "node": self._raft.name, "n": self._number, "at": round(1000 * self._now(), 3)}
         self._events.append({**common, **fields})
 
     def _step(self, event: str, first: int, last: int, message: str = "", peer: str = "", ticket: int = 0) -> None:
@@ -123,7 +128,7 @@ class Recorder(Observer):
             found += [(*step[:5], *forwarded[step[7]], step[7]) for step in requests]
         shown = []
         for number, at, event, message, peer, first, last, _ in sorted(found):
-            common = {"event": event, "node": self._node.name, "n": number, "at": round(1000 * at, 3)}
+            common = {"event": event, "node": self._raft.name, "n": number, "at": round(1000 * at, 3)}
             link = {"message": message, "peer": self._name(peer)} if peer else {}
             shown.append({**common, **link, "first": first, "last": last})
         return shown
@@ -200,7 +205,8 @@ class Recorder(Observer):
 
     def _advance(self, event: str, message: str, peer: str, index: int) -> None:
         place = event, message, peer
-        before, self._told[place] = self._told.get(place, self._begins_after), index
+        before = self._told.get(place, self._begins_after)
+        self._told[place] = index
         if index > before:
             self._step(event, before + 1, index, message, peer)
 

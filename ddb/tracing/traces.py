@@ -13,18 +13,16 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.messages import Command
 from ddb.net.calls import Calls
 from ddb.net.replies import Event, Responder, Stream
+from ddb.replica_state import ReplicaState
 from ddb.tracing import faults
 from ddb.tracing.recorder import Recorder
-
-if TYPE_CHECKING:
-    from ddb.node import Node
 
 ASK_EVERY_S: Final = 0.25
 ANSWER_S: Final = 1.0  # a member that has not answered for so long is shown as silent
@@ -40,20 +38,30 @@ class Traces:
     error if a user may not do something."""
 
     def __init__(
-        self, node: Node, calls: Calls, status: Callable[[], dict[str, Any]], check: Callable[[int, Command], None]
+        self,
+        state: ReplicaState,
+        calls: Calls,
+        new_recorder: Callable[[], Recorder],
+        status: Callable[[], dict[str, Any]],
+        check: Callable[[int, Command], None],
+        now: Callable[[], float],
+        wall_ms: Callable[[], int],
     ) -> None:
-        self._node = node
+        self._state = state
+        self._new_recorder = new_recorder
+        self._now = now
+        self._wall_ms = wall_ms
         self._calls = calls
         self._status = status
         self._check = check
         self._recorder: Recorder | None = None
         self._readers: set[_Reader] = set()
-        self._members = defaultdict[str, _Member](lambda: _Member(self._collected, node.now))
+        self._members = defaultdict[str, _Member](lambda: _Member(self._collected, now))
         self._followed: dict[int, float] = {}  # the revisions whose steps are told, and until when
         self._latest: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self._wall_ms = 0.0  # the time of day, less that of the steady clock
+        self._wall_ahead_ms = 0.0  # the time of day, less that of the monotonic clock
         self._ask_at = 0.0
-        self._patient_until = 0.0  # the first answers of the others have this long
+        self._first_answers_until = 0.0  # the first answers of the others have this long
         self._second = 0.0
         self._told = 0  # events in this second
 
@@ -61,7 +69,8 @@ class Traces:
         """The operation. Without `after` and `rev` it begins a stream."""
         if user:
             self._check(user, ["trace"])
-        after, rev = request.get("after"), request.get("rev")
+        after = request.get("after")
+        rev = request.get("rev")
         if after is not None:
             revs = request.get("revs", [])
             if type(after) is not int or type(revs) is not list or not all(type(one) is int for one in revs):
@@ -75,14 +84,14 @@ class Traces:
             responder.reply(b'{"ok":true}')
         elif responder.connection.sock is not None:  # else nobody would end the stream
             responder.connection.await_reply(responder)  # from now on, the connection is only for the stream
-            stream = responder.open(b'{"ok":true,"trace":true,"at":%d}' % self._node.system.wall_ms(), None, b"trace")
+            stream = responder.open(b'{"ok":true,"trace":true,"at":%d}' % self._wall_ms(), None, b"trace")
             reader = _Reader(stream, user)
             responder.connection.on_close = lambda: self._readers.discard(reader)
             if not self._readers:
                 self._members.clear()
                 self._latest.clear()
-                self._patient_until = self._node.now() + ANSWER_S
-                self._wall_ms = self._node.system.wall_ms() - 1000 * self._node.now()
+                self._first_answers_until = self._now() + ANSWER_S
+                self._wall_ahead_ms = self._wall_ms() - 1000 * self._now()
             self._readers.add(reader)
             for event in self._latest:
                 stream.send([event])
@@ -115,59 +124,68 @@ class Traces:
     def _report(self, after: int, revs: list[int]) -> dict[str, Any]:
         """The records of this node since the event `after`, and its status."""
         if self._recorder is None:
-            self._recorder = Recorder(self._node)
+            self._recorder = self._new_recorder()
         return {**self._recorder.report(after, revs[-REVS_MAX:]), "status": self._status()}
 
     # --- collect ------------------------------------------------------------------------------------------------
 
     def _follow(self, rev: int) -> None:
-        self._followed.setdefault(rev, self._node.now() + FOLLOW_S)
+        self._followed.setdefault(rev, self._now() + FOLLOW_S)
         if len(self._followed) > REVS_MAX:
             del self._followed[next(iter(self._followed))]
 
     def _ask_all(self, now: float) -> None:
-        node = self._node
+        raft = self._state.raft
         self._followed = {rev: until for rev, until in self._followed.items() if until > now}
         revs = list(self._followed)
-        shown, are_awaited = [], False
-        for one in sorted(node.engine.replica.raft.config.members, key=lambda one: one.name):
+        shown = []
+        are_awaited = False
+        for one in sorted(raft.config.members, key=lambda one: one.name):
             member = self._members[one.id]
-            if one.id == node.id:
+            if one.id == raft.id:
                 member.begin(now)
                 member.take(self._report(member.last, revs))
-            elif member.done and node.engine.replica.reaches(one.id):
+            elif member.done and self._state.reaches(one.id):
                 member.begin(now)
                 request = {"op": "trace", "after": member.last, "revs": revs}
-                self._calls.ask(one.id, request, 0, member)  # type: ignore[arg-type]
+                self._calls.ask(one.id, request, 0, member)
             answers = now - member.answered_at < ANSWER_S
             are_awaited = are_awaited or not (answers or member.done)
-            shown.append({
-                "name": one.name, "id": one.id, "address": one.address, "voter": one.voter, "answers": answers,
-                "status": member.status, "links": member.links,
-            })  # fmt: skip
-        if are_awaited and now < self._patient_until:
+            shown.append(
+                {
+                    "name": one.name,
+                    "id": one.id,
+                    "address": one.address,
+                    "voter": one.voter,
+                    "answers": answers,
+                    "status": member.status,
+                    "links": member.links,
+                }
+            )
+        if are_awaited and now < self._first_answers_until:
             return  # they would be shown as silent
-        at = round(1000 * now + self._wall_ms)
-        self._tell({"event": "state", "node": node.name, "at": at, "faults": faults.are_offered(), "members": shown})
+        at = round(1000 * now + self._wall_ahead_ms)
+        self._tell({"event": "state", "node": raft.name, "at": at, "faults": faults.are_offered(), "members": shown})
 
     def _collected(self, member: _Member, reply: dict[str, Any], ahead_ms: float) -> None:
-        """`member`, whose steady clock is `ahead_ms` of the one here, has told what is new."""
-        now = self._node.now()
+        """`member`, whose monotonic clock is `ahead_ms` of the one here, has told what is new."""
+        now = self._now()
         applied = reply["status"]["log"]["applied"]
         if reply["status"]["role"] == "leader" and applied > member.applied and not self._followed:
             member.applied = applied
             self._follow(applied)
         if now - self._second >= 1.0:
-            self._second, self._told = now, 0
+            self._second = now
+            self._told = 0
         new = [event for event in reply["events"] if event["n"] not in member.seen]
-        room = EVENTS_A_SECOND - self._told
+        allowed = EVENTS_A_SECOND - self._told
         if not member.seen:  # it tells the past, and so will the others
-            room = min(room, EVENTS_A_SECOND // len(self._members))
-        if missed := max(0, len(new) - room):
+            allowed = min(allowed, EVENTS_A_SECOND // len(self._members))
+        if missed := max(0, len(new) - allowed):
             self._tell({"event": "gap", "count": missed})
         for event in new[missed:]:
             self._told += 1
-            self._tell({**event, "at": round(event["at"] - ahead_ms + self._wall_ms, 3)})
+            self._tell({**event, "at": round(event["at"] - ahead_ms + self._wall_ahead_ms, 3)})
         member.seen.update(dict.fromkeys(event["n"] for event in new))
         while len(member.seen) > EVENTS_KEPT:
             del member.seen[next(iter(member.seen))]
@@ -196,7 +214,7 @@ class _Reader:
 
 
 class _Member:
-    """One member's answers. It stands in the place of a client's Responder."""
+    """One member's answers. It is the Waiter of each question."""
 
     has_room = True
 
@@ -232,14 +250,16 @@ class _Member:
     def take(self, reply: dict[str, Any]) -> None:
         """It has told what is new. The quickest answers tell best how its clock differs."""
         self.done = True
-        now = self.answered_at = self._now()
+        now = self._now()
+        self.answered_at = now
         took_s = now - self._asked_at
         self._quickest_s *= 1.02
         if took_s <= self._quickest_s:
             self._quickest_s = took_s
             self._ahead_ms = reply["now"] - 500 * (now + self._asked_at)
         self.last = reply["last"]
-        self.status, self.links = reply["status"], reply.get("links", {})
+        self.status = reply["status"]
+        self.links = reply.get("links", {})
         self._collect(self, reply, self._ahead_ms)
 
     def fail(self, error: DdbError) -> None:

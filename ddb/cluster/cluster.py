@@ -1,0 +1,285 @@
+"""One node's part in its cluster: it routes the events of its peers, and acts on each new configuration.
+
+| file | question |
+|---|---|
+| identity.py | Who is this node? |
+| removals.py | Who was removed? |
+| contacts.py | Whom should it connect to? |
+| autopilot.py | How are the members, and who should vote or lead? |
+| incarnations.py | Does a member still have the data that it acknowledged? |
+| admission.py | May a node that introduces itself be heard? |
+| founder.py | Should this node found a cluster? |
+| departure.py | How does it leave? |
+
+All of them see the consensus through `ReplicaState`, and the rest of the node through `Application`. Neither has keys.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from ddb.cluster import upgrades
+from ddb.cluster.admission import Admission
+from ddb.cluster.autopilot import Autopilot, timeouts_for
+from ddb.cluster.contacts import Contacts
+from ddb.cluster.departure import Departure
+from ddb.cluster.founder import Founder
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.incarnations import Incarnations
+from ddb.cluster.removals import Removals
+from ddb.config import NodeSettings
+from ddb.errors import Timeout
+from ddb.messages import Configuration, Contact, Leaving, Message, Newcomer
+from ddb.net.connection import Encrypt
+from ddb.net.peers import Peers
+from ddb.operating_system import OperatingSystem
+from ddb.replica_state import ReplicaState
+from ddb.security.tls import NO_TLS, machine_of
+
+log = logging.getLogger("ddb.node")
+
+MEMBERSHIP_EVERY_S: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Application:
+    """The functions through which the cluster reaches whatever runs on it."""
+
+    deliver: Callable[[Any], None]
+    """Takes a message of a peer that is not about membership."""
+    connected: Callable[[str], None]
+    """A connection to this peer is open."""
+    disconnected: Callable[[str], None]
+    """A connection with this peer has closed."""
+    configured: Callable[[Configuration | None, Configuration], None]
+    """The second configuration has replaced the first, which is None at the start."""
+    stop_serving: Callable[[], None]
+    """Refuses the requests of clients from now on."""
+    is_idle: Callable[[], bool]
+    """Whether all requests have their replies."""
+    ensure_administrator: Callable[[str, float], bool]
+    """Whether a user has the token with this hash. If not, proposes to add one by this deadline."""
+    propose_config: Callable[[Configuration, float], None]
+    """Proposes this configuration, behind the writes that wait, by this deadline."""
+
+
+class Cluster:
+    """Build it, `start` it, and `tick` it until `close`. Connections to peers come from `bind_host`."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        state: ReplicaState,
+        settings: NodeSettings,
+        system: OperatingSystem,
+        bind_host: str | None,
+        application: Application,
+    ) -> None:
+        loop = system.loop
+        self._identity = identity
+        self._state = state
+        self._application = application
+        self._now = loop.now
+        self._config: Configuration | None = None  # that was last acted on
+        self._membership_at = 0.0
+        self.peers = Peers(loop, self, identity.id, bind_host)
+        self.removals = Removals(identity, state, self.peers, loop)
+        self.contacts = Contacts(identity, state, self.peers, self.removals, loop, settings.registry)
+        self.autopilot = Autopilot(state, timeouts_for(settings), self.peers.send, loop.now, system.wall_ms)
+        self._incarnations = Incarnations(
+            identity,
+            state,
+            self.peers,
+            self.contacts,
+            self.removals,
+            self.autopilot,
+            settings.accept_outdated,
+            application.stop_serving,
+            loop.now,
+        )
+        self.admission = Admission(
+            identity,
+            state.raft,
+            self.peers,
+            self.contacts,
+            self.removals,
+            self._incarnations,
+            self.disconnected,
+            loop.now,
+        )
+        self._founder = Founder(
+            identity,
+            state.raft,
+            self.contacts.discovery,
+            settings,
+            system,
+            application.ensure_administrator,
+            application.propose_config,
+        )
+        self.departure = Departure(
+            state, self.autopilot, loop, self.peers.send, application.stop_serving, application.is_idle
+        )
+
+    def start(self) -> None:
+        """Look for the other members, or found a cluster. The application must be ready for its calls."""
+        self._incarnations.start()
+        self.contacts.start()
+        self._founder.start()
+        self._on_config(self._state.raft.config)
+
+    def leave(self) -> None:
+        """Begin to leave. The loop stops when that is done."""
+        self.contacts.unregister()
+        self.departure.begin()
+
+    def close(self) -> None:
+        """Close all connections. May be called twice."""
+        self.contacts.unregister()
+        self.peers.close()
+
+    # --- time passes --------------------------------------------------------------------------------------------
+
+    def may_take_part(self, now: float) -> bool:
+        """Whether this node may act as its member. A copy or an old backup may not. Raises Fatal and Removed."""
+        return self._incarnations.may_take_part(now)
+
+    def tick(self, now: float) -> None:
+        """Act on a new configuration, and work towards the next one."""
+        config = self._state.raft.config
+        if config is not self._config:
+            self._on_config(config)
+        self.removals.expel()
+        self._founder.tick(now)
+        if now < self._membership_at:
+            return
+        self._membership_at = now + MEMBERSHIP_EVERY_S
+        self.contacts.expire_newcomers(now)
+        if self.departure.has_begun:
+            self.departure.announce()
+        elif self._state.is_leader:
+            self.autopilot.reconfigure(self._present())
+        else:
+            self.contacts.tell_leader_of_newcomers()
+            self.removals.end_if_removed()
+
+    def _present(self) -> dict[str, Contact]:
+        """The nodes that can be reached and may be members, by id."""
+        identity = self._identity
+        present = {
+            id: contact
+            for id, contact in self.contacts.candidates().items()
+            if self._state.reaches(id) and not self.removals.is_removed(id)
+        }
+        present[identity.id] = Contact(identity.id, identity.name, identity.address)
+        return present
+
+    def _on_config(self, config: Configuration) -> None:
+        """The log has a new configuration. Raises BadRequest if this version is too old for it."""
+        upgrades.check(self._identity.name, upgrades.LEVELS, config)
+        before = self._config
+        self._config = config
+        self._incarnations.remember_members()
+        for member in config.members:
+            self.peers.heard_of(Contact(member.id, member.name, member.address))
+        self._application.configured(before, config)
+        for member in before.members if before else ():
+            if config.member(member.id) is None and member.id not in config.removed:
+                # A stopped process does not end its connection, but it has to introduce itself again.
+                why = "The cluster goes on without this node, which was silent for long. It may join again."
+                self.peers.refuse(member.id, Timeout(why))
+        self.contacts.connect()
+        if config.members:
+            log.info("%r: %s", self._state.raft, _listed(config))
+
+    # --- the events of peers (PeerEvents in net/peers.py) -------------------------------------------------------
+
+    def encryption(self, peer: str, failure: str) -> Encrypt | None:
+        certificate = self._identity.certificate
+        if certificate is None:
+            return None
+        if NO_TLS in failure and not self._identity.requires_tls(self._state.raft.config):
+            return None  # the peer has no certificate yet
+        return partial(certificate.dial, machine=machine_of(peer))
+
+    def introduction(self, to: str) -> dict[str, Any]:
+        return {
+            "op": "peer",
+            "to": to,
+            "version": 1,
+            "levels": upgrades.LEVELS,
+            "certified": self._identity.has_certificate,
+            **self.contacts.describe(),
+            **self._incarnations.introduction(to),
+        }
+
+    def received(self, message: Message) -> None:
+        if type(message) is Newcomer:
+            self.contacts.on_newcomer(message)
+        elif type(message) is not Leaving:
+            self._application.deliver(message)
+        elif message.may_go:
+            self.departure.on_released()
+        else:
+            self.autopilot.on_leaving(message.src)
+
+    def connected(self, peer: str) -> None:
+        self.autopilot.connected(peer)
+        self._application.connected(peer)
+
+    def disconnected(self, peer: str) -> None:
+        self.autopilot.disconnected(peer)
+        self._application.disconnected(peer)
+        self.contacts.connect()
+
+    def greeted(self, peer: str) -> None:
+        self.autopilot.on_return(peer)
+        self._incarnations.remember_members()
+        self.contacts.connect()
+
+    def vanished(self, peer: str) -> None:
+        self._incarnations.vanished(peer)
+
+    def refused(self, peer: str, address: str, reply: dict[str, Any]) -> None:
+        log.warning("%r: %s at %s refused our connection: %s", self._state.raft, peer, address, reply.get("message"))
+        self._incarnations.refused(peer, reply)
+        self.removals.end_if_removed()
+
+    # --- warnings -----------------------------------------------------------------------------------------------
+
+    def warnings(self) -> Iterator[str]:
+        """What keeps a node from taking part, and what to do."""
+        state = self._state
+        yield from self.contacts.warnings()
+        yield from self._identity.certificate_warnings
+        for member in state.raft.config.members:
+            if member.id in state.stalled_members:
+                yield (
+                    f"The disk of {member.name} has stalled: it does not finish an fsync, so the node counts as "
+                    "failed. Look at the disk, or start another node to take its place."
+                )
+        yield from self._incarnations.warnings()
+        refusals = self.peers.refusals()
+        if not state.raft.config.members:  # this node has not joined yet
+            yield from dict.fromkeys(str(reply.get("message")) for reply in refusals.values())
+        for id, contact in self.peers.introduced().items():
+            if state.reaches(id) or self._now() - contact.at_s <= self.autopilot.timeouts.dead_after_s:
+                continue
+            if id in refusals:
+                why = refusals[id].get("message")
+                yield f"Node {contact.name} at {contact.address} refuses this node's connections: {why}"
+            else:
+                yield (
+                    f"Node {contact.name} can't join: it can't be reached at {contact.address} "
+                    f"({self.peers.failure(id) or 'no answer yet'}). Start it with another --advertise."
+                )
+
+
+def _listed(config: Configuration) -> str:
+    """The members of `config`, for the log."""
+    voters = ", ".join(sorted(member.name for member in config.members if member.voter))
+    learners = ", ".join(sorted(member.name for member in config.members if not member.voter))
+    return f"voters {voters}; learners {learners}" if learners else f"voters {voters}"

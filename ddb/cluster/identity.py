@@ -1,0 +1,85 @@
+"""Who this node is: its id, name, address and certificate, and the cluster that it belongs to."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ddb import wire
+from ddb.config import NodeSettings
+from ddb.messages import Configuration, Member
+from ddb.net.addresses import ALL_ADDRESSES, addresses_at
+from ddb.security.joining import CERTIFICATE, check_certificate, own_certificate
+from ddb.security.tls import Certificate
+from ddb.storage.data_directory import DataDirectory
+from ddb.storage.disk import Disk
+
+log = logging.getLogger("ddb.node")
+
+
+@dataclass(frozen=True)
+class NodeIdentity:
+    """`data` is the directory whose identity.json keeps what must survive a restart."""
+
+    data: DataDirectory
+    name: str
+    address: str  # at which the others reach this node
+    started_at: float  # by the loop's clock
+    certificate: Certificate | None = None
+    certificate_warnings: Sequence[str] = ()
+
+    @property
+    def id(self) -> str:
+        """The id of the member, which stays the same when its name or address changes."""
+        return self.data.identity.id
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The id of the cluster, once there is one."""
+        return self.data.identity.cluster
+
+    @property
+    def has_certificate(self) -> bool:
+        """Whether this node has a certificate of its cluster's authority."""
+        return self.certificate is not None
+
+    def requires_tls(self, config: Configuration) -> bool:
+        """Whether this node refuses plain connections. While a running cluster is being secured, it takes both."""
+        return self.has_certificate and (config.secured or not config.members)
+
+    def as_voter(self) -> Member:
+        """This node's place in the first configuration of a cluster."""
+        return Member(self.id, self.name, self.address, voter=True)
+
+
+def load_certificate(settings: NodeSettings, data: DataDirectory, disk: Disk) -> tuple[Certificate | None, list[str]]:
+    """This node's certificate, and warnings about it. With a join code, the registry issues one. Raises
+    StartupError."""
+    if not settings.join and not disk.exists(data.path / CERTIFICATE):
+        return None, []
+    addresses = addresses_at(settings.host, settings.port)  # if that fails, the join code remains unused
+    if settings.advertise is not None:
+        advertised, _ = wire.parse_address(settings.advertise)
+    elif settings.host in ALL_ADDRESSES:
+        advertised = socket.gethostname()
+    else:
+        advertised = settings.host
+    hosts = [advertised, settings.host, *settings.allow_hosts]
+    certificate = own_certificate(data.path, settings.registry, settings.join, data.identity.id, hosts, addresses)
+    return certificate, check_certificate(data.path, advertised, settings.allow_hosts)
+
+
+def default_name(id: str, port: int) -> str:
+    """The name of a node without --name."""
+    host = socket.gethostname().partition(".")[0]
+    return f"{host[:40]}-{port}-{id[:4]}"
+
+
+def default_address(host: str, port: int) -> str:
+    """The address of a node without --advertise. One that stands for all addresses is of no use to the others."""
+    if host in ALL_ADDRESSES:
+        host = socket.gethostname()
+        log.warning("listening on all addresses; the others are told %s (--advertise says otherwise)", host)
+    return wire.format_address(host, port)

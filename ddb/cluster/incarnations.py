@@ -1,0 +1,305 @@
+"""Incarnations: a node may speak for a member only if it still has the data that this member acknowledged.
+
+People copy data directories and restore backups. The member that runs on an older copy has forgotten votes that it gave
+and entries that it acknowledged. A majority that counts it could lose data without a word.
+
+Each start of a node is an *incarnation* with an id of its own. The data directory lists the latest of them, as
+`starts`. Every member remembers, on its disk, which incarnation of each other member it saw last. A member that
+introduces itself shows its list. If the last one that was seen is not on it, its data is outdated, and it is refused.
+
+Invariants:
+- A member whose data is outdated neither votes nor serves. It gives up its data only when a leader says that a majority
+  does without it.
+- A node that has data believes that it is outdated only until it has heard a leader or led a majority itself. So copies
+  of a whole cluster can't stop a running one. It believes an unknown node only after it has looked for the members that
+  it knows in vain: all of them may have been replaced since its backup.
+- A copy that was refused beside its running original stays refused when the original restarts.
+- An outdated member may find a majority that has not seen its later incarnation. It is too late to refuse it then, so
+  the member that knows better gives in. If that one has committed entries that the others lack, it sets them aside and
+  warns (raft.py).
+
+A copy that was made while its original ran, and that is the first to start afterwards, has a list like the original's.
+The leader notices such a member if that has less than it acknowledged (raft.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from ddb.cluster.autopilot import Autopilot
+from ddb.cluster.contacts import Contacts
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.removals import REFUSED_TIMEOUT_S, Removals
+from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
+from ddb.net.peers import Peers
+from ddb.replica_state import ReplicaState
+from ddb.storage.data_directory import is_start, lacks
+
+log = logging.getLogger(__name__)
+
+ALONE_S: Final = 1.0  # for so long, the only voter of a cluster waits at its start for others that know better
+GIVE_IN_S: Final = 3.0  # for so long, a node looks for a leader of its own before it follows that of an outdated one
+OUTDATED_S: Final = 1.0  # an outdated node counts as gone when it has not introduced itself for so long
+COPY_REMEMBERED_S: Final = 300.0  # for so long, a copy stays refused that wanted the place of a running member
+COPIES_MAX: Final = 100  # such copies that are remembered
+
+
+class _Copy(NamedTuple):
+    """An incarnation that was refused, because it has a copy of the data of a running `member`."""
+
+    member: str
+    refused_at: float
+
+
+class Incarnations:
+    """One node's checks of the others' data, and what it makes of their checks of its own.
+
+    `accept_outdated` is the flag of that name. `stop_serving` refuses the requests of clients.
+    """
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        state: ReplicaState,
+        peers: Peers,
+        contacts: Contacts,
+        removals: Removals,
+        autopilot: Autopilot,
+        accept_outdated: bool,
+        stop_serving: Callable[[], None],
+        now: Callable[[], float],
+    ) -> None:
+        self._name = identity.name
+        self._data = identity.data
+        self._state = state
+        self._peers = peers
+        self._contacts = contacts
+        self._removals = removals
+        self._autopilot = autopilot
+        self._accept_outdated = accept_outdated
+        self._stop_serving = stop_serving
+        self._now = now
+        self._began_at = now()
+        self._has_data = state.raft.log.last_index > 0
+        self._is_outdated = False
+        self._has_taken_part = False  # in this incarnation
+        self._refusal = ""  # the last sentence that refused this node for good
+        self._give_up_at: float | None = None
+        self._copies: dict[str, _Copy] = {}  # by incarnation
+        self._outdated_members: dict[str, tuple[str, float]] = {}  # by id: the name, and when it was last refused
+
+    def start(self) -> None:
+        """Keep out of the cluster if an earlier incarnation learnt that the data here is outdated."""
+        if self._data.identity.missing is not None:
+            self._outdated(self._data.identity.missing, dispensable=False)
+
+    def introduction(self, to: str) -> dict[str, Any]:
+        """The fields of the introduction to the member `to` that describe this node's data, and the other's."""
+        saved = self._data.identity
+        seen, _ = saved.seen.get(to, (None, None))
+        return {
+            "starts": saved.starts,
+            "missing": saved.missing,
+            "seen": seen,
+            "double": self._is_duplicate(but=to),
+            "led_by": self._led_by(),
+        }
+
+    def _led_by(self) -> list[Any] | None:
+        """The term and the leader of the majority to which this node belongs now, or None."""
+        raft = self._state.raft
+        is_led = raft.has_committed_in_term if self._state.is_leader else raft.hears_leader(self._now())
+        return [raft.term, raft.leader] if is_led else None
+
+    # --- the others -----------------------------------------------------------------------------------------------
+
+    def check(self, introduction: dict[str, Any]) -> None:
+        """Raise Outdated or IdentityInUse if the node that introduces itself must not speak for the member that it
+        names."""
+        id = introduction["id"]
+        starts = introduction.get("starts", ())
+        if type(starts) not in (list, tuple) or not all(map(is_start, starts)):
+            raise BadRequest("A node introduces itself with the list of its `starts`.")
+        self._check_may_listen()
+        if id in self._data.identity.seen:
+            other = self._peers.introduced().get(id)
+            is_duplicate = other is not None and other.address != introduction["address"]
+            self._check_not_outdated(introduction, starts, is_duplicate)
+            self._check_not_copied(introduction, starts, is_duplicate)
+        # Only now, so that a node that has seen both says so each time, and others hear of it.
+        if introduction.get("double") is True:  # this node may have restarted, and not have met the other one yet
+            raise BadRequest("Another member says that two nodes run with this identity.")
+        seen = introduction.get("seen")
+        if is_start(seen) and lacks(self._data.identity.starts, seen):
+            if not self._believes(id):
+                raise BadRequest(
+                    f"This node knows nothing of its start {seen}, and does not believe that its data is outdated."
+                )
+            self._outdated(seen, dispensable=False)
+            self._check_may_listen()
+
+    def _check_may_listen(self) -> None:
+        """Raise ShuttingDown if this node has to keep out of its cluster."""
+        if self._is_outdated:
+            raise ShuttingDown("The data of this node is outdated, so it listens to nobody.")
+        if self._is_duplicate():
+            raise ShuttingDown("Another node runs with the identity of this one, so it listens to nobody.")
+
+    def _check_not_outdated(self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool) -> None:
+        """Raise Outdated if a known member lacks its latest data. `is_duplicate`: it is connected from elsewhere."""
+        id = introduction["id"]
+        name = introduction["name"]
+        latest, known_address = self._data.identity.seen[id]
+        if introduction.get("missing") is None and not lacks(starts, latest):
+            return
+        if introduction.get("led_by") and self._has_data:
+            self._state.raft.suspects_loss = True
+        if not is_duplicate and self._gives_in(introduction, known_address):
+            log.warning("Node %s has come back with older data, and a majority has gone on with it.", name)
+            self._outdated_members.pop(id, None)
+            return
+        dispensable = self._autopilot.has_majority_without(id)
+        if dispensable or not is_duplicate:
+            self._outdated_members[id] = name, self._now()
+            raise Outdated(
+                f"The data of node {name!r} is a copy or a backup that knows nothing of the node's start {latest}.",
+                start=latest if lacks(starts, latest) else introduction["missing"],
+                dispensable=dispensable,
+            )
+
+    def _gives_in(self, introduction: dict[str, Any], known_address: str) -> bool:
+        """Whether to take an outdated member all the same, because it belongs to the only majority that there is."""
+        led_by = introduction.get("led_by")
+        if not led_by or not introduction.get("starts") or introduction.get("missing") is not None:
+            return False
+        if self._led_by() is not None:
+            return bool(led_by == self._led_by())
+        # At another address, this may be a copy of the whole cluster, beside originals that are slow to answer.
+        timeout_s = GIVE_IN_S if introduction["address"] == known_address else REFUSED_TIMEOUT_S
+        return self._state.leaderless_s(self._now()) >= timeout_s
+
+    def _check_not_copied(self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool) -> None:
+        """Raise IdentityInUse if a known member is connected from elsewhere, or was when this data was last shown."""
+        id = introduction["id"]
+        address = introduction["address"]
+        _, known_address = self._data.identity.seen[id]
+        now = self._now()
+        self._copies = {key: copy for key, copy in self._copies.items() if now - copy.refused_at < COPY_REMEMBERED_S}
+        earlier = [copy.refused_at for incarnation, copy in self._copies.items() if incarnation in starts]
+        if not is_duplicate and not earlier:
+            return
+        if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
+            self._copies[starts[-1]] = _Copy(id, now if is_duplicate else min(earlier))  # a restart is no new attempt
+            log.warning("The node at %s is refused: it has a copy of the data of %s.", address, known_address)
+        raise IdentityInUse(
+            f"Node {introduction['name']!r} at {address} has a copy of the data of the node at {known_address}, which "
+            "was connected at the same time."
+        )
+
+    def vanished(self, id: str) -> None:
+        """The connection from the member `id` broke unnoticed. An incarnation that was refused meanwhile may be the
+        member itself, which has moved."""
+        self._copies = {incarnation: copy for incarnation, copy in self._copies.items() if copy.member != id}
+
+    def remember_members(self) -> None:
+        """Save the latest incarnation of each member that has introduced itself, before anything that it says is
+        heard."""
+        members = {member.id for member in self._state.raft.config.members}
+        if not members:
+            return
+        seen = {id: known for id, known in self._data.identity.seen.items() if id in members}
+        for id, introduction in self._peers.introductions().items():
+            if id in members and introduction.get("starts"):
+                seen[id] = introduction["starts"][-1], introduction["address"]
+        self._data.note(seen)
+
+    def warnings(self) -> Iterator[str]:
+        """A sentence for each member that this node refuses now because its data is outdated."""
+        for name, refused_at in self._outdated_members.values():
+            if self._now() - refused_at < OUTDATED_S:
+                yield (
+                    f"{self._name} refuses {name}, whose data is an old copy or a backup. If this goes on, start all "
+                    f"members, and then {name} again."
+                )
+
+    # --- this node ------------------------------------------------------------------------------------------------
+
+    def refused(self, id: str, reply: dict[str, Any]) -> None:
+        """The member `id` has refused this node's introduction with `reply`. Raises Superseded."""
+        code = reply.get("error")
+        missing = reply.get("start")
+        if code == Outdated.code and is_start(missing) and self._believes(id):
+            self._outdated(missing, dispensable=reply.get("dispensable") is True)
+        elif code == IdentityInUse.code and not self._has_taken_part:
+            self._refusal = str(reply.get("message"))
+            self._give_up_at = self._give_up_at or self._now() + REFUSED_TIMEOUT_S
+
+    def _believes(self, id: str) -> bool:
+        """Whether to believe the node `id` that the data here is outdated."""
+        config = self._state.raft.config
+        if not config.members:
+            return True  # the backup is from before this node joined, and has no data that a non-member could condemn
+        now = self._now()
+        if config.member(id) is None and not self._may_be_alone(now) and now - self._began_at < REFUSED_TIMEOUT_S:
+            return self._is_outdated  # a non-member, unless all members but this one have joined after its backup
+        return self._is_outdated or self._accept_outdated or not self._has_taken_part
+
+    def _is_duplicate(self, but: str | None = None) -> bool:
+        """Whether a member (`but` for this one) says now that another node runs with this one's identity."""
+        if self._give_up_at is None:
+            return False
+        refusals = self._peers.refusals()
+        return any(reply.get("error") == IdentityInUse.code for id, reply in refusals.items() if id != but)
+
+    def _outdated(self, missing: str, dispensable: bool) -> None:
+        """The data here knows nothing of the incarnation `missing`. `dispensable`: a leader does without it."""
+        why = f"The data in {self._data.path} is a copy or a backup: it knows nothing of this node's start {missing}."
+        if self._accept_outdated:
+            log.warning("%s The node takes part all the same, as --accept-outdated says.", why)
+            self._data.accept(missing)
+        elif dispensable:
+            raise Superseded(why)
+        elif not self._is_outdated:
+            log.error("%s The node neither votes nor serves until a leader does without its data.", why)
+            self._is_outdated = True
+            self._refusal = why
+            self._give_up_at = self._now() + REFUSED_TIMEOUT_S
+            self._stop_serving()
+            self._peers.fall_silent()
+            self._data.change(missing=missing)
+
+    def may_take_part(self, now: float) -> bool:
+        """Whether this node may act as its member. To be called at each tick. Raises Fatal and Removed when the node
+        was refused for too long."""
+        is_duplicate = self._is_duplicate()
+        if not self._has_taken_part and not self._is_outdated and not is_duplicate:
+            self._has_taken_part = self._led_by() is not None
+        if self._give_up_at is not None and now >= self._give_up_at:
+            self._give_up_at = None
+            self._give_up(is_duplicate)
+        return not self._is_outdated and not is_duplicate and not self._may_be_alone(now)
+
+    def _give_up(self, is_duplicate: bool) -> None:
+        """End the node, unless the others no longer refuse it."""
+        self._removals.end_if_removed()
+        if self._is_outdated:
+            raise Fatal(
+                f"{self._refusal} No leader answers that has a majority without this node, so its data may be "
+                "needed. Start more of the other members, then this node again: it will set the old data aside "
+                "and join anew. If there is no newer data anywhere, because all members were restored from "
+                "backups, start this node once with --accept-outdated; what was written after the backup is lost "
+                "then."
+            )
+        if is_duplicate:
+            raise Fatal(
+                f"{self._refusal} Two nodes can't share one identity. If {self._data.path} is a copy, give this node "
+                "an empty directory, and it joins as a new member. If it is the original, stop the other node first."
+            )
+
+    def _may_be_alone(self, now: float) -> bool:
+        """Whether this node's data says that it is the only voter, and others may still tell that it is outdated."""
+        if not self._has_data or now - self._began_at >= ALONE_S:
+            return False
+        return self._state.raft.config.voters == (self._data.identity.id,) and self._contacts.may_have_peers

@@ -1,0 +1,60 @@
+"""Requests that only the leader can answer: a follower passes them on, unless they say `"forward":false`.
+
+Writes take another way to the leader, in batches (writes.py at the top of ddb/).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from ddb.errors import NoLeader, NotLeader, Overloaded
+from ddb.messages import Member
+from ddb.net.calls import Calls
+from ddb.net.replies import Responder
+from ddb.replica_state import ReplicaState
+
+PASSED_ON: Final = frozenset(
+    {"op", "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to", "lease", "name"}
+)
+"""The leader is told only these fields of a request, and nothing else that came along."""
+
+Request = dict[str, Any]
+
+
+class Forwarding:
+    """The way from one member to the leader."""
+
+    def __init__(self, state: ReplicaState, calls: Calls, now: Callable[[], float]) -> None:
+        self._state = state
+        self._calls = calls
+        self._now = now
+
+    def check(self, request: Request) -> None:
+        """Raise NotLeader or NoLeader if `request` forbids forwarding, and this member does not lead."""
+        if request.get("forward") is False and not self._state.is_leader:
+            leader = self._leader()
+            raise NotLeader(f"The leader is {leader.name!r}; ask it.", leader=leader.address)
+
+    def at_leader(
+        self, handle: Callable[[Request, Responder], None], request: Request, responder: Responder, user: int = 0
+    ) -> None:
+        """Handle the request if this member leads, or else pass it on."""
+        self.check(request)
+        if not self._state.is_leader:
+            self.ask_leader(request, responder, user)
+        elif responder.deadline <= self._now():
+            raise Overloaded("The request waited too long, and nothing was done; try again.")
+        else:
+            handle(request, responder)
+
+    def ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """Have the leader answer. Raises NoLeader."""
+        known = {name: value for name, value in request.items() if name in PASSED_ON}
+        self._calls.ask(self._leader().id, known, self._state.leaders_ms(responder.deadline), responder, user)
+
+    def _leader(self) -> Member:
+        leader = self._state.leader
+        if leader is None:
+            raise NoLeader("This node knows no leader now; try again.")
+        return leader

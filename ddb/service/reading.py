@@ -1,0 +1,128 @@
+"""The handlers of reads: of keys, leases and users."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from ddb import wire
+from ddb.engine.checkpoints import Checkpoints
+from ddb.engine.lease_expiry import LeaseExpiry
+from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
+from ddb.messages import Command
+from ddb.net.replies import Responder
+from ddb.reads import Then
+from ddb.replica import Replica
+from ddb.service.forwarding import Forwarding
+from ddb.state.commands import prepare_read, whole
+from ddb.state.history import prepare_history
+from ddb.waiter import Waiter
+
+COUNTED_AT_ONCE: Final = 200_000  # keys: some 10 ms
+ALL_KEYS: Final[dict[str, Any]] = {"start": "", "end": None}  # their number is known
+
+Request = dict[str, Any]
+
+
+class Reading:
+    """The reads at one member."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        checkpoints: Checkpoints,
+        lease_expiry: LeaseExpiry,
+        forwarding: Forwarding,
+        now: Callable[[], float],
+    ) -> None:
+        self._replica = replica
+        self._state = replica.state
+        self._reads = replica.reads
+        self._checkpoints = checkpoints
+        self._lease_expiry = lease_expiry
+        self._forwarding = forwarding
+        self._now = now
+
+    @property
+    def _must_ask_leader(self) -> bool:
+        """Whether this node falls behind, because its full disk can't take the log."""
+        state = self._state
+        return state.log_waits and state.leader is not None and not state.is_leader
+
+    # --- keys ---------------------------------------------------------------------------------------------------
+
+    def read(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """`get`, `scan`, `count` and `history`."""
+        op = request["op"]
+        is_of_the_past = op == "history" or request.get("rev") is not None
+        asked = prepare_history(request) if is_of_the_past else prepare_read(request)
+        command = asked
+        reader: Waiter = responder
+        if op == "count" and asked[1] != ALL_KEYS and self._replica.machine.table.count() > COUNTED_AT_ONCE:
+            if is_of_the_past:
+                raise TooLarge("There are too many keys here to count them as they were; ask without `rev`.")
+            command = ["count", ALL_KEYS]
+            reader = Then(responder, partial(self._count, asked[1], responder))
+        if user:
+            command = ["as", user, asked, command]
+        mode = request.get("read")
+        if mode is None or mode == "linearizable":
+            if self._must_ask_leader:
+                self._forwarding.ask_leader(request, responder, user)
+            else:
+                self._reads.linearizable(command, reader)
+        elif mode == "stale":
+            self._read_stale(command, reader, request.get("max_lag"))
+        else:
+            raise BadRequest('`read` is "linearizable" or "stale".')
+
+    def _read_stale(self, command: Command, reader: Waiter, max_lag_s: Any) -> None:
+        now = self._now()
+        if max_lag_s is not None:
+            if max_lag_s.__class__ not in (int, float) or max_lag_s < 0:
+                raise BadRequest("`max_lag` is a number of seconds.")
+            if self._reads.lag_s(now) > max_lag_s:
+                raise NoLeader(f"The data here may be older than {max_lag_s} s; ask another node.")
+        self._reads.stale(command, reader, now)
+
+    def _count(self, range: Request, responder: Responder, body: bytes) -> None:
+        """Have a worker thread count the keys of a large range that are there now. `body` is the reply to a count of
+        all keys."""
+
+        def counted(count: int | None, error: Exception | None) -> None:
+            if isinstance(error, CorruptStore):
+                self._replica.distrust(error.message)
+            if isinstance(error, DdbError):
+                responder.fail(NoLeader("The keys could not be counted here; ask another node."))
+            elif error is not None:
+                raise error
+            else:
+                responder.reply(wire.encode({**wire.decode_trusted(body), "count": count}))
+
+        self._checkpoints.count(range["start"], range["end"], counted)
+
+    # --- leases and users ---------------------------------------------------------------------------------------
+
+    def keep_alive(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """`lease_keepalive`. Only the leader keeps the time of leases."""
+        whole(request, "lease")  # raises what is wrong with it, also at a follower
+        self._forwarding.at_leader(partial(self._lease_expiry.answer_keepalive, user=user), request, responder, user)
+
+    def list_leases(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """`lease_list`."""
+        if self._must_ask_leader:
+            self._forwarding.ask_leader(request, responder, user)
+        else:
+            self._lease_expiry.answer_list(request, responder, user)
+
+    def list_users(self, request: Request, responder: Responder) -> None:
+        """`user_list`."""
+
+        def listed() -> bytes:
+            machine = self._replica.machine
+            users = sorted(machine.users.by_id.values(), key=lambda user: user.name)
+            shown = [{"name": user.name, "allow": user.rights.by_prefix} for user in users]
+            return wire.encode({"ok": True, "users": shown, "rev": machine.applied})
+
+        self._reads.confirm(responder, listed)

@@ -1,0 +1,141 @@
+"""The handlers of writes: they check a request, and hand its command to the replica."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from ddb import wire
+from ddb.errors import BY_CODE, DdbError, Forbidden, Internal
+from ddb.messages import Command
+from ddb.net.http_api import ANY_REV
+from ddb.net.loop import Loop
+from ddb.net.replies import Responder, attempt
+from ddb.reads import Reads, Then
+from ddb.service.forwarding import Forwarding
+from ddb.state.commands import prepare
+from ddb.waiter import Waiter
+from ddb.writes import Writes
+
+Request = dict[str, Any]
+
+
+class Writing:
+    """`check_rights` raises an error if a user may not do a command, as far as this node knows."""
+
+    def __init__(
+        self,
+        writes: Writes,
+        reads: Reads,
+        forwarding: Forwarding,
+        check_rights: Callable[[int, Command], None],
+        loop: Loop,
+    ) -> None:
+        self._writes = writes
+        self._reads = reads
+        self._forwarding = forwarding
+        self._check_rights = check_rights
+        self._loop = loop
+
+    def write(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """Every write that is one entry of the log."""
+        entry, command = prepare(request, user)
+        if "forward" in request:
+            self._forwarding.check(request)
+        if ANY_REV in request and type(request[ANY_REV]) is tuple:
+            self._write_at_any_rev(request, responder, user)
+        elif user:
+            self._add_if_allowed(entry, command, responder, responder, user)
+        else:
+            self._writes.add(entry, command, responder)
+
+    def _write_at_any_rev(self, request: Request, responder: Responder, user: int) -> None:
+        """Write if the key has one of several revisions. The log has no "or", so read which one it has, and make that
+        the condition. If the key changes meanwhile, it gets a revision that the client can't have known."""
+        revisions = request.pop(ANY_REV)
+
+        def write(body: bytes) -> None:
+            rev = wire.decode_trusted(body)["rev"]
+            if rev in revisions:
+                request["if"][0]["rev"] = rev
+            attempt(partial(self.write, request, responder, user), responder)
+
+        responder.connection.await_reply(responder)  # later writes must not overtake this one
+        self._reads.linearizable(["get", request["key"]], Then(responder, write))
+
+    def delete_range(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """The one write that may take several entries."""
+        entry, command = prepare(request, user)
+        self._forwarding.check(request)
+        end = command[-1][-1] if user else command[-1]
+        waiter = RangeDelete(self._writes, self._loop, end, responder, user)
+        if user:
+            self._add_if_allowed(entry, command, responder, waiter, user)
+        else:
+            self._writes.add(entry, command, waiter)
+
+    def _add_if_allowed(self, entry: bytes, command: Command, responder: Responder, waiter: Waiter, user: int) -> None:
+        """Have a write of a `user` done, whose result `waiter` gets. It is checked when it is applied, but a user who
+        may not do it must not fill the log."""
+
+        def add_if_allowed() -> None:
+            self._check_rights(user, command[-1])
+            self._writes.add(entry, command, waiter)
+
+        try:
+            add_if_allowed()
+        except Forbidden:  # unless the right is so new that this node does not know it yet
+            responder.connection.await_reply(responder)  # later writes must not overtake this one
+            self._reads.confirm(responder, add_if_allowed)
+
+
+class RangeDelete:
+    """Deletes a range up to `end` for the client at `responder`, in steps that are entries of their own, because a
+    large one would hold up everything else. After half of the client's time it answers how far it has come."""
+
+    has_room = True
+
+    def __init__(self, writes: Writes, loop: Loop, end: str | None, responder: Responder, user: int) -> None:
+        self.deadline = responder.deadline
+        self._writes = writes
+        self._loop = loop
+        self._end = end
+        self._user = user
+        self._responder = responder
+        self._answer_at = (loop.now() + responder.deadline) / 2
+        self._deleted = 0
+        self._latest: Request = {}  # the reply to the latest step
+        self._next = ""
+
+    @property
+    def done(self) -> bool:
+        return self._responder.done
+
+    def reply(self, body: bytes) -> None:
+        """One step is done."""
+        reply = wire.decode_trusted(body)
+        if not reply["ok"]:
+            is_definite = BY_CODE.get(reply["error"], Internal).definite  # this step was surely not done
+            self._responder.reply(wire.encode(self._latest) if self._latest and is_definite else body)
+            return
+        self._deleted += reply["deleted"]
+        following = reply.pop("next")
+        self._latest = {**reply, "deleted": self._deleted, "more": following is not None}
+        if following is None or self._loop.now() > self._answer_at:
+            self._responder.reply(wire.encode(self._latest))
+        else:
+            self._next = following
+            self._loop.post(self._go_on)
+
+    def _go_on(self) -> None:
+        if not self.done:
+            request = {"op": "delete_range", "start": self._next, "end": self._end}
+            self._writes.add(*prepare(request, self._user), self)
+
+    def fail(self, error: DdbError) -> None:
+        """One step failed."""
+        if self._latest and error.definite:
+            self._responder.reply(wire.encode(self._latest))
+        else:
+            self._responder.fail(error)

@@ -1,0 +1,60 @@
+"""The text format of Prometheus, and the metrics that every process of ddb has."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from ddb import __version__
+from ddb.histogram import BOUNDS_S, Histogram
+from ddb.tracing.standard_error import dropped_lines
+
+STARTED_S: Final = time.time()
+
+Metric = tuple[str, str, Any]
+"""The name, what it tells, and its value: a number, a Histogram, numbers by their labels, or None if it is unknown."""
+
+
+def text(metrics: Iterable[Metric]) -> str:
+    """The page with these `metrics`, and those of the process. Unknown ones are left out."""
+    known = [metric for metric in (*metrics, *_of_process()) if metric[2] is not None]
+    return "".join(line + "\n" for metric in known for line in _lines(*metric))
+
+
+def memory_bytes() -> int | None:
+    """The memory that this process takes, if the system tells it."""
+    try:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return None
+
+
+def _of_process() -> Iterator[Metric]:
+    """What Prometheus knows of every process, and the version."""
+    yield "ddb_info", "The version of ddb.", {f'version="{__version__}"': 1}
+    yield "ddb_time_seconds", "The time of day here, in seconds since 1970.", time.time()
+    yield "ddb_stderr_dropped_lines_total", "Lines that were not logged, because nobody read them.", dropped_lines()
+    yield "process_start_time_seconds", "When the process started, in seconds since 1970.", STARTED_S
+    yield "process_cpu_seconds_total", "Time of processors that was used.", time.process_time()
+    yield "process_resident_memory_bytes", "Memory in use.", memory_bytes()
+
+
+def _lines(name: str, help: str, value: Any) -> Iterator[str]:
+    kind = "counter" if name.endswith("_total") else "histogram" if isinstance(value, Histogram) else "gauge"
+    yield f"# HELP {name} {help}"
+    yield f"# TYPE {name} {kind}"
+    if isinstance(value, Histogram):
+        counts = value.counts.copy()  # another thread may be counting
+        for n, bound_s in enumerate(BOUNDS_S):
+            yield f'{name}_bucket{{le="{bound_s:g}"}} {sum(counts[: n + 1])}'
+        yield f'{name}_bucket{{le="+Inf"}} {sum(counts)}'
+        yield f"{name}_sum {value.sum_s}"
+        yield f"{name}_count {sum(counts)}"
+    elif isinstance(value, dict):
+        for labels, number in value.items():
+            yield f"{name}{{{labels}}} {number}"
+    else:
+        yield f"{name} {'+Inf' if value == float('inf') else +value}"
