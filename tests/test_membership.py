@@ -8,16 +8,16 @@ from itertools import combinations_with_replacement
 
 import pytest
 
-from ddb.membership import Standing, Timeouts, failures_survived, next_change
+from ddb.membership import MemberHealth, Timeouts, failures_survived, next_change
 from ddb.messages import Configuration, Contact, Member
 
 TIMEOUTS = Timeouts(dead_after_s=2.0, replace_after_s=30.0, drop_learner_after_s=60.0, second_after_s=10.0)
-ALIVE = Standing(0.1, caught_up=True)
-BEHIND = Standing(0.1, caught_up=False)
-SILENT = Standing(5.0, caught_up=True, connected=False)
-DEAD = Standing(30.0, caught_up=True, connected=False)
+ALIVE = MemberHealth(0.1, caught_up=True)
+BEHIND = MemberHealth(0.1, caught_up=False)
+SILENT = MemberHealth(5.0, caught_up=True, connected=False)
+DEAD = MemberHealth(30.0, caught_up=True, connected=False)
 LEAVING = replace(ALIVE, leaving=True)
-STALLED = Standing(0.1, caught_up=False, stalled=True)
+STALLED = MemberHealth(0.1, caught_up=False, stalled=True)
 LEFT = replace(SILENT, leaving=True)
 
 
@@ -31,16 +31,16 @@ def seen(ids: str) -> dict[str, Contact]:
 
 
 def change(
-    now: Configuration, present: dict[str, Contact] | None = None, **standings: Standing
+    now: Configuration, present: dict[str, Contact] | None = None, **health_by_id: MemberHealth
 ) -> Configuration | None:
-    """The next change that leader "1" of `now` makes; members not named in `standings` are alive and well."""
-    known = {m.id: standings.get(f"_{m.id}", ALIVE) for m in now.members if m.id != "1"}
+    """The next change that leader "1" of `now` makes; members not named in `health_by_id` are alive and well."""
+    known = {m.id: health_by_id.get(f"_{m.id}", ALIVE) for m in now.members if m.id != "1"}
     return next_change(now, "1", present or {}, known, TIMEOUTS)
 
 
-def settled(now: Configuration, **standings: Standing) -> Configuration:
+def settled(now: Configuration, **health_by_id: MemberHealth) -> Configuration:
     """What `now` becomes if nobody comes or goes."""
-    while (after := change(now, **standings)) is not None:
+    while (after := change(now, **health_by_id)) is not None:
         now = after
     return now
 
@@ -92,7 +92,7 @@ def test_a_learner_that_is_gone_is_forgotten_but_not_banned() -> None:
 
 
 def test_a_newcomer_waits_while_a_dead_voter_may_yet_return() -> None:
-    assert change(config("123", "4"), _3=Standing(29.0, caught_up=False)) is None
+    assert change(config("123", "4"), _3=MemberHealth(29.0, caught_up=False)) is None
 
 
 def test_a_spare_takes_the_place_of_a_dead_voter_which_may_return() -> None:
@@ -119,13 +119,13 @@ def test_voters_that_leave_become_learners_if_the_rest_needs_that() -> None:
 
 
 def test_a_spare_votes_before_a_voter_leaves_that_the_rest_needs() -> None:
-    gone = Standing(5.0, caught_up=False, connected=False)
+    gone = MemberHealth(5.0, caught_up=False, connected=False)
     assert change(config("123", "4"), _2=gone, _3=LEAVING) == config("1234")
     assert settled(config("123", "4"), _2=gone, _3=LEAVING) == config("124", "3")
 
 
 def test_a_voter_at_whose_address_another_node_answers_is_replaced_at_once() -> None:
-    gone = Standing(1.0, caught_up=False, connected=False)
+    gone = MemberHealth(1.0, caught_up=False, connected=False)
     wiped = config("123").with_member(Member("4", "n3", "127.0.0.1:803", voter=False))
     assert settled(wiped, _3=gone).voters == ("1", "2", "4")
     assert change(wiped, _3=gone, _4=gone) is None
@@ -140,9 +140,9 @@ def test_a_voter_that_has_left_gives_up_its_vote_before_one_that_can_still_commi
 def test_three_voters_never_become_fewer() -> None:
     assert change(config("123"), _2=LEAVING, _3=LEFT) is None
     assert len(settled(config("12345"), _2=LEAVING, _3=LEAVING, _4=LEAVING, _5=LEAVING).voters) == 3
-    for now, standings in states((ALIVE, DEAD, LEAVING, LEFT, STALLED), others_max=5):
-        after = next_change(now, "1", {}, standings, TIMEOUTS) or now
-        assert len(after.voters) >= 3 or len(now.voters) < 3, (now, standings)
+    for now, health_by_id in states((ALIVE, DEAD, LEAVING, LEFT, STALLED), others_max=5):
+        after = next_change(now, "1", {}, health_by_id, TIMEOUTS) or now
+        assert len(after.voters) >= 3 or len(now.voters) < 3, (now, health_by_id)
 
 
 def test_a_spare_takes_the_vote_of_a_member_whose_disk_has_stalled() -> None:
@@ -167,7 +167,7 @@ def test_nothing_is_changed_when_all_is_well() -> None:
 
 
 @pytest.mark.parametrize("gone", [SILENT, replace(ALIVE, silent_s=0.6), replace(ALIVE, connected=False)])
-def test_a_voter_that_has_just_fallen_silent_counts_as_failed(gone: Standing) -> None:
+def test_a_voter_that_has_just_fallen_silent_counts_as_failed(gone: MemberHealth) -> None:
     assert failures_survived(config("12345"), "1", dict.fromkeys("2345", ALIVE), TIMEOUTS) == 2
     assert failures_survived(config("123"), "1", {"2": ALIVE, "3": gone}, TIMEOUTS) == 0
     assert failures_survived(config("123"), "1", {"2": gone, "3": gone}, TIMEOUTS) == -1
@@ -181,35 +181,35 @@ def test_no_change_needs_a_voter_that_could_not_save_it() -> None:
 
 
 def states(
-    possible: tuple[Standing, ...] = (ALIVE, BEHIND, SILENT, DEAD), others_max: int = 6
-) -> Iterator[tuple[Configuration, dict[str, Standing]]]:
+    possible: tuple[MemberHealth, ...] = (ALIVE, BEHIND, SILENT, DEAD), others_max: int = 6
+) -> Iterator[tuple[Configuration, dict[str, MemberHealth]]]:
     """Every cluster with a live majority, whoever of its members votes, and is there."""
-    kinds = [(voter, standing) for voter in (True, False) for standing in possible]
+    kinds = [(voter, health) for voter in (True, False) for health in possible]
     for count in range(others_max + 1):
         for others in combinations_with_replacement(kinds, count):
             members = [Member("1", "n1", "h:1", True)]
             members += [Member(str(id), f"n{id}", f"h:{id}", voter) for id, (voter, _) in enumerate(others, 2)]
-            standings = {str(id): standing for id, (_, standing) in enumerate(others, 2)}
+            health_by_id = {str(id): health for id, (_, health) in enumerate(others, 2)}
             now = Configuration("c", "bully", tuple(members))
-            if failures_survived(now, "1", standings, TIMEOUTS) >= 0:
-                yield now, standings
+            if failures_survived(now, "1", health_by_id, TIMEOUTS) >= 0:
+                yield now, health_by_id
 
 
 def test_from_every_state_the_cluster_comes_to_survive_as_much_as_the_nodes_that_are_there_allow() -> None:
-    for begin, standings in states():
-        now, survives = begin, failures_survived(begin, "1", standings, TIMEOUTS)
+    for begin, health_by_id in states():
+        now, survives = begin, failures_survived(begin, "1", health_by_id, TIMEOUTS)
         for _ in range(20):
-            after = next_change(now, "1", {}, standings, TIMEOUTS)
+            after = next_change(now, "1", {}, health_by_id, TIMEOUTS)
             if after is None:
                 break
             assert len(set(now.voters) ^ set(after.voters)) <= 1, (now, after)
-            before, survives = survives, failures_survived(after, "1", standings, TIMEOUTS)
+            before, survives = survives, failures_survived(after, "1", health_by_id, TIMEOUTS)
             assert survives >= before, f"{now} survives more than {after}"
             now = after
         else:
-            raise AssertionError(f"{begin} never comes to rest, with {standings}")
-        here = [m for m in now.members if m.id == "1" or standings[m.id] in (ALIVE, BEHIND)]
-        able = [m for m in here if m.voter or standings[m.id] is ALIVE]
-        if not any(m.voter and standings.get(m.id) in (SILENT, BEHIND) for m in now.members):  # they may return
-            assert survives == (len(able) - 1) // 2, (begin, now, standings)
+            raise AssertionError(f"{begin} never comes to rest, with {health_by_id}")
+        here = [m for m in now.members if m.id == "1" or health_by_id[m.id] in (ALIVE, BEHIND)]
+        able = [m for m in here if m.voter or health_by_id[m.id] is ALIVE]
+        if not any(m.voter and health_by_id.get(m.id) in (SILENT, BEHIND) for m in now.members):  # they may return
+            assert survives == (len(able) - 1) // 2, (begin, now, health_by_id)
             assert len(now.voters) % 2 or len(now.voters) == 2 or len(here) > len(able), (begin, now)

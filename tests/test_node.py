@@ -13,7 +13,6 @@ import pytest
 from ddb.config import NodeSettings
 from ddb.errors import CorruptLog, CorruptStore
 from ddb.node import Node
-from ddb.service.status import warnings
 from ddb.storage.log import Log
 from tests.storage.test_log import batch
 
@@ -40,17 +39,17 @@ def test_a_node_without_a_name_is_called_after_its_host_and_port(tmp_path: Path)
         node = Node(NodeSettings(tmp_path / directory, port=0))
         node.close()
         host, port = socket.gethostname().partition(".")[0], node.server.address[1]
-        assert node.name == f"{host[:40]}-{port}-{node.id[:4]}"
-        names.add(node.name)
+        assert node.identity.name == f"{host[:40]}-{port}-{node.identity.id[:4]}"
+        names.add(node.identity.name)
     assert len(names) == 2
 
 
 def test_status_warns_of_a_turn_that_was_longer_than_the_election_timeout(tmp_path: Path) -> None:
     node = Node(NodeSettings(tmp_path, port=0, name="n1"))
     try:
-        assert warnings(node) == []
+        assert node.service.status.warnings() == []
         node.system.loop.longest_turn_s = 3.21
-        (warning,) = warnings(node)
+        (warning,) = node.service.status.warnings()
         assert "n1 was once busy for 3.2 s" in warning and "0.75 s" in warning
     finally:
         node.close()

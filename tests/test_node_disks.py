@@ -10,7 +10,6 @@ from unittest.mock import MagicMock
 import pytest
 
 from ddb.config import CheckpointPolicy
-from ddb.service.status import survives, warnings
 from ddb.sim import cluster
 from ddb.storage.log_record import lines
 from tests.support.simulated import Simulated
@@ -35,13 +34,13 @@ def test_a_member_whose_disk_stalls_is_named_counts_as_failed_and_does_not_lead(
     for _ in range(20):
         assert sim.put(healthy)["ok"]
         sim.run(0.2)
-    assert sim.leader != stalled and survives(sim.node(sim.leader)) == 0
+    assert sim.leader != stalled and sim.node(sim.leader).service.status.survives() == 0
     for node in sim.cluster.running:
-        assert [f"The disk of {stalled} has stalled" in warning for warning in warnings(node)] == [True]
+        assert [f"The disk of {stalled} has stalled" in warning for warning in node.service.status.warnings()] == [True]
     sim.cluster.hosts[stalled].is_stalled = False
     sim.settle()
     sim.run(1.0)
-    assert not any(warnings(node) for node in sim.cluster.running)
+    assert not any(node.service.status.warnings() for node in sim.cluster.running)
 
 
 def test_a_spare_takes_the_vote_of_a_leader_whose_disk_stalls_and_the_cluster_survives_another_failure() -> None:
@@ -52,7 +51,7 @@ def test_a_spare_takes_the_vote_of_a_leader_whose_disk_stalls_and_the_cluster_su
     assert sim.put(others[0])["ok"]
     assert sim.wait(lambda: sim.voters == " ".join(others)) < 5.0
     sim.run(2.0)
-    assert sim.learners == stalled and survives(sim.node(sim.leader)) == 1
+    assert sim.learners == stalled and sim.node(sim.leader).service.status.survives() == 1
     sim.cluster.hosts[next(name for name in others if name != sim.leader)].pause()
     assert sim.put(sim.leader)["ok"]
 
@@ -60,11 +59,11 @@ def test_a_spare_takes_the_vote_of_a_leader_whose_disk_stalls_and_the_cluster_su
 def test_a_leader_whose_disk_stalls_counts_itself_as_failed_if_it_can_not_hand_over() -> None:
     sim = settled()
     leader = sim.node(sim.leader)
-    leader._hand_over = lambda: False
+    leader.cluster.autopilot.transfer_leadership = lambda: False
     sim.cluster.hosts[sim.leader].is_stalled = True
     assert sim.put(sim.leader)["ok"]
     sim.run(4.0)
-    assert survives(leader) == 0
+    assert leader.service.status.survives() == 0
 
 
 def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
@@ -136,9 +135,9 @@ class Accident:
         sim.cluster.hosts[self.witness].start()
         sim.settle()
         sim.run(2.0)
-        assert sim.voters == "n1 n2 n3" and survives(sim.node(sim.leader)) == 1
-        assert all(len(node.peers.introduced()) == 2 for node in sim.cluster.running)
-        return [warning for node in sim.cluster.running for warning in warnings(node)]
+        assert sim.voters == "n1 n2 n3" and sim.node(sim.leader).service.status.survives() == 1
+        assert all(len(node.cluster.peers.introduced()) == 2 for node in sim.cluster.running)
+        return [warning for node in sim.cluster.running for warning in node.service.status.warnings()]
 
 
 @pytest.mark.parametrize("leads", ["forgetful", "away"])
@@ -189,10 +188,10 @@ def test_entries_that_were_never_committed_are_dropped_without_a_warning() -> No
     sim.cut_off(leader)
     sim.cluster.ask({"op": "put", "key": "never", "value": 1}, at=leader, timeout_s=0.5)
     sim.run(0.3)
-    id, raft = sim.node(leader).id, sim.raft(leader)
+    id, raft = sim.node(leader).identity.id, sim.raft(leader)
     assert raft.durable > raft.commit
     sim.cluster.kill(leader, power=True, restart_s=3.0)
     sim.cluster.network.unblock([link for other in sim.cluster.nodes for link in ((leader, other), (other, leader))])
     sim.run(4.0)
     sim.settle()
-    assert sim.node(leader).id == id and not warnings(sim.node(leader))
+    assert sim.node(leader).identity.id == id and not sim.node(leader).service.status.warnings()

@@ -10,16 +10,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from ddb import node, raft
-from ddb.cluster.admission import Admission
+from ddb import raft
+from ddb.cluster.incarnations import Incarnations
 from ddb.config import NodeSettings, Timing
+from ddb.engine import engine
 from ddb.errors import Forbidden, NoLeader, Overloaded, ShuttingDown
 from ddb.membership import failures_survived
 from ddb.messages import DiskFull, HardState, Leaving, Member
 from ddb.node import Node
 from ddb.operating_system import OperatingSystem
 from ddb.replication import Sending
-from ddb.service.status import warnings
 from ddb.sim import cluster
 from tests.support.proving import few
 from tests.support.simulated import Simulated
@@ -40,7 +40,7 @@ def test_a_lost_reply_of_the_registry_delays_the_first_cluster_and_no_more() -> 
 
     operations["bootstrap"] = lose_the_grant
     sim.wait(lambda: lost)
-    assert sim.node("n1").cluster is None, "the reply did not arrive"
+    assert sim.node("n1").identity.cluster_id is None, "the reply did not arrive"
     sim.wait(lambda: sim.voters == "n1")
 
 
@@ -75,7 +75,7 @@ def test_a_repeated_change_is_confirmed_only_once_it_is_committed() -> None:
 def test_a_node_that_the_others_refuse_answers_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = Simulated(1)
     sim.wait(lambda: sim.cluster.leader)
-    monkeypatch.setattr(sim.node("n1").admission, "tick", lambda now: False)
+    monkeypatch.setattr(sim.node("n1").cluster, "may_take_part", lambda now: False)
     sim.raft("n1").resign()
     for request in ({"op": "put", "key": "k", "value": 1}, {"op": "get", "key": "k"}):
         replies = list[Any]()
@@ -100,7 +100,7 @@ def test_a_second_node_whose_disk_hangs_does_not_get_a_vote() -> None:
 
 def test_a_leader_whose_disk_hangs_hands_over_before_it_can_take_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "UNSAVED_BATCHES_MAX", 20)
-    monkeypatch.setattr(node, "UNSAVED_BATCHES_MAX", 20)
+    monkeypatch.setattr(engine, "UNSAVED_BATCHES_MAX", 20)
     sim = Simulated(3)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.run(1.0)
@@ -118,7 +118,8 @@ def test_healthy_members_are_alive_also_between_rare_heartbeats() -> None:
     for _ in range(20):
         sim.run(0.5)
         leader = sim.node(sim.leader)
-        assert failures_survived(sim.config, leader.id, leader.standings(), leader.timeouts) == 1
+        autopilot = leader.cluster.autopilot
+        assert failures_survived(sim.config, leader.identity.id, autopilot.health(), autopilot.timeouts) == 1
 
 
 def test_a_leader_that_leaves_hands_over_to_a_member_that_is_there() -> None:
@@ -129,7 +130,9 @@ def test_a_leader_that_leaves_hands_over_to_a_member_that_is_there() -> None:
     frozen, successor = sorted({"n1", "n2", "n3"} - {leader}, reverse=True)
     sim.cluster.hosts[frozen].pause()
     # The answer to a departure before the leader's last start comes late.
-    sim.node(leader).received(Leaving(sim.node(successor).id, sim.node(leader).id, may_go=True))
+    sim.node(leader).cluster.received(
+        Leaving(sim.node(successor).identity.id, sim.node(leader).identity.id, may_go=True)
+    )
     sim.cluster.terminate(leader, restart_s=60.0)
     assert sim.wait(lambda: sim.cluster.leader == successor) < 0.5
 
@@ -144,7 +147,7 @@ def test_a_leader_that_leaves_hands_over_to_a_member_that_has_applied_the_log() 
     sim.wait(lambda: sim.cluster.node(busy))
     sim.node(busy).engine.replica.digests.answer = lambda question: None  # it has not come that far
     sim.run(2.0)
-    progress = sim.node(leader).engine.replica.raft.progress[sim.node(successor).id]
+    progress = sim.node(leader).engine.replica.raft.progress[sim.node(successor).identity.id]
     answer, sim.node(successor).engine.replica.digests.answer = (
         sim.node(successor).engine.replica.digests.answer,
         lambda question: None,
@@ -173,16 +176,19 @@ def test_a_removed_node_is_refused_and_its_machine_too_unless_another_node_uses_
     sim = Simulated(3)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     node, raft = sim.node(sim.followers[0]), sim.raft(sim.leader)
-    former = Member(f"{node.id}+1", "former", "nowhere:1", voter=False)
-    for id in (former.id, node.id):
+    former = Member(f"{node.identity.id}+1", "former", "nowhere:1", voter=False)
+    for id in (former.id, node.identity.id):
         sim.run(1.0)
         raft.change(raft.config.with_member(former), 0)
         sim.run(1.0)
         sim.cluster.ask({"op": "member_remove", "name": id})
         sim.wait(lambda id=id: sim.config.member(id) is None)  # type: ignore[misc]
         sim.run(1.0)
-        refused = [sim.node(sim.leader).is_removed(other) for other in (former.id, node.id, f"{node.id}+2")]
-        assert refused == [True, id == node.id, id == node.id]
+        refused = [
+            sim.node(sim.leader).cluster.removals.is_removed(other)
+            for other in (former.id, node.identity.id, f"{node.identity.id}+2")
+        ]
+        assert refused == [True, id == node.identity.id, id == node.identity.id]
 
 
 def test_members_of_one_name_are_told_apart_by_id_and_address() -> None:
@@ -214,23 +220,23 @@ def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch:
     sim.wait(lambda: sim.voters == "n1")
     monkeypatch.setattr(cluster, "NodeSettings", partial(NodeSettings, advertise="operator:1"))
     sim.cluster.join()
-    sim.wait(lambda: warnings(sim.node("n1")))
-    assert warnings(sim.node("n1")) == [
+    sim.wait(lambda: sim.node("n1").service.status.warnings())
+    assert sim.node("n1").service.status.warnings() == [
         "Node n2 can't join: it can't be reached at operator:1 (Connection refused). Start it with another --advertise."
     ]
 
 
 def test_a_node_that_refuses_the_leader_is_named_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(admission: Admission, request: dict[str, Any]) -> None:
+    def refuse(incarnations: Incarnations, request: dict[str, Any]) -> None:
         if request["name"] == "n1":
             raise ShuttingDown("The data of this node is outdated.")
 
     sim = Simulated(1)
     sim.wait(lambda: sim.voters == "n1")
-    monkeypatch.setattr(Admission, "examine", refuse)
+    monkeypatch.setattr(Incarnations, "check", refuse)
     sim.cluster.join()
-    sim.wait(lambda: warnings(sim.node("n1")))
-    (warning,) = warnings(sim.node("n1"))
+    sim.wait(lambda: sim.node("n1").service.status.warnings())
+    (warning,) = sim.node("n1").service.status.warnings()
     assert warning.startswith("Node n2 at ")
     assert warning.endswith(" refuses this node's connections: The data of this node is outdated.")
 
@@ -281,14 +287,14 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     leader = sim.leader
     moved = next(sim.node(name) for name in sim.cluster.nodes if name != leader)
-    sim.cluster.network.block([(moved.name, "registry")])
+    sim.cluster.network.block([(moved.identity.name, "registry")])
     nodes = sim.registry.service.nodes
-    nodes[moved.id] = replace(nodes[moved.id], address="elsewhere:1", at_s=0.0)
-    discovery = sim.node(leader).discovery
+    nodes[moved.identity.id] = replace(nodes[moved.identity.id], address="elsewhere:1", at_s=0.0)
+    discovery = sim.node(leader).cluster.contacts.discovery
     assert discovery is not None
     discovery.register()
     sim.run(1.0)
-    assert sim.node(leader).engine.replica.reaches(moved.id)
+    assert sim.node(leader).engine.replica.reaches(moved.identity.id)
     assert moved.replica.raft.hears_leader(moved.now())
 
 
@@ -357,19 +363,19 @@ def test_a_member_that_is_far_behind_or_has_a_full_disk_does_not_count_as_able_t
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.run(1.0)
     leader = sim.node(sim.leader)
-    follower, other = (id for id in leader.replica.raft.config.voters if id != leader.id)
+    follower, other = (id for id in leader.engine.replica.raft.config.voters if id != leader.identity.id)
 
     def survives() -> Any:
         replies: list[Any] = []
-        sim.cluster.ask({"op": "status"}, at=leader.name, done=replies.append)
+        sim.cluster.ask({"op": "status"}, at=leader.identity.name, done=replies.append)
         sim.wait(lambda: replies)
         return replies[0]["survives"]
 
     assert survives() == 1
-    leader.replica.step(DiskFull(follower, leader.id, 0), leader.now())
+    leader.engine.replica.step(DiskFull(follower, leader.identity.id, 0), leader.loop.now())
     assert survives() == 0
     sim.wait(lambda: survives() == 1)
-    leader.replica.raft.progress[other].sending = Sending.SNAPSHOT
+    leader.engine.replica.raft.progress[other].sending = Sending.SNAPSHOT
     assert survives() == 0
 
 
@@ -395,11 +401,11 @@ def test_a_node_that_is_no_member_yet_contacts_all_nodes_that_the_registry_knows
     sim.settle()
     leader, followers = sim.leader, sim.followers
     sim.cluster.join()
-    sim.wait(lambda: sim.cluster.node("n4") and sim.node("n4").cluster)
+    sim.wait(lambda: sim.cluster.node("n4") and sim.node("n4").identity.cluster_id)
     node = sim.node("n4")
     sim.cluster.kill(leader, power=False, restart_s=40.0)
-    assert {sim.node(name).id for name in followers} <= node.peers._outbound.keys()
-    sim.wait(lambda: node.engine.replica.raft.config.member(node.id))
+    assert {sim.node(name).identity.id for name in followers} <= node.cluster.peers._outbound.keys()
+    sim.wait(lambda: node.engine.replica.raft.config.member(node.identity.id))
     assert sim.cluster.node(leader) is None
 
 
@@ -411,8 +417,8 @@ def test_a_member_that_hears_nobody_contacts_nodes_that_are_new_to_it() -> None:
     sim.cut_off(away)
     sim.cluster.network.block([("n4", away)])  # otherwise the new node would contact it
     sim.cluster.join()
-    sim.wait(lambda: sim.cluster.node("n4") and sim.node("n4").id in sim.node(away).peers._outbound)
-    assert sim.raft(away).config.member(sim.node("n4").id) is None
+    sim.wait(lambda: sim.cluster.node("n4") and sim.node("n4").identity.id in sim.node(away).cluster.peers._outbound)
+    assert sim.raft(away).config.member(sim.node("n4").identity.id) is None
 
 
 def test_a_leader_that_knows_of_its_removal_ends_though_nobody_can_tell_it() -> None:
@@ -420,25 +426,27 @@ def test_a_leader_that_knows_of_its_removal_ends_though_nobody_can_tell_it() -> 
     sim.settle()
     name, node, raft = sim.leader, sim.node(sim.leader), sim.raft(sim.leader)
     sim.wait(lambda: raft.config_index <= raft.commit)
-    node.engine.replica.writes.change(raft.config.without(node.id), Mock(done=False, deadline=float("inf")), node.now())
+    node.engine.replica.writes.change(
+        raft.config.without(node.identity.id), Mock(done=False, deadline=float("inf")), node.loop.now()
+    )
     sim.wait(lambda: raft.config_index <= raft.commit)
     sim.cut_off(name)
     sim.wait(lambda: sim.cluster.node(name) is not node, 5.0)
 
 
 def test_a_newcomer_cannot_tell_the_members_that_they_were_removed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(admission: Admission, request: dict[str, Any]) -> None:
-        if admission._node.name == "n4":
+    def refuse(incarnations: Incarnations, request: dict[str, Any]) -> None:
+        if incarnations._name == "n4":
             raise Forbidden("You were removed.")
 
     sim = Simulated(3)
     sim.settle()
-    monkeypatch.setattr(Admission, "examine", refuse)
+    monkeypatch.setattr(Incarnations, "check", refuse)
     nodes = sim.cluster.running
     sim.cluster.join()
-    sim.wait(lambda: all(node.peers.refusals() for node in nodes))
+    sim.wait(lambda: all(node.cluster.peers.refusals() for node in nodes))
     sim.run(2.0)
-    assert [node for node in sim.cluster.running if node.name != "n4"] == nodes
+    assert [node for node in sim.cluster.running if node.identity.name != "n4"] == nodes
 
 
 class OtherTime(OperatingSystem):

@@ -150,9 +150,8 @@ class Autopilot:
             progress = raft.progress[member.id]
             return progress.has_applied, progress.match, member.name
 
-        return max(
-            (member for member in raft.config.members if member.voter and member.id in able), key=rank, default=None
-        )
+        voters = [member for member in raft.config.members if member.voter and member.id in able]
+        return max(voters, key=rank, default=None)
 
     def transfer_leadership(self) -> bool:
         """Have a member lead whose disk takes writes. Returns whether there is one."""

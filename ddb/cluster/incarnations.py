@@ -302,4 +302,4 @@ class Incarnations:
         """Whether this node's data says that it is the only voter, and others may still tell that it is outdated."""
         if not self._has_data or now - self._began_at >= ALONE_S:
             return False
-        return self._state.raft.config.voters == (self._data.identity.id,) and self._contacts.may_have_peers
+        return self._state.raft.config.voters == (self._state.raft.id,) and self._contacts.may_have_peers

@@ -8,12 +8,16 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from ddb.cluster.admission import GIVE_IN_S, PATIENCE_S, Admission
+from ddb.cluster.autopilot import Autopilot
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.incarnations import GIVE_IN_S, Incarnations
+from ddb.cluster.removals import REFUSED_TIMEOUT_S
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
-from ddb.membership import Standing, Timeouts
+from ddb.membership import MemberHealth, Timeouts
 from ddb.messages import Configuration, Contact, Member
 from ddb.sim.disk import Crash, SimDisk
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
@@ -31,8 +35,6 @@ class Node:
         self.id = id
         self.disk = disk or SimDisk(random.Random(1))
         self.data = DataDirectory(HOME, disk=self.disk, new_id=lambda: f"{random.getrandbits(40):x}")
-        self.settings = SimpleNamespace(accept_outdated=accept_outdated)
-        self.timeouts = Timeouts()
         self.time = 0.0
         self.leads = False
         self.hears = set(IDS)
@@ -43,42 +45,59 @@ class Node:
         config = Configuration("c", "raft", tuple(Member(id, id, f"{id}:1", voter=True) for id in IDS))
         self.hears_leader = False
         raft = SimpleNamespace(
-            config=config, has_committed_in_term=True, hears_leader=lambda now: self.hears_leader,
+            id=id, config=config, has_committed_in_term=True, hears_leader=lambda now: self.hears_leader,
             log=SimpleNamespace(last_index=7), term=1, leader="b",
         )  # fmt: skip
-        self.replica: Any = SimpleNamespace(raft=raft, is_leader=False, leaderless_s=lambda now: now)
+        self.state: Any = SimpleNamespace(raft=raft, is_leader=False, leaderless_s=lambda now: now)
         self.peers: Any = SimpleNamespace(
             introduced=lambda: self.connected,
             introductions=lambda: self.introductions,
             refusals=lambda: self.refusals,
+            fall_silent=Mock(),
         )
-        self.may_have_company = True
-        self.admission = Admission(self)
+        self.contacts = SimpleNamespace(may_have_peers=True)
+        autopilot = Autopilot(self.state, Timeouts(), Mock(), self.now, Mock())
+        autopilot.health = self.health
+        identity = NodeIdentity(self.data, id, f"{id}:1", 0.0)
+        self.incarnations = Incarnations(
+            identity,
+            self.state,
+            self.peers,
+            self.contacts,
+            Mock(),
+            autopilot,
+            accept_outdated,
+            self.stop_serving,
+            self.now,
+        )
+        self.incarnations.start()
 
     def now(self) -> float:
         return self.time
 
-    def standings(self) -> dict[str, Standing]:
-        return {id: Standing(0.0 if id in self.hears else 99.0, True) for id in IDS if id != self.id}
+    def health(self) -> dict[str, MemberHealth]:
+        return {id: MemberHealth(0.0 if id in self.hears else 99.0, True) for id in IDS if id != self.id}
 
-    def end_if_removed(self) -> None:
-        pass
-
-    def step_aside(self) -> None:
+    def stop_serving(self) -> None:
         self.aside = True
 
     def meets(self, other: Node, address: str | None = None) -> dict[str, Any] | None:
         """`other` introduces itself. Returns the refusal, if there is one."""
-        self.replica.is_leader = self.leads
+        self.state.is_leader = self.leads
         address = address or f"{other.id}:1"
-        introduction = {"id": other.id, "name": other.id, "address": address, **other.admission.introduction(self.id)}
+        introduction = {
+            "id": other.id,
+            "name": other.id,
+            "address": address,
+            **other.incarnations.introduction(self.id),
+        }
         try:
-            self.admission.examine(introduction)
+            self.incarnations.check(introduction)
         except (BadRequest, Outdated, IdentityInUse, ShuttingDown) as error:
             return {"error": error.code, "message": error.message, **error.fields}
         self.connected[other.id] = Contact(other.id, other.id, address)
         self.introductions[other.id] = introduction
-        self.admission.note()
+        self.incarnations.remember_members()
         return None
 
     def loses(self, other: Node) -> None:
@@ -133,18 +152,18 @@ def test_a_member_learns_that_its_data_is_outdated_from_those_that_dial_it_and_r
 def test_the_only_voter_waits_for_others_only_if_there_may_be_some() -> None:
     member = Node("a")
     alone = Configuration("c", "raft", (Member("a", "a", "a:1", voter=True),))
-    assert member.admission.tick(0.0), "three voters need no such care"
-    member.replica.raft.config = alone
-    assert not member.admission.tick(0.0) and member.admission.tick(1.0)
-    member.may_have_company = False
-    assert member.admission.tick(0.0)
+    assert member.incarnations.may_take_part(0.0), "three voters need no such care"
+    member.state.raft.config = alone
+    assert not member.incarnations.may_take_part(0.0) and member.incarnations.may_take_part(1.0)
+    member.contacts.may_have_peers = False
+    assert member.incarnations.may_take_part(0.0)
 
 
 def test_an_outdated_member_keeps_its_data_until_a_leader_does_without_it() -> None:
     judge = Node("b")
     member = restored(judge)
-    member.admission.refused(judge.id, judge.meets(member) or {})
-    assert member.aside and not member.admission.tick(0.0)
+    member.incarnations.refused(judge.id, judge.meets(member) or {})
+    assert member.aside and not member.incarnations.may_take_part(0.0)
     assert (member.meets(judge) or {})["error"] == "shutting_down", "it listens to nobody"
     leader = Node("c")  # which has never seen the start that is missing
     leader.meets(Node("a"))
@@ -153,21 +172,21 @@ def test_an_outdated_member_keeps_its_data_until_a_leader_does_without_it() -> N
     assert (leader.meets(member) or {})["dispensable"] is False, "a majority needs it"
     leader.hears = {"b"}
     with pytest.raises(Superseded, match="a copy or a backup"):
-        member.admission.refused(leader.id, leader.meets(member) or {})
+        member.incarnations.refused(leader.id, leader.meets(member) or {})
 
 
 def test_an_outdated_member_that_nobody_can_do_without_ends_and_says_what_to_do() -> None:
     judge = Node("b")
     member = restored(judge)
-    member.admission.refused(judge.id, judge.meets(member) or {})
+    member.incarnations.refused(judge.id, judge.meets(member) or {})
     with pytest.raises(Fatal, match=r"/data.*Start more of the other members.*--accept-outdated"):
-        member.admission.tick(PATIENCE_S)
+        member.incarnations.may_take_part(REFUSED_TIMEOUT_S)
 
 
 def test_a_person_may_say_that_there_is_no_newer_data() -> None:
     judge = Node("b")
     member = restored(judge, accept_outdated=True)
-    member.admission.refused(judge.id, judge.meets(member) or {})
+    member.incarnations.refused(judge.id, judge.meets(member) or {})
     assert not member.aside and judge.meets(member) is None
     judge.loses(member)
     assert judge.meets(member.starts_again()) is None, "once is enough"
@@ -181,11 +200,13 @@ def test_a_copy_beside_its_running_original_is_refused_and_ends() -> None:
     assert refusal is not None and refusal["error"] == "identity_in_use"
     assert "a:1" in refusal["message"] and "elsewhere:1" in refusal["message"]
     copy.refusals = {judge.id: refusal}
-    copy.admission.refused(judge.id, refusal)
+    copy.incarnations.refused(judge.id, refusal)
     assert Node("c").meets(copy, "elsewhere:1"), "a member that has not met the original yet refuses the copy, too"
-    assert not copy.admission.tick(PATIENCE_S - 1), "the original's machine may have vanished, so it waits"
+    assert not copy.incarnations.may_take_part(REFUSED_TIMEOUT_S - 1), (
+        "the original's machine may have vanished, so it waits"
+    )
     with pytest.raises(Fatal, match="If /data is a copy, give this node an empty directory"):
-        copy.admission.tick(PATIENCE_S)
+        copy.incarnations.may_take_part(REFUSED_TIMEOUT_S)
 
 
 def test_a_member_that_restarts_and_meets_the_copy_before_the_original_refuses_it() -> None:
@@ -196,7 +217,7 @@ def test_a_member_that_restarts_and_meets_the_copy_before_the_original_refuses_i
     for _ in range(4):
         for judge in judges:
             copy.refusals[judge.id] = judge.meets(copy, "elsewhere:1") or {}
-            copy.admission.refused(judge.id, copy.refusals[judge.id])
+            copy.incarnations.refused(judge.id, copy.refusals[judge.id])
         judges[0] = judges[0].starts_again()
         assert judges[0].meets(copy, "elsewhere:1"), "another member says so"
         assert judges[0].meets(original) is None
@@ -209,7 +230,7 @@ def test_a_running_majority_never_gives_way_to_copies_of_it() -> None:
             if other is not node:
                 assert node.meets(other) is None
         node.hears_leader = True
-        assert node.admission.tick(0.0)
+        assert node.incarnations.may_take_part(0.0)
     copies = [Node(node.id, node.disk.copy()) for node in originals]
     for copy in copies:
         for other in copies:
@@ -223,31 +244,31 @@ def test_a_running_majority_never_gives_way_to_copies_of_it() -> None:
         refusal = copy.meets(node) or {}
         assert refusal["error"] == "identity_in_use"
         for lie in ({}, {"error": "outdated", "start": "99-x", "dispensable": True}):
-            node.admission.refused(copy.id, refusal | lie)
-        assert not node.aside and node.data.identity.missing is None and node.admission.tick(1.0)
+            node.incarnations.refused(copy.id, refusal | lie)
+        assert not node.aside and node.data.identity.missing is None and node.incarnations.may_take_part(1.0)
 
 
-@pytest.mark.parametrize("address, patience_s", [("a:1", GIVE_IN_S), ("elsewhere:1", PATIENCE_S)])
-def test_an_outdated_member_with_a_majority_is_taken_when_no_other_leader_was_found(address, patience_s) -> None:
+@pytest.mark.parametrize("address, timeout_s", [("a:1", GIVE_IN_S), ("elsewhere:1", REFUSED_TIMEOUT_S)])
+def test_an_outdated_member_with_a_majority_is_taken_when_no_other_leader_was_found(address, timeout_s) -> None:
     judge = Node("b")
     judge.name = "b"
     member = restored(judge)
     member.hears_leader = True
-    judge.time = patience_s - 0.1
+    judge.time = timeout_s - 0.1
     assert (judge.meets(member, address) or {})["error"] == "outdated"
-    assert judge.admission.refused_as_outdated()[0].startswith("b refuses a, whose data is an old copy")
-    judge.time = patience_s
+    assert next(judge.incarnations.warnings()).startswith("b refuses a, whose data is an old copy")
+    judge.time = timeout_s
     assert judge.meets(member, address) is None
-    assert judge.admission.refused_as_outdated() == []
+    assert list(judge.incarnations.warnings()) == []
 
 
 def test_an_outdated_member_with_a_majority_is_refused_by_a_node_that_follows_another_leader() -> None:
     judge = Node("b")
     member = restored(judge)
     member.hears_leader = judge.hears_leader = True
-    member.replica.raft.term, judge.time = 9, 1e6
+    member.state.raft.term, judge.time = 9, 1e6
     assert (judge.meets(member) or {})["error"] == "outdated"
-    judge.replica.raft.term = 9
+    judge.state.raft.term = 9
     assert judge.meets(member) is None
 
 
@@ -255,26 +276,26 @@ def test_a_stranger_can_not_condemn_the_data_of_a_node_that_has_just_started() -
     node = Node("a")
     stranger = {"id": "nobody", "name": "x", "address": "x:1", "starts": [], "missing": None, "seen": "99-x"}
     with pytest.raises(BadRequest, match="does not believe"):
-        node.admission.examine(stranger)
-    node.admission.refused("nobody", {"error": "outdated", "start": "99-x", "dispensable": True})
+        node.incarnations.check(stranger)
+    node.incarnations.refused("nobody", {"error": "outdated", "start": "99-x", "dispensable": True})
     assert not node.aside and node.data.identity.missing is None
     node.hears_leader = True
-    node.time = PATIENCE_S
-    node.admission.tick(node.time)
+    node.time = REFUSED_TIMEOUT_S
+    node.incarnations.may_take_part(node.time)
     with pytest.raises(BadRequest, match="does not believe"):
-        node.admission.examine(stranger)
+        node.incarnations.check(stranger)
 
 
 def test_a_backup_whose_other_members_were_all_replaced_is_noticed_in_time() -> None:
     judge = Node("b")
     member = restored(judge)
     others = tuple(Member(id, id, f"{id}:1", voter=True) for id in ("a", "x", "y"))
-    member.replica.raft.config = Configuration("c", "raft", others)
+    member.state.raft.config = Configuration("c", "raft", others)
     refusal = judge.meets(member) or {}
-    member.admission.refused(judge.id, refusal)
+    member.incarnations.refused(judge.id, refusal)
     assert not member.aside
-    member.time = PATIENCE_S
-    member.admission.refused(judge.id, refusal)
+    member.time = REFUSED_TIMEOUT_S
+    member.incarnations.refused(judge.id, refusal)
     assert member.aside
 
 
@@ -282,22 +303,22 @@ def test_an_only_voter_believes_members_that_joined_after_its_backup() -> None:
     for learns in ("from its own introduction", "from theirs"):
         judge = Node("b")
         member = restored(judge)
-        member.replica.raft.config = Configuration("c", "raft", (Member("a", "a", "a:1", voter=True),))
+        member.state.raft.config = Configuration("c", "raft", (Member("a", "a", "a:1", voter=True),))
         if learns == "from theirs":
             assert (member.meets(judge) or {})["error"] == "shutting_down"
         else:
-            member.admission.refused(judge.id, judge.meets(member) or {})
+            member.incarnations.refused(judge.id, judge.meets(member) or {})
         assert member.aside
 
 
 def test_a_backup_from_before_a_node_joined_is_given_up_at_once_if_a_leader_does_without_it() -> None:
     judge = Node("b")
     member = restored(judge)
-    member.replica.raft.config = Configuration("")
+    member.state.raft.config = Configuration("")
     refusal = judge.meets(member) or {}
     with pytest.raises(Superseded):
-        member.admission.refused(judge.id, {**refusal, "dispensable": True})
-    member.admission.refused(judge.id, refusal)
+        member.incarnations.refused(judge.id, {**refusal, "dispensable": True})
+    member.incarnations.refused(judge.id, refusal)
     assert member.aside
 
 
@@ -330,7 +351,7 @@ def test_a_member_that_moved_is_accepted_once_its_old_machine_counts_as_vanished
     moved = member.starts_again()
     assert (judge.meets(moved, "elsewhere:1") or {})["error"] == "identity_in_use"
     judge.loses(member)
-    judge.admission.vanished(member.id)
+    judge.incarnations.vanished(member.id)
     assert judge.meets(moved, "elsewhere:1") is None
 
 

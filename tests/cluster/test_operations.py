@@ -26,8 +26,8 @@ from ddb.cli import main
 from ddb.client.client import Client, connect
 from ddb.client.results import IncrResult
 from ddb.errors import DdbError
+from ddb.protocol import OPERATIONS
 from ddb.registry import Registry
-from ddb.service.handlers import NodeService
 from ddb.state.commands import REMOVALS, WRITES
 from ddb.verify import hostile_values
 from tests.cluster.test_disk_full import Disk
@@ -503,7 +503,7 @@ def test_a_node_and_the_registry_refuse_a_host_that_is_not_theirs(stages: Stages
 
 def test_the_tables_have_every_operation_of_the_services() -> None:
     status = dict.fromkeys(("id", "address", "cluster", "node"), "")
-    assert {row.op for row in table(Given())} == NodeService(Mock())._ops.keys()
+    assert {row.op for row in table(Given())} == OPERATIONS.keys()
     assert {row.op for row in registry_table(status)} == Registry(Mock(), Mock())._operations.keys()
 
 

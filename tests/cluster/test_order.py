@@ -15,7 +15,7 @@ import pytest
 from ddb import wire
 from ddb.engine import checkpoints
 from ddb.raft import Raft
-from ddb.service import handlers as service
+from ddb.service import reading
 from ddb.sim.host import PORT, Host, SimLoop
 from ddb.state import kv
 from tests.support.proving import few
@@ -133,7 +133,7 @@ def test_a_range_delete_that_is_held_up_says_how_far_it_has_come(sim: Healthy, m
 def test_a_worker_counts_a_part_of_very_many_keys_in_the_order_of_the_connection(
     sim: Healthy, at: str, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "COUNTED_AT_ONCE", 1)
+    monkeypatch.setattr(reading, "COUNTED_AT_ONCE", 1)
     pipe = sim.pipe(getattr(sim, at))
     count = {"op": "count", "prefix": "k", "read": mode}
     pipe.send(put("a", 1), put("k1", 1), count, put("k2", 1), count, {**count, "prefix": ""})
@@ -251,7 +251,7 @@ def test_a_request_that_is_passed_on_to_a_former_leader_gets_no_error_that_its_c
     sim.run(1.0)  # until the followers are connected, too
     pipe = sim.pipe(sim.follower)
     pipe.send({"op": "lease_keepalive", "lease": 1})
-    sim.raft(sim.follower).leader = sim.node(sim.other).id  # it has not heard yet that this one leads no more
+    sim.raft(sim.follower).leader = sim.node(sim.other).identity.id  # it has not heard yet that this one leads no more
     sim.wait(lambda: pipe.replies)
     assert pipe.replies[0]["error"] == "no_leader"
 

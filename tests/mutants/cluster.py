@@ -122,9 +122,9 @@ CLUSTER: list[Mutant] = [
     mutant(
         "quorum size taken from the registry",
         "who is not registered now is left out of the majority",
-        "ddb.node:Node._on_nodes",
-        "self._contacts = contacts",
-        "self._contacts = contacts\n    self.replica.raft._registered = {*contacts, self.id}",
+        "ddb.cluster.contacts:Contacts._on_listed",
+        "self._listed = contacts",
+        "self._listed = contacts\n    self._state.raft._registered = {*contacts, self._identity.id}",
         "ddb.raft:Raft._count_vote",
         "voters = self.config.voters",
         "voters = [v for v in self.config.voters if v in getattr(self, '_registered', self.config.voters)]",

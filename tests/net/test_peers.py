@@ -41,7 +41,7 @@ def test_a_member_that_answers_keeps_its_address_whatever_the_registry_says() ->
         return channel
 
     peers = Peers(Mock(connect=connect, now=lambda: 0.0, call_later=lambda delay_s, dial: dial()), Mock(), "a", None)
-    peers.node = Mock(introduction=lambda to: {})
+    peers.events = Mock(introduction=lambda to: {})
     peers.heard_of(Contact("b", "b", "old:1", 1.0))
     peers.keep({"b"})
     channel.on_open()

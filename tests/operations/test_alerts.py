@@ -11,7 +11,7 @@ import pytest
 
 from ddb.histogram import Histogram
 from ddb.operations import doctor
-from ddb.service import metrics
+from ddb.tracing import prometheus
 from tests.support.processes import REPOSITORY
 from tests.test_docs import blocks
 
@@ -24,7 +24,7 @@ def fsyncs(took_s: float) -> dict[str, float]:
     times = Histogram()
     for _ in range(100):
         times.add(took_s)
-    return doctor.samples(metrics._text([("ddb_log_fsync_seconds", "", times)]))
+    return doctor.samples(prometheus.text([("ddb_log_fsync_seconds", "", times)]))
 
 
 @pytest.mark.parametrize(("took_s", "is_slow"), [(0.066, False), (0.1, False), (0.101, True), (100, True)])

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 
-from ddb.service import status as node_status
 from ddb.sim.network import ServedConnection
 from tests.support.secured import Reply, Talk, add_user
 from tests.support.simulated import Simulated
@@ -24,7 +23,7 @@ def test_a_machine_with_a_certificate_sees_the_status_until_it_is_removed(secure
             return Talk(one, one.leader, "").ask(op="status")
 
     assert status_for("")["error"] == "unauthorized"
-    assert status_for(f"node {ID}")["cluster"] == one.node(one.leader).cluster
+    assert status_for(f"node {ID}")["cluster"] == one.node(one.leader).identity.cluster_id
     assert Talk(one, one.leader, None).ask(op="member_remove", name=ID)["ok"]
     assert status_for(f"node {ID}")["error"] == "unauthorized"
 
@@ -45,15 +44,15 @@ def test_a_node_warns_while_other_machines_need_no_credentials() -> None:
     for is_secured in (False, True):  # else somebody has started it with --insecure
         for address in ("127.0.0.1", "10.0.0.1"):
             with (
-                mock.patch.object(node.server, "address", (address, 1)),
-                mock.patch.object(type(node), "is_secured", is_secured),
+                mock.patch.object(node.service.status, "_host", address),
+                mock.patch.object(type(node.identity), "has_certificate", is_secured),
             ):
-                warned = any("run `ddb secure`" in warning for warning in node_status.warnings(node))
+                warned = any("run `ddb secure`" in warning for warning in node.service.status.warnings())
             assert warned is (is_secured and address == "10.0.0.1")
 
 
 @pytest.mark.parametrize("asked", [{"op": "get", "key": "a"}, {"op": "auth", "token": "bob"}], ids=["get", "auth"])
-def test_the_connection_of_a_removed_user_is_a_strangers(secured_nodes: None, asked: dict[str, str]) -> None:
+def test_the_connection_of_a_removed_user_is_unauthenticated(secured_nodes: None, asked: dict[str, str]) -> None:
     simulated = Simulated(1)
     simulated.settle()
     add_user(simulated, "bob", {"": "rw"})

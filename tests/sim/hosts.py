@@ -10,7 +10,7 @@ from typing import Any
 from ddb import wire
 from ddb.errors import BadRequest
 from ddb.net.replies import Responder
-from ddb.net.server import Access, Limits
+from ddb.net.server import Limits
 from ddb.sim.clock import Clock
 from ddb.sim.host import PORT, Host, SimOperatingSystem
 from ddb.sim.network import Connection, Network
@@ -34,7 +34,8 @@ class Program:
         self.calls: list[Any] = []  # for the tests
         self.on_close: Callable[[], object] = lambda: None
         self.closed = 0
-        self.listener = system.listen(self, "", PORT, Limits(), Access())
+        self.listener = system.listen("", PORT, Limits())
+        self.listener.serve(self)
 
     def request(self, request: dict[str, Any], responder: Responder) -> None:
         self.requests.append(request)

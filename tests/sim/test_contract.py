@@ -19,7 +19,7 @@ from ddb.messages import Batch, HardState
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop
 from ddb.net.replies import Responder
-from ddb.net.server import Access, Limits, Server
+from ddb.net.server import Limits, Server
 from ddb.operating_system import Worker
 from ddb.sim.clock import Clock
 from ddb.sim.disk import SimDisk
@@ -433,7 +433,8 @@ class OnSimulator:
             host.boot = lambda system, name=name: self._boot(name, system)
             host.start()
         self.loop: Loop = self._systems["a"].loop
-        self._listener = self._systems["b"].listen(self.service, "", 0, Limits(), Access())
+        self._listener = self._systems["b"].listen("", 0, Limits())
+        self._listener.serve(self.service)
         self.address = ("b", PORT)
 
     def _boot(self, name: str, system: SimOperatingSystem) -> Any:

@@ -42,7 +42,7 @@ class Healthy(Simulated):
         self.follower, self.other = self.followers
 
     def id(self, name: str) -> str:
-        return self.node(name).id
+        return self.node(name).identity.id
 
     def turn(self, name: str) -> None:
         """Let the invariants see what was changed on `name`."""
@@ -53,7 +53,7 @@ class Healthy(Simulated):
         self.node(src).engine.replica.send(kind(self.id(src), self.id(dst), **fields))
 
     def receives(self, dst: str, kind: type[Any], src: str, **fields: Any) -> None:
-        self.raft(dst).step(kind(self.id(src), self.id(dst), **fields), self.node(dst).now())
+        self.raft(dst).step(kind(self.id(src), self.id(dst), **fields), self.node(dst).loop.now())
 
     def applies(self, name: str, batch: Batch) -> None:
         """The node applies `batch` as if it were committed."""
@@ -136,14 +136,14 @@ def a_member_votes_for_another_and_for_itself(c: Healthy) -> None:
 
 @violates(invariants.VOTE_ON_DISK)
 def a_vote_is_not_on_disk(c: Healthy) -> None:
-    state = c.node(c.follower).log.hard_state
+    state = c.node(c.follower).engine.log.hard_state
     assert state.vote != c.id(c.other)
     c.sends(c.follower, VoteReply, c.other, term=state.term, granted=True)
 
 
 @violates(invariants.TERM_ON_DISK)
 def a_term_is_not_on_disk(c: Healthy) -> None:
-    term = c.node(c.follower).log.hard_state.term + 1
+    term = c.node(c.follower).engine.log.hard_state.term + 1
     c.sends(c.follower, AppendReply, c.first, term=term, ok=False, match=0, round=1)
 
 
@@ -281,7 +281,7 @@ def a_read_sees_the_past(c: Healthy) -> None:
     raft = c.raft(c.first)
     raft.read(4711)
     raft._out.reads.append((4711, raft.commit - 1))
-    c.node(c.first).engine.replica.flush(c.node(c.first).now())
+    c.node(c.first).engine.replica.flush(c.node(c.first).loop.now())
 
 
 @violates(invariants.CONFIRMED)
@@ -344,7 +344,7 @@ def a_snapshot_is_ahead_of_the_log(c: Healthy) -> None:
 
 @violates(invariants.ONE_CLUSTER)
 def two_clusters_are_founded(c: Healthy) -> None:
-    data = c.node(c.follower).data
+    data = c.node(c.follower).identity.data
     data.identity = replace(data.identity, cluster="another")
     c.turn(c.follower)
 

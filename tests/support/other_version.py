@@ -3,12 +3,12 @@ first and the last feature level that it knows."""
 
 from __future__ import annotations
 
-from ddb import bootstrap, node
+from ddb import node
 from ddb.cluster import upgrades
 
 
 def main(arguments: list[str]) -> int:
     """See `ddb.node.main`."""
     *arguments, first, last = arguments
-    upgrades.LEVELS = bootstrap.LEVELS = int(first), int(last)  # type: ignore[misc,attr-defined]
+    upgrades.LEVELS = int(first), int(last)  # type: ignore[misc]
     return node.main(arguments)

@@ -9,7 +9,7 @@ from typing import Any
 from unittest import mock
 
 from ddb import wire
-from ddb.node import Node
+from ddb.cluster.identity import NodeIdentity
 from ddb.security.credentials import hash_token
 from ddb.sim.host import PORT, SimLoop
 from ddb.sim.network import ServedConnection
@@ -22,7 +22,7 @@ Reply = dict[str, Any]
 def secured() -> Iterator[None]:
     """Within it, the nodes of simulated clusters are secured."""
     with (
-        mock.patch.object(Node, "is_secured", True),
+        mock.patch.object(NodeIdentity, "has_certificate", True),
         mock.patch.object(ServedConnection, "is_encrypted", True, create=True),
         mock.patch.object(ServedConnection, "machine", "", create=True),
         mock.patch("ddb.cluster.admission.machine_of", lambda id: ""),

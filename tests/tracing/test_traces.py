@@ -11,8 +11,7 @@ from ddb.errors import DdbError
 from ddb.messages import VoteRequest
 from ddb.net.replies import Event
 from ddb.state.commands import prepare
-from ddb.tracing.faults import isolate
-from ddb.tracing.recorder import Recorder
+from ddb.tracing.faults import Faults
 from ddb.tracing.traces import EVENTS_A_SECOND, RECORD_S
 from tests.support.simulated import Simulated
 
@@ -84,7 +83,9 @@ def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() ->
     assert len(numbers) == len(set(numbers))
     assert "hidden" not in str(reader.events) and "secret" not in str(reader.events)
 
-    traces._members[sim.node(other).id].reply(b'{"ok":false,"error":"shutting_down","message":"It is leaving."}')
+    traces._members[sim.node(other).identity.id].reply(
+        b'{"ok":false,"error":"shutting_down","message":"It is leaving."}'
+    )
 
     sim.cluster.hosts[leader].die(power=False)
     sim.wait(lambda: reader.told(event="received", message="vote_request", decision="grant"))
@@ -140,15 +141,15 @@ def test_a_voter_says_why_it_refuses() -> None:
     sim.settle()
     here, other = sim.followers
     node = sim.node(here)
-    recorder, raft = Recorder(node), node.engine.replica.raft
+    recorder, raft = node.service._traces._new_recorder(), node.engine.replica.raft
     last_term, last_index = raft.log.last_entry
 
     def why(term: int, index: int, now: float) -> Any:
-        m = VoteRequest(sim.node(other).id, node.id, term, last_term, index)
+        m = VoteRequest(sim.node(other).identity.id, node.identity.id, term, last_term, index)
         return recorder._decision(m, now).get("why")
 
-    later = node.now() + 10  # when the leader has been silent for long
-    assert why(raft.term + 1, last_index, node.now()) == "leader"
+    later = node.loop.now() + 10  # when the leader has been silent for long
+    assert why(raft.term + 1, last_index, node.loop.now()) == "leader"
     assert why(raft.term - 1, last_index, later) == "term"
     assert why(raft.term + 1, last_index - 1, later) == "log"
     assert why(raft.term + 1, last_index, later) is None
@@ -161,9 +162,9 @@ def test_a_member_keeps_its_name_when_it_is_removed() -> None:
     sim = Simulated(3)
     sim.settle()
     here, other = sim.followers
-    recorder = Recorder(sim.node(here))
+    recorder = sim.node(here).service._traces._new_recorder()
     recorder._raft = Mock(config=Mock(member=lambda id: None))
-    assert recorder._name(sim.node(other).id) == other
+    assert recorder._name(sim.node(other).identity.id) == other
     recorder.close()
 
 
@@ -171,7 +172,8 @@ def test_an_isolated_leader_is_replaced_and_comes_back_by_itself() -> None:
     sim = Simulated(3)
     sim.settle()
     leader, (one, other) = sim.leader, sim.followers
-    sim.cluster.hosts[leader].happens(isolate, (sim.node(leader), 5.0))
+    faults = Faults(sim.node(leader).cluster.peers, sim.node(leader).loop)
+    sim.cluster.hosts[leader].happens(faults.isolate, (5.0,))
     sim.wait(lambda: sim.cluster.leader in (one, other))
     assert sim.raft(leader).leader is None
     rev = write(sim, one)

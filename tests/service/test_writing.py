@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 from ddb.errors import NoLeader, Timeout
-from ddb.service.handlers import RangeDelete
+from ddb.service.writing import RangeDelete
 
 
 def test_a_range_that_was_deleted_in_part_is_not_said_to_be_as_it_was() -> None:
@@ -21,7 +21,7 @@ def test_a_range_that_was_deleted_in_part_is_not_said_to_be_as_it_was() -> None:
         (False, refused, refused),
     ):
         responder = mock.Mock(deadline=10.0)
-        delete = RangeDelete(mock.Mock(now=lambda: 1.0), None, responder, 0)
+        delete = RangeDelete(mock.Mock(), mock.Mock(now=lambda: 1.0), None, responder, 0)
         if first:
             delete.reply(b'{"ok":true,"deleted":2,"next":"c","rev":7}')
         if isinstance(last, bytes):
