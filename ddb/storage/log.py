@@ -9,13 +9,13 @@
 
 A failed fsync is never retried, because nobody knows then what the disk holds. The process ends instead.
 
-The log is a row of files, the segments `00000001.log` and on, with one record a line (log_record.py). After a crash,
-log_segment.py reads them again. log_writer.py decides which thread calls `sync`.
+The log is a series of files, the segments `00000001.log` and on, with one record a line (log_record.py). log_segment.py
+writes one segment, and recovers it after a crash. log_writer.py decides which thread calls `sync`.
 
 Invariants:
-- Records are only ever appended. A later record says which entries a new leader has overruled.
+- Records are only ever appended. If a new leader overwrites entries, a later record says so.
 - Every read compares the checksum, so a batch comes back as it was written or not at all.
-- On a full disk, what can't be written is kept in memory, to be written at the same place later.
+- On a full disk, records wait in memory, and are written at the same offset later.
 """
 
 from __future__ import annotations
@@ -27,15 +27,16 @@ from pathlib import Path
 
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.messages import Batch, HardState
+from ddb.storage import log_segment
 from ddb.storage.disk import NO_ROOM, Disk, fsync_directory
 from ddb.storage.log_record import Cut, Header, Record, encode, encode_group
-from ddb.storage.log_segment import RESERVE_BYTES, Segment, create, no_room, recover
+from ddb.storage.log_segment import RESERVE_BYTES, Segment, corrupt, disk_full
 
 
 class Log:
-    """The log in `directory`, recovered, or begun there. A context manager.
+    """The log in `directory`, which is recovered or created. A context manager.
 
-    One thread calls `write`, `sync` and `close`. Any other may call `read` and `drop_below` meanwhile, which see what
+    One thread calls `write`, `sync` and `close`. Other threads may call `read` and `drop_below`, which see only what
     is durable. `base` and `last` are (index, term): of the entry before the first batch, and of the last entry.
     `batches` is what was recovered, without `data` and `commands`, until the first write.
     """
@@ -44,20 +45,21 @@ class Log:
         """A segment that has `segment_bytes_max` is full. Raises CorruptLog if what was durable is damaged, and
         StartupError if the directory can't be used."""
         self.hard_state = HardState()
-        self.base = self.last = (0, 0)
+        self.base = (0, 0)
+        self.last = (0, 0)
         self.segments: list[Segment] = []
         self._path = directory
         self._disk = disk or Disk()
         try:
             self._disk.make_directory(directory)
-            self.batches = recover(self._disk, directory, self)
+            self.batches = self._recover()
         except OSError as error:
             raise StartupError(f"the log in {directory} can't be used: {error}") from error
         self._segment_bytes_max = segment_bytes_max
         self._reserve_bytes = min(RESERVE_BYTES, segment_bytes_max // 4)
         self._lock = threading.Lock()  # over segments, their places and base: held for microseconds, or one read
         self._waiting: list[tuple[Record, bytes]] = []  # for the next sync
-        self._end = self.last  # of the log with what waits
+        self._end = self.last  # of the log, including the waiting records
         self._is_segment_due = False
         self._unusable: str | None = None
 
@@ -67,6 +69,36 @@ class Log:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    # -- opening
+
+    def _recover(self) -> list[Batch]:
+        """Read all segments, or create the first one. Returns the log's batches. Raises CorruptLog and OSError."""
+        numbers = log_segment.list_segments(self._disk, self._path)
+        fsync_directory(self._disk, self._path)
+        if not numbers:
+            self.segments.append(log_segment.create(self._disk, self._path, Header(1, self.hard_state, self.base)))
+            return []
+        batches: dict[int, Batch] = {}  # by first index, including those that a later record cuts off
+
+        def take(record: Record, offset: int, line_bytes: int) -> None:
+            self._take(record, offset, line_bytes)
+            if isinstance(record, Batch):
+                batches[record.first] = record
+
+        try:
+            for number in range(numbers[0], numbers[-1] + 1):
+                path = log_segment.segment_path(self._path, number)
+                if number not in numbers:
+                    raise corrupt(path, 0, "the file is missing")
+                segment = Segment(number, path, self._disk.open(path))
+                self.segments.append(segment)
+                log_segment.recover(self._disk, segment, take, is_last=number == numbers[-1])
+        except BaseException:
+            for segment in self.segments:
+                self._disk.close(segment.handle)
+            raise
+        return [batches[first] for segment in self.segments for first in segment.places]
+
     # -- writing: one thread
 
     def write(
@@ -75,7 +107,7 @@ class Log:
         """Add to the group that the next `sync` makes durable, in this order: `hard_state`, `reset`, `batches`.
 
         A batch that begins at or below the last index replaces all entries from there on. `reset` (index, term) says
-        that the log goes on after a snapshot.
+        that the log continues after a snapshot.
         """
         self.batches = []  # whatever opened the log has read them by now
         if hard_state is not None:
@@ -83,7 +115,9 @@ class Log:
         if reset is not None:
             self._cut(reset)
         for batch in batches:
-            first, term, data = batch.first, batch.term, batch.data
+            first = batch.first
+            term = batch.term
+            data = batch.data
             if first <= self._end[0]:
                 self._cut(self._ending_at(first - 1))
             invariant(first == self._end[0] + 1, "a batch begins right after the log's last entry")
@@ -112,10 +146,10 @@ class Log:
             return self.base
 
     def sync(self) -> None:
-        """Make all that was written since the last sync durable: one write, one fdatasync.
+        """Make everything written since the last sync durable: one write, one fdatasync.
 
-        Raises ReadOnly if the disk is full; the group is kept, and the call may be made again. After any other error,
-        which is an OSError, the log can't be written any more: end the process.
+        Raises ReadOnly if the disk is full. The group is kept, and the call may be repeated. After an OSError, the log
+        can't be written any more, and the process must end.
         """
         waiting = self._waiting
         if not waiting:
@@ -131,12 +165,12 @@ class Log:
             raise
         with self._lock:  # let readers see it, now that it is durable
             for (record, _), line in zip(waiting, lines, strict=True):
-                self.take(record, offset, len(line))
+                self._take(record, offset, len(line))
                 offset += len(line)
         self._waiting = []
 
-    def take(self, record: Record, offset: int, line_bytes: int) -> None:
-        """Take in the next record of the last segment. Raises ValueError if it doesn't follow from what precedes it."""
+    def _take(self, record: Record, offset: int, line_bytes: int) -> None:
+        """Account for the next durable record of the last segment. Raises ValueError if it is out of place."""
         match record:
             case Batch(first, last, term):
                 if first != self.last[0] + 1 or last < first:
@@ -159,7 +193,9 @@ class Log:
                 if number != self.segments[-1].number:
                     raise ValueError(f"this is segment {number} under another's name")
                 if len(self.segments) == 1:
-                    self.hard_state, self.base, self.last = hard_state, after, after
+                    self.hard_state = hard_state
+                    self.base = after
+                    self.last = after
                 if (hard_state, after) != (self.hard_state, self.last):
                     raise ValueError(f"it follows {after}, the segment before ends with {self.last}")
 
@@ -174,23 +210,24 @@ class Log:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            raise no_room(active.path) from error
-        fresh = create(self._disk, self._path, Header(active.number + 1, self.hard_state, self.last))
+            raise disk_full(active.path) from error
+        fresh = log_segment.create(self._disk, self._path, Header(active.number + 1, self.hard_state, self.last))
         with self._lock:
             self.segments.append(fresh)
         self._is_segment_due = False
         return fresh
 
     def begin_segment(self) -> None:
-        """Put the next group into a new segment, so that those before it can go soon. Any thread may call this."""
+        """Put the next group into a new segment, so that older ones can be dropped soon. Any thread may call this."""
         self._is_segment_due = True
 
     def close(self) -> None:
         """Cut the reserve off and close the files. What was written but not synced is lost. May be called twice."""
-        segments, self.segments = self.segments, []
+        segments = self.segments
+        self.segments = []
         for segment in segments:
             if self._unusable is None:
-                with contextlib.suppress(OSError):  # reserve that stays does no harm
+                with contextlib.suppress(OSError):  # a leftover reserve does no harm
                     segment.finish(self._disk)
             self._disk.close(segment.handle)
         self._unusable = self._unusable or "it is closed"
@@ -212,7 +249,7 @@ class Log:
         raise Compacted(f"the log keeps no batch that begins at {first}; it begins at {oldest}", oldest=oldest)
 
     def last_before(self, newest_bytes: int) -> int:
-        """The last index before the newest segments that have so many bytes together."""
+        """The last index before the newest segments that hold `newest_bytes` together."""
         for segment in reversed(self.segments):
             if newest_bytes <= 0 and segment.last:
                 return segment.last[0]
@@ -220,10 +257,10 @@ class Log:
         return self.base[0]
 
     def drop_below(self, index: int) -> tuple[int, int]:
-        """Remove the segments that hold no entry past `index`, but for the active one. Returns the new `base`.
+        """Remove the segments that hold no entry past `index`, except the active one. Returns the new `base`.
 
         Removing a big file takes milliseconds, so a worker thread should do it. Raises OSError if a file can't be
-        removed. It and all behind it stay, because a log with a gap can't be read again.
+        removed. It and all later ones stay, because a log with a gap can't be read again.
         """
         while True:
             with self._lock:

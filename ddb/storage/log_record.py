@@ -18,7 +18,7 @@ The JSON is one of these:
     {"ddb":2,"segment":2,"term":5,"vote":"…"|null,"after":[INDEX,TERM]}      Header: first in each file
     {"term":5,"vote":"…"|null,"commit":INDEX}                               HardState; `commit` may be missing
     {"first":1,"last":2,"term":1,"at":…,"entries":[…]}  or  {…,"config":{…}}  Batch
-    {"cut":{"index":INDEX,"term":TERM}}      Cut: the log goes on after this entry
+    {"cut":{"index":INDEX,"term":TERM}}      Cut: the log continues after this entry
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ class Header:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The log goes on after the entry `index`, which is of `term`. What it holds behind that is void. If it does not
-    hold that entry, a snapshot has brought it, and all that the log holds is void."""
+    """The log continues after the entry `index` of `term`, and all later entries are void. If the log does not hold
+    that entry, it came with a snapshot, and the whole log is void."""
 
     index: int
     term: int
@@ -103,12 +103,14 @@ def lines(buffer: bytes) -> Iterator[Line]:
 
     Each belongs to the group of the one before, or begins a group of its own.
     """
-    at = group = 0
+    at = 0
+    group = 0
     while (line := line_at(buffer, at)) is not None:
         if line.group not in (group, line.start):
             return
         yield line
-        at, group = line.end, line.group
+        at = line.end
+        group = line.group
 
 
 def search(buffer: bytes, start: int) -> Iterator[Line]:
@@ -126,8 +128,8 @@ def encode(record: Header | HardState | Cut) -> bytes:
     """The JSON of `record`. A batch needs no encoding: it is its `data`."""
     match record:
         case Header(segment, state, after):
-            said = {"term": state.term, "vote": state.vote, "after": list(after)}
-            return wire.encode({"ddb": FORMAT, "segment": segment, **said})
+            fields = {"term": state.term, "vote": state.vote, "after": list(after)}
+            return wire.encode({"ddb": FORMAT, "segment": segment, **fields})
         case HardState(term, vote, commit):
             return wire.encode({"term": term, "vote": vote, "commit": commit})
         case Cut(index, term):

@@ -1,19 +1,19 @@
 """The files of the log: how they are written, and how they are read again after a crash.
 
-An fdatasync takes half the time if the file does not grow. So a write that needs more space puts a *reserve* of line
-feeds behind itself, which the following writes overwrite.
+An fdatasync takes half the time if the file does not grow. So a write that needs more space appends a *reserve* of line
+feeds, which the following writes overwrite.
 
-A group is written only after the fdatasync of the group before has returned. So a crash can tear the last group, and
+A group is written only after the fdatasync of the previous group has returned. So a crash can tear the last group, and
 nothing else. That group was never acknowledged, and recovery cuts it off. If a valid record of a later group or segment
-stands behind the damage, then the damaged bytes were durable once, and this member may have acknowledged them. Recovery
+follows the damage, then the damaged bytes were durable once, and this member may have acknowledged them. Recovery
 then changes nothing and raises CorruptLog.
 
 Invariants:
-- Durable records are never written over. (As in SQLite's "powersafe overwrite", a write is taken not to harm durable
-  bytes beside it in the same sector.)
+- Durable records are never overwritten. (As in SQLite's "powersafe overwrite", we assume that a write does not harm
+  other durable bytes in the same sector.)
 - A segment gets its name only when its header is durable. Until then it is called `00000001.new`, and is removed after
   a crash.
-- Recovery can be interrupted at any point and done again.
+- Recovery can be interrupted at any point and repeated.
 - What recovery reads is durable: it syncs names and contents first, and then reads past the cache. A failed fsync
   leaves bytes in the cache that look saved and never will be.
 """
@@ -22,17 +22,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb.errors import CorruptLog, ReadOnly
-from ddb.messages import Batch
-from ddb.storage.disk import NO_ROOM, UNREADABLE, Disk, fsync_directory, replace_durably, write_all
-from ddb.storage.log_record import FILL, Header, decode, encode, encode_group, line_at, lines, search
-
-if TYPE_CHECKING:
-    from ddb.storage.log import Log
+from ddb.storage.disk import NO_ROOM, UNREADABLE, Disk, replace_durably, write_all
+from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
 RESERVE_BYTES: Final = 1 << 20
 
@@ -45,8 +42,8 @@ Place = tuple[int, int, int, int]  # a batch's last index and term, its line's o
 class Segment:
     """The open file `number`. `end` is where its last durable record ends; up to `reserved` it has been written.
 
-    `places` says where the batches are, by their first index, ascending: a dict keeps the order of insertion, and a
-    batch that goes in before others has taken their place and pushed them out.
+    `places` maps each batch's first index to its place in the file. It is always in ascending order, because a dict
+    keeps the order of insertion, and a cut removes the later batches before others are added.
     """
 
     number: int
@@ -55,7 +52,7 @@ class Segment:
     end: int = 0
     reserved: int = 0
     places: dict[int, Place] = field(default_factory=dict)
-    has_room: bool = True  # on the disk, for a reserve
+    may_reserve: bool = True  # until the disk has been full
 
     @property
     def last(self) -> tuple[int, int] | None:
@@ -65,25 +62,25 @@ class Segment:
     def append(self, disk: Disk, data: bytes, reserve_bytes: int) -> None:
         """Put `data` at the end, durably, and reserve more space if it doesn't fit into the reserve.
 
-        Raises ReadOnly if there is no room; nothing is left behind then, and the same call may be made again. Any other
+        Raises ReadOnly if the disk is full. That leaves nothing behind, and the call may be repeated. Any other
         OSError leaves the file in an unknown state: it must not be written again.
         """
         end = self.end + len(data)
-        reserve = FILL * reserve_bytes if end > self.reserved and self.has_room else b""
+        reserve = FILL * reserve_bytes if end > self.reserved and self.may_reserve else b""
         try:
             write_all(disk, self.handle, data + reserve, self.end)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            self.has_room = False
+            self.may_reserve = False
             self.reserved = max(self.reserved, end + len(reserve))
-            with contextlib.suppress(OSError):  # some file systems need room to truncate; the next try writes over it
+            with contextlib.suppress(OSError):  # some file systems need space to truncate; the next try overwrites it
                 disk.truncate(self.handle, self.end)  # a part of a group that was never acknowledged: not a torn tail
                 self.reserved = self.end
             if reserve:
                 self.append(disk, data, 0)
                 return
-            raise no_room(self.path) from error
+            raise disk_full(self.path) from error
         self.reserved = max(self.reserved, end + len(reserve))
         disk.fdatasync(self.handle)
         self.end = end
@@ -102,29 +99,34 @@ class Segment:
             self.reserved = self.end
 
 
-def create(disk: Disk, directory: Path, header: Header) -> Segment:
-    """Make the segment that `header` begins, or put it in place of the file of that number; durable on return.
+def segment_path(directory: Path, number: int) -> Path:
+    """The file of the segment `number`."""
+    return directory / f"{number:08d}.log"
 
-    Raises ReadOnly if there is no room, and then may be called again, or OSError.
+
+def create(disk: Disk, directory: Path, header: Header) -> Segment:
+    """Create the segment that `header` begins, durably. It replaces any file of that number.
+
+    Raises ReadOnly if the disk is full, and may then be called again. Raises OSError.
     """
-    path = directory / f"{header.segment:08d}.log"
+    path = segment_path(directory, header.segment)
     line = encode_group([encode(header)], 0)[0]
     try:
         replace_durably(disk, path, line)
     except OSError as error:
         if error.errno in NO_ROOM:
-            raise no_room(path) from error
+            raise disk_full(path) from error
         raise
     return Segment(header.segment, path, disk.open(path), len(line), len(line))
 
 
-def no_room(path: Path) -> ReadOnly:
+def disk_full(path: Path) -> ReadOnly:
     """The error that says that the disk is full."""
     return ReadOnly(f"no space left on the disk of {path}: free some, and writing goes on by itself")
 
 
 def corrupt(path: Path, offset: int, reason: str) -> CorruptLog:
-    """The error that says where the log is damaged, and which command mends it."""
+    """The error that says where the log is damaged, and which command repairs it."""
     data_dir = path.parent.parent
     return CorruptLog(
         f"the log is damaged before records that are valid: {path}, byte {offset}: {reason}. Nothing has been changed. "
@@ -134,32 +136,8 @@ def corrupt(path: Path, offset: int, reason: str) -> CorruptLog:
     )
 
 
-def recover(disk: Disk, directory: Path, log: Log) -> list[Batch]:
-    """Read the log in `directory`, made when there is none, into `log`. Returns its batches.
-
-    At least one segment is open for appending then. Raises CorruptLog for damage to what was durable, and OSError.
-    """
-    numbers = _tidy(disk, directory)
-    fsync_directory(disk, directory)
-    if not numbers:
-        log.segments.append(create(disk, directory, Header(1, log.hard_state, log.base)))
-        return []
-    batches: dict[int, Batch] = {}
-    try:
-        for number in range(numbers[0], numbers[-1] + 1):
-            path = directory / f"{number:08d}.log"
-            if number not in numbers:
-                raise corrupt(path, 0, "the file is missing")
-            _read(disk, path, number, log, batches, is_last=number == numbers[-1])
-    except BaseException:
-        for segment in log.segments:
-            disk.close(segment.handle)
-        raise
-    return [batches[first] for segment in log.segments for first in segment.places]
-
-
-def _tidy(disk: Disk, directory: Path) -> list[int]:
-    """Remove what an interrupted `create` left. Returns the numbers of the segments, ascending."""
+def list_segments(disk: Disk, directory: Path) -> list[int]:
+    """The numbers of the segments in `directory`, ascending. Removes what an interrupted `create` has left."""
     numbers = []
     for name in disk.list(directory):
         if name.endswith(".new"):
@@ -170,11 +148,14 @@ def _tidy(disk: Disk, directory: Path) -> list[int]:
     return sorted(numbers)
 
 
-def _read(disk: Disk, path: Path, number: int, log: Log, batches: dict[int, Batch], is_last: bool) -> None:
-    """Read segment `number` into `log` and `batches`, and cut a torn group off its end. Raises CorruptLog."""
-    handle = disk.open(path)
-    segment = Segment(number, path, handle)
-    log.segments.append(segment)
+def recover(disk: Disk, segment: Segment, take: Callable[[Record, int, int], None], *, is_last: bool) -> None:
+    """Read the newly opened `segment`, and cut a torn group off its end. Only the last segment may have one.
+
+    Calls `take(record, offset, line_bytes)` for each record, which raises ValueError if the record is out of place.
+    Raises CorruptLog if durable bytes are damaged, and OSError.
+    """
+    path = segment.path
+    handle = segment.handle
     disk.fdatasync(handle)
     disk.drop_cache(handle)
     try:
@@ -189,11 +170,9 @@ def _read(disk: Disk, path: Path, number: int, log: Log, batches: dict[int, Batc
             record = decode(line.payload)
             if (line.start == 0) is not isinstance(record, Header):
                 raise ValueError("a header begins a segment, and nothing else does")
-            log.take(record, line.start, line.end - line.start)
+            take(record, line.start, line.end - line.start)
         except ValueError as error:  # the checksum is right, so no crash did this
             raise corrupt(path, line.start, str(error)) from error
-        if isinstance(record, Batch):
-            batches[record.first] = record
         segment.end = line.end
     end = segment.end
     if end == 0:  # a segment gets its name only when its header is durable

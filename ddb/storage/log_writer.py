@@ -21,7 +21,7 @@ from ddb.messages import Batch, HardState
 from ddb.storage.log import Log
 
 QUICK_SYNC_S: Final = 0.005  # if the disk takes longer, the thread waits for it
-SLOW_SYNCS: Final = 20  # so many syncs after a slow one, the disk counts as quick again
+SLOW_SYNCS: Final = 20  # the disk counts as quick again this many syncs after a slow one
 STALLED_S: Final = 3.0  # a disk that has not finished a save for so long counts as failed
 WATCH_EVERY_S: Final = 0.1
 
@@ -35,7 +35,7 @@ class LogWriter:
     thread:
 
     - `on_saved(ticket)`: all saves up to that ticket are durable.
-    - `on_space(False)`: the disk is full, and the log waits for room. `on_space(True)`: it has found some.
+    - `on_space(False)`: the disk is full, and the log waits for space. `on_space(True)`: it has found some.
     - `on_failure(error)`: the disk has failed. Nothing is written any more, and the process must end.
     """
 
@@ -63,7 +63,7 @@ class LogWriter:
         self._queue: SimpleQueue[_Save | None] = SimpleQueue()  # None only wakes the thread
         self._tickets = 0
         self._full = False
-        self._slow_syncs = 0  # until so many more, the disk does not count as quick
+        self._slow_syncs = 0  # syncs to go until the disk counts as quick again
         self._in_place_s: float | None = None  # for how long the thread has watched the present save in place
         self._watching = threading.Lock()
         self._stopping = threading.Event()
@@ -100,7 +100,7 @@ class LogWriter:
             self._sync_watched()
             self.saved = self._tickets
         except ReadOnly:
-            self._queue.put((None, (), None))  # the log keeps the group: let the thread wait for room
+            self._queue.put((None, (), None))  # the log keeps the group: let the thread wait for space
         except OSError as error:
             self.failed = True
             self._on_failure(error)
@@ -175,7 +175,7 @@ class LogWriter:
         return len(saves)
 
     def sync(self) -> bool:
-        """Sync the log. Returns False if there is no room, and the call is to be made again later."""
+        """Sync the log. Returns False if the disk is full; then call it again later."""
         try:
             self._sync_timed()
         except ReadOnly as error:
@@ -193,7 +193,7 @@ class LogWriter:
         return True
 
     def report(self, taken: int) -> None:
-        """So many more saves are durable."""
+        """Report that `taken` more saves are durable."""
         if taken:
             self.saved += taken
             self._post(self._on_saved, self.saved)
