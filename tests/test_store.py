@@ -28,7 +28,8 @@ from ddb.errors import CorruptStore, InvariantError, ReadOnly, StartupError
 from ddb.messages import Configuration, Member
 from ddb.sim.disk import SimDisk, sqlite_error
 from ddb.sim.memory_table import MemoryTable
-from ddb.state.kv import Row, StateMachine, checksum
+from ddb.state.kv import StateMachine
+from ddb.state.table import Row, checksum
 from ddb.storage import checkpoint_writer, memtable, sqlite_snapshot
 from ddb.storage import disk as disks
 from ddb.storage import sqlite_rows as stored_rows
@@ -215,7 +216,7 @@ def test_a_value_of_any_size_takes_the_place_of_one_of_any_other_size(path: Path
         for key in expected:
             remove(target, key)
         checkpoint(target, shift + 2)
-        assert target._connection.execute("SELECT count(*) FROM parts").fetchone() == (0,)
+        assert target._file._connection.execute("SELECT count(*) FROM parts").fetchone() == (0,)
 
 
 @pytest.mark.parametrize("size", [100, 950, 1000, 1100, 2100, 2700, 4100, 5200, 10_000, 100_000])
@@ -232,7 +233,7 @@ def test_a_file_is_little_larger_than_its_data_and_shrinks_when_they_are_deleted
             remove(target, f"key{i:06d}")
         checkpoint(target, 3)
         with mock.patch.object(checkpoint_writer, "UNUSED_PAGES_MIN", 0):
-            while checkpoint_writer.shrink(target):
+            while target.shrink():
                 pass
         assert path.stat().st_size <= full_bytes / 10
         target.verify()
@@ -252,7 +253,7 @@ def test_a_scan_reads_no_row_from_the_file_that_was_deleted_or_replaced_since(pa
         for key in (keys[1], keys[400]):
             put(target, key, b"2", 3)
         found = [*keys[:2], *keys[400:]]
-        with mock.patch.object(sqlite_snapshot, "sound", wraps=sqlite_snapshot.sound) as sound:
+        with mock.patch.object(sqlite_snapshot, "is_intact", wraps=sqlite_snapshot.is_intact) as sound:
             assert [key for key, _ in target.rows()] == found
             assert [key for key, _ in target.rows(reverse=True)] == found[::-1]
         assert sound.call_count == 2 * (len(found) - 2)
@@ -558,7 +559,7 @@ def test_the_machine_answers_alike_on_a_store_and_in_memory(requests: list[dict[
 
 CRASHER = """
 import sys
-from ddb.state.kv import checksum
+from ddb.state.table import checksum
 from ddb.store import Store
 target = Store.open(sys.argv[1])
 rev = target.meta.applied
@@ -876,7 +877,7 @@ def test_a_store_is_cold_while_what_is_asked_for_has_to_be_read_from_the_file(pa
             target.prefetch(some[:count])
             assert target.cold
         statements: list[str] = []
-        target._connection.set_trace_callback(statements.append)
+        target._file._connection.set_trace_callback(statements.append)
         assert {key: target.row(key) for key in some[:600]} == {key: rows[key] for key in some[:600]}
         target.prefetch(some[:600])
         assert not target.cold and not statements

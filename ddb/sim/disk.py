@@ -64,7 +64,8 @@ class File:
 
     def truncate(self, size: int) -> None:
         """Make the file `size` bytes long."""
-        now, before = self.now, len(self.now)
+        now = self.now
+        before = len(now)
         if size < before:
             del now[size:]
             self.written.append((size, before))  # if the file grows again, these bytes differ from the durable ones
@@ -74,7 +75,9 @@ class File:
 
     def sync(self) -> None:
         """Make the visible content durable."""
-        now, durable, size = self.now, self.durable, len(self.now)
+        now = self.now
+        durable = self.durable
+        size = len(now)
         if len(durable) > size:
             del durable[size:]
         else:
@@ -128,7 +131,8 @@ class File:
 
     def _survivors(self, rng: random.Random) -> bytearray:
         """A possible durable content after a crash."""
-        now, durable = self.now, self.durable
+        now = self.now
+        durable = self.durable
         if self.atomic:
             return bytearray(rng.choice([durable, now]))
         size = rng.choice([len(durable), len(now)])
@@ -137,7 +141,8 @@ class File:
         for start, end in self.written if survival else ():
             end = min(end, size, len(now))
             for sector in range(start // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
-                low, high = max(start, sector * SECTOR_BYTES), min(end, (sector + 1) * SECTOR_BYTES)
+                low = max(start, sector * SECTOR_BYTES)
+                high = min(end, (sector + 1) * SECTOR_BYTES)
                 if low < high and rng.random() < survival:
                     left[low:high] = now[low:high]
         return left
@@ -196,7 +201,8 @@ class SimDisk(Disk):
         """The machine loses power and starts again. `rng` decides which unsynced data survives."""
         used_before = self._used_bytes()
         for path in sorted({*self.names, *self.durable_names}, key=str):
-            now, durable = self.names.get(path), self.durable_names.get(path)
+            now = self.names.get(path)
+            durable = self.durable_names.get(path)
             survivor = now if now is durable else rng.choice([now, durable])
             if survivor is None:
                 self.names.pop(path, None)
@@ -236,7 +242,8 @@ class SimDisk(Disk):
         end = len(file.durable) if below is None else min(below, len(file.durable))
         if not end:
             return None
-        offset, bit = rng.randrange(end), 1 << rng.randrange(8)
+        offset = rng.randrange(end)
+        bit = 1 << rng.randrange(8)
         file.durable[offset] ^= bit
         if offset < len(file.now) and not any(start <= offset < end for start, end in file.written):
             file.now[offset] ^= bit
@@ -309,7 +316,9 @@ class SimDisk(Disk):
         directory = self._directory(handle)
         self._called("fsync_dir", directory)
         self._changes("fsync_dir", directory)
-        own, names, durable_names = str(directory), self.names, self.durable_names
+        own = str(directory)
+        names = self.names
+        durable_names = self.durable_names
         for path in [p for p in durable_names if p not in names and _directory(p) == own]:
             del durable_names[path]
         for path, file in names.items():

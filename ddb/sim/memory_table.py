@@ -1,28 +1,26 @@
-"""A state machine's table in memory. It stands in the place of a `Store` in simulations and tests."""
+"""A state machine's table in memory. It stands in for a `Store` in simulations and tests."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator
-from typing import cast
 
-from ddb.state.kv import Row
 from ddb.state.system_records import SystemRecords
+from ddb.state.table import Row, Rows
 
 
 class MemoryTable:
-    """Rows and system records in dicts, and the keys in order."""
+    """A `Table` of a dict and a sorted list of its keys. All rows are in `recent`."""
 
     def __init__(self) -> None:
         self.digest = 0
         self.system_records = SystemRecords()
         self.cold = False
-        self._rows: dict[str, Row] = {}
-        self.recent = cast("dict[str, Row | None]", self._rows)
+        self.recent: Rows = {}
         self._order: list[str] = []
 
     def row(self, key: str) -> Row | None:
-        return self._rows.get(key)
+        return self.recent.get(key)
 
     def prefetch(self, keys: Collection[str]) -> None:
         pass
@@ -30,10 +28,10 @@ class MemoryTable:
     def put(self, key: str, row: Row, old: Row | None) -> None:
         if old is None:
             insort(self._order, key)
-        self._rows[key] = row
+        self.recent[key] = row
 
     def remove(self, key: str, old: Row) -> None:
-        del self._rows[key]
+        del self.recent[key]
         del self._order[bisect_left(self._order, key)]
 
     def grown(self, by_bytes: int) -> None:
@@ -41,7 +39,9 @@ class MemoryTable:
 
     def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
         keys = self._order[self._slice(start, end)]
-        return ((key, self._rows[key]) for key in (reversed(keys) if reverse else keys))
+        if reverse:
+            keys.reverse()
+        return ((key, row) for key in keys if (row := self.recent[key]) is not None)
 
     def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
         return len(self._order[self._slice(start, end)])

@@ -113,7 +113,8 @@ class SimConnection:
         if self._version != file.version and not self._sqlite.in_transaction:
             content = bytes(file.now)
             self._sqlite.deserialize(content or _empty_database())
-            self._loaded, self._version = content, file.version
+            self._loaded = content
+            self._version = file.version
 
     def _write_back(self, sql: str) -> None:
         """Write what the statement has committed, if anything, into the file."""
@@ -123,11 +124,13 @@ class SimConnection:
         if content == (self._loaded or _empty_database()):
             return
         file = self._file
-        version, self._version = self._version, -1  # if the commit fails, the file is loaded again
+        version = self._version
+        self._version = -1  # if the commit fails, the file is loaded again
         if version != file.version:
             raise sqlite_error(sqlite3.SQLITE_BUSY, "database is locked")
         self._disk.commit(file, content, self._synchronous >= SYNCHRONOUS_FULL)
-        self._loaded, self._version = content, file.version
+        self._loaded = content
+        self._version = file.version
 
 
 class _Rows:

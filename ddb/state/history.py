@@ -6,7 +6,7 @@ the newest pages. Each checkpoint writes the pages that the snapshot file does n
     file      (its floor, its applied index]     survives a restart, and is part of a snapshot
     memory    (base, applied]                    `base` is at most the file's applied index
 
-If memory is full and has to drop a page that the file does not have, the file counts no more, because of the gap.
+If memory is full and drops a page that the file does not have, that leaves a gap, and the file's history is ignored.
 
 Invariants:
 - All changes after the revision `floor` are here.
@@ -23,17 +23,15 @@ from dataclasses import dataclass
 from heapq import merge
 from itertools import islice
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.messages import Batch, Command
 from ddb.state.commands import prepare_read, whole
-from ddb.state.kv import SCAN_BYTES_MAX, Change, Row, answer, get_reply
+from ddb.state.kv import SCAN_BYTES_MAX, Change, answer, get_reply
+from ddb.state.table import Row, Rows, Table
 from ddb.wire import encode_string, optional
-
-if TYPE_CHECKING:
-    from ddb.store import Store
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +66,18 @@ class Extract:
     bytes_max: int
 
 
+class StoredHistory(Protocol):
+    """The changes that checkpoints have written. The `Store` has them."""
+
+    @property
+    def history_span(self) -> tuple[int, int]:
+        """All changes after the first of these revisions are stored, up to the second."""
+
+    def history(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
+        """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises CorruptStore, and
+        Compacted if a checkpoint has dropped some of them meanwhile."""
+
+
 def _within(records: Iterator[Record], start: str, end: str | None) -> Iterator[Record]:
     """The `records` whose keys are in the range."""
     if start == "" and end is None:
@@ -80,10 +90,12 @@ class History:
     checkpoint has written.
 
     `on_page(page)` is called after each batch that changed something. `on_reset(told)` is called before another
-    history takes the place of this one. Watchers were told the changes up to the revision `told`.
+    history replaces this one; `told` is the last revision that this one had for watchers.
     """
 
-    def __init__(self, base: int = 0, policy: CheckpointPolicy | None = None, stored: Store | None = None) -> None:
+    def __init__(
+        self, base: int = 0, policy: CheckpointPolicy | None = None, stored: StoredHistory | None = None
+    ) -> None:
         self.base = base
         self.policy = policy or CheckpointPolicy()
         self.stored = stored
@@ -92,14 +104,15 @@ class History:
         self._pages: deque[Page] = deque()
         self._bytes = 0
 
-    # --- take in ------------------------------------------------------------------------------------------------
+    # --- record -------------------------------------------------------------------------------------------------
 
     def take(self, batch: Batch, changes: list[Change]) -> None:
-        """`batch` was applied and made `changes`. The state machine calls this."""
+        """Record the `changes` that applying `batch` has made. The state machine calls this."""
         size = len(batch.data) + CHANGE_BYTES * len(changes)
         if len(changes) > batch.last - batch.first + 1:  # one short entry may delete thousands of long keys
             size += sum([len(change[1]) for change in changes])
-        term, at_ms = batch.term, batch.at_ms
+        term = batch.term
+        at_ms = batch.at_ms
         # The garbage collector does not walk tuples of atoms. The replaced rows are not kept, because it is quicker to
         # free them while they are in the processor's cache.
         records = tuple([(rev, key, row, client, term, at_ms) for rev, key, row, _, client in changes])
@@ -119,23 +132,24 @@ class History:
         if self.on_page is not None:
             self.on_page(page)
 
-    def reset(self, told: int, base: int, stored: Store | None = None) -> None:
-        """The state of the revision `told` was replaced by that of `base`, which brought the history `stored`."""
+    def reset(self, told: int, base: int, stored: StoredHistory | None = None) -> None:
+        """Start over: the state at `base`, with the history `stored`, has replaced the state at `told`."""
         if self.on_reset is not None:
             self.on_reset(told)
         self.forget(base)
         self.stored = stored
 
     def forget(self, applied: int) -> bool:
-        """Drop everything up to `applied`, the last index taken in. Returns whether there was anything."""
-        before, self.base = self.floor, applied
+        """Drop everything up to `applied`, the last index recorded. Returns whether there was anything."""
+        before = self.floor
+        self.base = applied
         self._pages.clear()
         self._bytes = 0
         return before < applied
 
     def extract(self, applied: int) -> Extract:
-        """What a checkpoint of the state after `applied`, the last index taken in, should write."""
-        written = self.base if self.stored is None else self.stored.meta.applied
+        """What a checkpoint of the state after `applied`, the last index recorded, should write."""
+        written = self.base if self.stored is None else self.stored.history_span[1]
         floor = max(self.floor, applied - self.policy.retain_entries)
         begin = bisect_right(self._pages, max(written, floor), key=_last)
         return Extract(list(islice(self._pages, begin, None)), floor, self.policy.retain_bytes)
@@ -145,9 +159,10 @@ class History:
     @property
     def floor(self) -> int:
         """All changes after this revision are here."""
-        stored = self.stored
-        if stored is not None and stored.meta.kept.floor < self.base <= stored.meta.applied:
-            return stored.meta.kept.floor
+        if self.stored is not None:
+            stored_floor, stored_last = self.stored.history_span
+            if stored_floor < self.base <= stored_last:  # there is no gap between the file and memory
+                return stored_floor
         return self.base
 
     def records(self, after: int, start: str = "", end: str | None = None) -> Iterator[Record]:
@@ -165,7 +180,8 @@ class History:
         """The same changes before the revision `before`, down to `floor`, the last one first."""
         for i in range(bisect_left(self._pages, before, key=_first) - 1, -1, -1):
             yield from _within((r for r in reversed(self._pages[i].records) if r[0] < before), start, end)
-        floor, upto = self.floor, min(self.base, before - 1)
+        floor = self.floor
+        upto = min(self.base, before - 1)
         if floor < upto and self.stored is not None:
             yield from self._read(floor, upto, start, end, reverse=True)
 
@@ -187,7 +203,7 @@ class History:
 
     # --- answer -------------------------------------------------------------------------------------------------
 
-    def answer(self, table: Store, command: Command, applied: int) -> bytes:
+    def answer(self, table: Table, command: Command, applied: int) -> bytes:
         """The reply to a read, from `prepare_history` or from `commands.prepare_read`. `applied` is the last revision
         of `table`. Raises BadRequest and Compacted."""
         op = command[0]
@@ -209,9 +225,12 @@ class History:
         if first <= floor:
             raise self.compacted()
         last = applied if asked["to"] is None else min(asked["to"], applied)
-        start, end, limit = asked["start"], asked["end"], asked["limit"]
+        start = asked["start"]
+        end = asked["end"]
+        limit = asked["limit"]
         found: list[bytes] = []
-        size = rev = 0
+        size = 0
+        rev = 0
         more = b"false"
         records = self.backwards(last + 1, start, end) if asked["reverse"] else self.records(first - 1, start, end)
         for record in records:
@@ -224,37 +243,39 @@ class History:
                 rev = record[0]
             found.append(_change_json(record))
             size += len(found[-1])
-        return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (
-            b",".join(found), more, floor + 1, applied,
-        )  # fmt: skip
+        changes = b",".join(found)
+        return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
 
-    def _at(self, table: Store, rev: int, read: Command, applied: int) -> bytes:
+    def _at(self, table: Table, rev: int, read: Command, applied: int) -> bytes:
         """The reply that the get, scan or count `read` had at the revision `rev`."""
         if rev > applied:
             raise BadRequest(f"Revision {rev} is not here yet; the last one is {applied}.")
         if read[0] == "get":
-            start, end = read[1], read[1] + "\0"
+            start = read[1]
+            end = start + "\0"
             now = table.row(start)
             if now is not None and now[1] <= rev and rev >= self.floor:
                 return get_reply(start, now)
             most = 1  # later changes of the key don't matter
         else:
-            start, end, most = read[1]["start"], read[1]["end"], None
+            start = read[1]["start"]
+            end = read[1]["end"]
+            most = None
         return answer(PastRows(table, self._rows_before_change(rev, start, end, most)), read, rev)
 
-    def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> dict[str, Row | None]:
-        """What the keys in the range that have changed after `rev` had at `rev`. Looks at the first `most` changes."""
+    def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> Rows:
+        """The rows at `rev` of those keys in the range that changed later. Reads only the first `most` changes."""
         if rev < self.floor:
             raise self.compacted()
-        rows: dict[str, Row | None] = {}
-        changed: dict[str, int] = {}  # keys that we have to look for, with their first change
-        for next_rev, key, row, *_ in _few(islice(self.records(rev, start, end), most)):
+        rows: Rows = {}
+        changed: dict[str, int] = {}  # keys whose old row is still to be found, with their first change
+        for next_rev, key, row, *_ in _limited(islice(self.records(rev, start, end), most)):
             if key not in rows and key not in changed:
                 if row is not None and row[3] == 1:  # its first version
                     rows[key] = None
                 else:
                     changed[key] = next_rev
-        for _, key, row, *_ in _few(self.backwards(rev + 1, start, end)) if changed else ():
+        for _, key, row, *_ in _limited(self.backwards(rev + 1, start, end)) if changed else ():
             if changed.pop(key, None) is not None:
                 rows[key] = row
                 if not changed:
@@ -263,13 +284,14 @@ class History:
             oldest = max(changed.values())
             raise Compacted(
                 f"A key was last written before revision {self.floor + 1}, where what is kept begins; "
-                f"this can be told from {oldest} on.", oldest=oldest,
-            )  # fmt: skip
+                f"this can be told from {oldest} on.",
+                oldest=oldest,
+            )
         return rows
 
 
-def _few(records: Iterator[Record]) -> Iterator[Record]:
-    """The `records`, if they are so few that others need not wait long. Raises TooLarge."""
+def _limited(records: Iterator[Record]) -> Iterator[Record]:
+    """The `records`. Raises TooLarge after LOOKED_AT_MAX of them, so that other requests don't wait long."""
     for count, record in enumerate(records):
         if count == LOOKED_AT_MAX:
             raise TooLarge(f"More than {LOOKED_AT_MAX} changes would have to be looked at; ask for fewer keys.")
@@ -277,9 +299,9 @@ def _few(records: Iterator[Record]) -> Iterator[Record]:
 
 
 class PastRows:
-    """The rows of `table` before some of its keys changed, which had the rows in `before`."""
+    """A `ReadableTable` of the past: `table`, overlaid with the old rows in `before`."""
 
-    def __init__(self, table: Store, before: dict[str, Row | None]) -> None:
+    def __init__(self, table: Table, before: Rows) -> None:
         self._table = table
         self._before = before
 
@@ -298,14 +320,14 @@ class PastRows:
 
 
 def event(key: str, row: Row | None, rev: int) -> bytes:
-    """A change as watchers are told."""
+    """A change, encoded for watchers."""
     if row is None:
         return b'{"event":"delete","key":%b,"rev":%d}' % (encode_string(key), rev)
     return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d}' % (encode_string(key), row[0], rev, row[3])
 
 
 def _change_json(record: Record) -> bytes:
-    """A change as a reply to `history` tells it."""
+    """A change, encoded for a reply to `history`."""
     rev, key, row, client, term, at_ms = record
     writer = b',"client":%d' % client if client else b""
     created = b"" if row is None else b',"created":%d' % row[2]
@@ -331,7 +353,8 @@ def prepare_history(request: dict[str, Any]) -> Command:
 
 def key_range(request: dict[str, Any]) -> dict[str, Any]:
     """The `start` and `end` of the keys that `key` or `prefix` means. Without either, that is all keys."""
-    key, prefix = request.get("key"), request.get("prefix")
+    key = request.get("key")
+    prefix = request.get("prefix")
     if key is None:
         range: dict[str, Any] = prepare_read({"op": "count", "prefix": prefix})[1]
         return range

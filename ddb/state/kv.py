@@ -1,7 +1,6 @@
 """The state machine: what each command of the log does to keys, sessions and leases.
 
-What is stored under a key is a *row*: the value as compact JSON, the revision of its last change, the revision that
-created it, its version (how often it was written since), and a checksum over all of these and the key.
+It keeps its data in a `Table` (table.py), and does not know whether that is in memory or on a disk.
 
 Invariants:
 - The same batches, applied in order, give the same rows, replies and digest on every node. Sessions keep replies, so
@@ -15,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from operator import eq, gt, lt, ne
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from zlib import crc32
 
 from ddb.codec import begins_cluster, decode_batch
@@ -25,45 +24,28 @@ from ddb.state.commands import READS, SCAN_LIMIT_MAX, with_parts
 from ddb.state.leases import Leases, seconds
 from ddb.state.rights import Range, Rights
 from ddb.state.sessions import Sessions, check_reply
+from ddb.state.table import DIGEST_MASK, ReadableTable, Row, Table, checksum
 from ddb.state.users import User, Users
 from ddb.wire import decode_trusted, encode, encode_string, failure
 
-if TYPE_CHECKING:
-    from ddb.state.history import PastRows
-    from ddb.store import Store
-
 _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
-
-Row = tuple[bytes, int, int, int, int]
-"""The value (compact JSON), rev, created (a rev), version, checksum. The garbage collector does not walk such plain
-tuples: a million of them cost it nothing, a million objects 155 ms each time."""
 
 Change = tuple[int, str, Row | None, Row | None, int]
 """rev, key, the row now (None: deleted), the row before (None: there was none), the session that wrote (0: none)"""
-
-DIGEST_MASK: Final = 2**64 - 1
-"""The digest of a table is the sum of the squares of its rows' checksums. One change updates it without a look at the
-other rows. In a sum without squares, two differences could cancel each other."""
 
 COUNTER_DIGITS_MAX: Final = 100  # of an integer that can be incremented
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
 OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
 REPLY_BYTES_MAX: Final = 16 << 20  # of one txn's results
-TXN_ROWS_MAX: Final = 20_000  # that the operations of one txn on ranges look at, and the conditions on ranges as well
-SCANNED_ROW_WORK: Final = 8  # a row that a scan returns counts as so many that are only looked at
+TXN_ROWS_MAX: Final = 20_000  # read by the range operations of one txn, and again by its range conditions
+SCANNED_ROW_WORK: Final = 8  # a row that a scan returns costs as much as this many counted rows
 COMPARED_BYTES_MAX: Final = 16 << 20  # of the values that the conditions of one entry have read
 BATCH_COMPARED_BYTES_MAX: Final = 32 << 20  # by all conditions of one batch: each node reads them in one turn
 DELETED_ROWS_MAX: Final = 2000  # by one step of a delete_range
-DELETED_BYTES_MAX: Final = 4 << 20  # the values that one such step deletes, without the last one
+DELETED_BYTES_MAX: Final = 4 << 20  # of the values that one such step deletes, not counting the last
 SCAN_BYTES_MAX: Final = 4 << 20  # of one scan's items
-BATCH_REPLY_BYTES_MAX: Final = 32 << 20  # of all replies to one batch without the small ones; each node makes them
+BATCH_REPLY_BYTES_MAX: Final = 32 << 20  # of all but the small replies to one batch; every node builds them
 SMALL_REPLY_BYTES: Final = 4 << 10
-
-
-def checksum(key: str, value: bytes, rev: int, created: int, version: int) -> int:
-    """The CRC-32 of a row: of the key, LF, the value, LF, and `rev created version` in decimal. Compact JSON holds no
-    line feed, so different rows give different bytes."""
-    return crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
 
 
 class StateMachine:
@@ -73,7 +55,7 @@ class StateMachine:
     and its changes in order.
     """
 
-    def __init__(self, table: Store, applied: int = 0) -> None:
+    def __init__(self, table: Table, applied: int = 0) -> None:
         self.table = table
         self.applied = applied
         self.sessions = Sessions(table.system_records)
@@ -83,9 +65,9 @@ class StateMachine:
         self._changes: list[Change] = []
         self._attached: list[tuple[str, int]] = []  # keys whose lease this batch has changed, with the old lease
         self._client = 0  # the session whose write is being applied
-        self._user: User | None = None  # whose write is being applied; None: somebody who may do everything
-        self._room = 0  # bytes that the replies to this batch may still take
-        self._comparable = 0  # bytes that its conditions may still read
+        self._user: User | None = None  # the user whose write is being applied; None has all rights
+        self._reply_bytes_left = 0  # for the replies to this batch
+        self._compared_bytes_left = 0  # for the conditions of this batch
         self._apply_by_op: dict[str, Callable[[int, Command], bytes]] = {
             "put": self._put,
             "delete": self._delete,
@@ -111,12 +93,12 @@ class StateMachine:
         self._known = READS.union(self._apply_by_op)
 
     def close(self) -> None:
-        """Apply nothing any more. Sessions and leases are then freed with the last reference to this machine."""
+        """Stop applying. Sessions and leases are then freed with the last reference to this machine."""
         self._apply_by_op.clear()  # its methods refer to the machine
 
     def check(self, batch: Batch) -> None:
-        """Raise BadRequest if this version can't apply `batch`. A follower must not take it into its log then, because
-        the node would end whenever it reads that."""
+        """Raise BadRequest if this version can't apply `batch`. A follower must not append such a batch, because it
+        would then stop at every start."""
         try:
             names = {command[0] for command in with_parts(batch.commands or [])}
         except (LookupError, TypeError, AttributeError):
@@ -146,7 +128,8 @@ class StateMachine:
             return [b'{"ok":true,"rev":%d}' % rev]
         commands = batch.commands if batch.commands is not None else decode_batch(batch.data).commands
         invariant(commands is not None and len(commands) == batch.last - rev + 1, "a batch has its entries")
-        self._room, self._comparable = BATCH_REPLY_BYTES_MAX, BATCH_COMPARED_BYTES_MAX
+        self._reply_bytes_left = BATCH_REPLY_BYTES_MAX
+        self._compared_bytes_left = BATCH_COMPARED_BYTES_MAX
         replies = self._run(commands or (), rev, 1)
         self.applied = batch.last  # only now, because a damaged table stops this
         self._digest_records()
@@ -158,19 +141,27 @@ class StateMachine:
         return replies
 
     def _digest_records(self) -> None:
-        """Bring what has changed of the system records into the digest."""
-        table, system_records = self.table, self.table.system_records
-        table.digest = (table.digest + system_records.growth) & DIGEST_MASK
-        system_records.growth = 0
+        """Add the changes of the system records to the digest."""
+        table = self.table
+        table.digest = (table.digest + table.system_records.growth) & DIGEST_MASK
+        table.system_records.growth = 0
 
     def _run(self, commands: Iterable[Command], rev: int, step: int) -> list[bytes]:
         """Apply entries of the log from the revision `rev` on, and return their replies. A `step` of 0 instead of 1
         means that the commands are parts of one entry, which have no replies."""
-        table, changes, client, leased = self.table, self._changes, self._client, self.leases.of
-        recent, row_of, put, quote = table.recent, table.row, table.put, encode_string
+        # This is the hot path, and locals are quicker than attributes.
+        table = self.table
+        recent = table.recent
+        row_of = table.row
+        put = table.put
+        quote = encode_string
+        changes = self._changes
+        client = self._client
+        leased = self.leases.of
         recording = self.on_changes is not None or not step  # a later part may fail, and then these are undone
         special = recording or bool(leased)
-        added = grown = 0  # to the digest and to the values, by the plain puts below
+        added = 0  # to the digest, by the plain puts below
+        grown = 0  # bytes that they add to the values in `recent`
         replies: list[bytes] = []
         try:
             for command in commands:
@@ -183,10 +174,12 @@ class StateMachine:
                     old = recent.get(key)
                     replaces = old is not None
                     if old is not None or (old := row_of(key)) is not None:
-                        created, version = old[2], old[3] + 1
+                        created = old[2]
+                        version = old[3] + 1
                         added -= old[4] * old[4]
                     else:
-                        created, version = rev, 1
+                        created = rev
+                        version = 1
                     crc = crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
                     row = (value, rev, created, version, crc)
                     if replaces:
@@ -220,25 +213,25 @@ class StateMachine:
             raise AssertionError
         mark = len(self._changes), len(self._attached)
         try:
-            if self._room < 0 and _may_reply_much(command):  # each would do so in vain
+            if self._reply_bytes_left < 0 and _may_reply_much(command):  # don't build a reply only to drop it
                 raise Overloaded(TOO_LONG)
             reply = do(rev, command)
             if len(reply) > SMALL_REPLY_BYTES:
-                self._check_room(command[0], reply)
+                self._charge_reply(command[0], reply)
             return reply
         except (BadRequest, TooLarge, Overloaded, SessionExpired, Unauthorized, Forbidden) as error:
             self._undo(*mark)
             return failure(error)
 
-    def _check_room(self, op: str, reply: bytes) -> None:
-        """Raise TooLarge or Overloaded if the reply is too long. The command is then undone."""
+    def _charge_reply(self, op: str, reply: bytes) -> None:
+        """Count a long reply against its limit. Raises TooLarge or Overloaded, and the command is then undone."""
         if op == "user_allow":
             return  # this can't be undone
         if self._client:
             check_reply(reply)
         elif op not in ("once", "as"):  # the session keeps that reply anyway
-            self._room -= len(reply)
-            if self._room < 0:
+            self._reply_bytes_left -= len(reply)
+            if self._reply_bytes_left < 0:
                 raise Overloaded(TOO_LONG)
 
     def _change(self, rev: int, key: str, old: Row | None, row: Row | None) -> None:
@@ -255,7 +248,7 @@ class StateMachine:
         self._changes.append((rev, key, row, old, self._client))
 
     def _undo(self, changes: int, attached: int) -> None:
-        """Undo what this batch has changed, except for its first so many `changes` and `attached` keys."""
+        """Roll this batch back to the point at which it had that many `changes` and `attached` keys."""
         while len(self._changes) > changes:
             rev, key, row, old, _ = self._changes.pop()
             self._change(rev, key, row, old)
@@ -271,13 +264,15 @@ class StateMachine:
 
     def _write(self, rev: int, key: str, old: Row | None, value: bytes) -> Row:
         """Put `value` under `key`. Each write is a new version, even the second one in the same entry."""
-        created, version = (rev, 1) if old is None else (old[2], old[3] + 1)
+        created = rev if old is None else old[2]
+        version = 1 if old is None else old[3] + 1
         row = (value, rev, created, version, checksum(key, value, rev, created, version))
         self._change(rev, key, old, row)
         return row
 
     def _put(self, rev: int, command: Command) -> bytes:
-        key, value = command[1], command[2]
+        key = command[1]
+        value = command[2]
         options = command[3] if len(command) > 3 else {}
         lease = options.get("lease", 0)
         if lease:
@@ -303,7 +298,7 @@ class StateMachine:
         return b'{"ok":true%b,"deleted":%d,"rev":%d}' % (applied, old is not None, rev)
 
     def _delete_range(self, rev: int, command: Command) -> bytes:
-        """Delete the first keys of a range. The reply says in `next` where the next entry should go on."""
+        """Delete the first keys of a range. The reply says in `next` where the next entry should continue."""
         _, start, end = command
         found: list[tuple[str, Row]] = []
         size = 0
@@ -320,7 +315,7 @@ class StateMachine:
         return b'{"ok":true,"deleted":%d,"next":%b,"rev":%d}' % (len(found), following, rev)
 
     def _delete_whole_range(self, rev: int, command: Command) -> tuple[bytes, int]:
-        """Delete a range as a part of a transaction. Returns the reply, and how many keys that were."""
+        """Delete a range as a part of a transaction. Returns the reply and the number of deleted keys."""
         reply = decode_trusted(self._delete_range(rev, command))
         if reply.pop("next") is not None:
             raise TooLarge(
@@ -330,13 +325,13 @@ class StateMachine:
         return encode(reply), reply["deleted"]
 
     def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
-        if conditions and self._comparable < 0:
+        if conditions and self._compared_bytes_left < 0:
             raise Overloaded("Other conditions have compared large values just now, so nothing was done; try again.")
         values = _Values()
         try:
             return all(holds(self.table, condition, values) for condition in conditions)
         finally:
-            self._comparable -= values.bytes
+            self._compared_bytes_left -= values.bytes
 
     def _incr(self, rev: int, command: Command) -> bytes:
         _, key, by = command
@@ -359,42 +354,42 @@ class StateMachine:
         _, conditions, then, otherwise = command
         succeeded = self._all_hold(conditions)
         results: list[bytes] = []
-        room, rows = REPLY_BYTES_MAX, TXN_ROWS_MAX
+        bytes_left = REPLY_BYTES_MAX
+        rows_left = TXN_ROWS_MAX
         for operation in then if succeeded else otherwise:
             op = operation[0]
             if op == "scan":
-                result, looked_at = _scan(self.table, operation[1], rev, rows // SCANNED_ROW_WORK + 1)
-                rows -= SCANNED_ROW_WORK * looked_at
+                result, looked_at = _scan(self.table, operation[1], rev, rows_left // SCANNED_ROW_WORK + 1)
+                rows_left -= SCANNED_ROW_WORK * looked_at
             elif op == "count":
-                result, looked_at = _count(self.table, operation[1], rev, rows)
-                rows -= looked_at
+                result, looked_at = _count(self.table, operation[1], rev, rows_left)
+                rows_left -= looked_at
             elif op == "delete_range":
                 result, deleted = self._delete_whole_range(rev, operation)
-                rows -= deleted
+                rows_left -= deleted
             else:
                 result = answer(self.table, operation, rev) if op == "get" else self._apply_by_op[op](rev, operation)
-            if rows < 0:
+            if rows_left < 0:
                 raise TooLarge(
                     f"A transaction may look at {TXN_ROWS_MAX} keys in ranges, or return "
                     f"{TXN_ROWS_MAX // SCANNED_ROW_WORK} of them; look at fewer, or ask outside of it."
                 )
-            room -= len(result)
-            if room < 0:
+            bytes_left -= len(result)
+            if bytes_left < 0:
                 raise TooLarge(f"The results of the transaction are over {REPLY_BYTES_MAX} bytes; read less in it.")
             results.append(result)
-        return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (
-            b"true" if succeeded else b"false", b",".join(results), rev,
-        )  # fmt: skip
+        outcome = b"true" if succeeded else b"false"
+        return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (outcome, b",".join(results), rev)
 
     # --- users --------------------------------------------------------------------------------------------------
 
     @property
     def _owner(self) -> int:
-        """To whom new sessions and leases belong."""
+        """The id of the user who owns new sessions and leases, or 0."""
         return 0 if self._user is None else self._user.id
 
     def lease_owner(self, user: int) -> int | None:
-        """Whose leases `user` may see, renew and revoke. None: everybody's. Raises Unauthorized."""
+        """The owner whose leases `user` may see, renew and revoke, or None for all. Raises Unauthorized."""
         return None if not user or self.users.require(user).rights.is_admin else user
 
     def _as(self, rev: int, command: Command) -> bytes:
@@ -464,15 +459,15 @@ class StateMachine:
         return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, [command[1]]), rev)
 
     def _lease_expire(self, rev: int, command: Command) -> bytes:
-        there = [lease for lease in command[1] if lease in self.leases.ttl_ms]
-        return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, there), rev)
+        existing = [lease for lease in command[1] if lease in self.leases.ttl_ms]
+        return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, existing), rev)
 
     def _lease_time(self, rev: int, command: Command) -> bytes:
         self.leases.note_time(*command[1:])
         return b'{"ok":true,"rev":%d}' % rev
 
     def _end_leases(self, rev: int, leases: list[int]) -> int:
-        """End `leases`, and delete their keys. Returns how many keys that were."""
+        """End `leases`, and delete their keys. Returns the number of deleted keys."""
         deleted = 0
         for lease in leases:
             keys = self.leases.end(lease)
@@ -486,7 +481,7 @@ class StateMachine:
 
 
 def _may_reply_much(command: Command) -> bool:
-    """Whether the reply may have a value."""
+    """Whether the reply may contain a value."""
     return command[0] == "txn" or ((command[0], len(command)) in (("put", 4), ("delete", 3)) and "if" in command[-1])
 
 
@@ -534,11 +529,13 @@ class _Values:
             self._decoded[key] = decode_trusted(row[0])
         return self._decoded[key]
 
-    def of_range(self, table: Store, condition: dict[str, Any]) -> int:
+    def of_range(self, table: ReadableTable, condition: dict[str, Any]) -> int:
         """The number of keys in a range, or the revision of their latest change. Raises TooLarge."""
-        newest = count = 0
+        newest = 0
+        count = 0
         for _, row in table.rows(condition["start"], condition["end"]):
-            newest, count = max(newest, row[1]), count + 1
+            newest = max(newest, row[1])
+            count += 1
             self.bytes += len(row[0])
             if self._rows + count > TXN_ROWS_MAX or self.bytes > COMPARED_BYTES_MAX:
                 raise TooLarge(
@@ -549,7 +546,7 @@ class _Values:
         return count if "count" in condition else newest
 
 
-def holds(table: Store, condition: dict[str, Any], values: _Values) -> bool:
+def holds(table: ReadableTable, condition: dict[str, Any], values: _Values) -> bool:
     """Whether a condition from state/commands.py holds in `table`.
 
     An absent key has revision 0, version 0 and no value, so only `!=` holds for its value. `null` is a value. `<` and
@@ -603,7 +600,7 @@ def json_equal(a: Any, b: Any) -> bool:
 # ------------------------------------------------------------------- reads
 
 
-def answer(table: Store | PastRows, command: Command, rev: int) -> bytes:
+def answer(table: ReadableTable, command: Command, rev: int) -> bytes:
     """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`. Raises CorruptStore."""
     op = command[0]
     if op == "get":
@@ -625,7 +622,7 @@ def get_reply(key: str, row: Row | None) -> bytes:
     return b"".join((b'{"ok":true,"found":true,"key":', name, b',"value":', value, end))
 
 
-def _count(table: Store | PastRows, range: dict[str, Any], rev: int, most: int | None = None) -> tuple[bytes, int]:
+def _count(table: ReadableTable, range: dict[str, Any], rev: int, most: int | None = None) -> tuple[bytes, int]:
     """The reply, and how many rows were looked at. The number of all keys is known, so that takes none. If there are
     more than `most`, both numbers may be wrong."""
     count = table.count(range["start"], range["end"], most)
@@ -633,9 +630,10 @@ def _count(table: Store | PastRows, range: dict[str, Any], rev: int, most: int |
     return b'{"ok":true,"count":%d,"rev":%d}' % (count, rev), looked_at
 
 
-def _scan(table: Store | PastRows, range: dict[str, Any], rev: int, most: int = SCAN_LIMIT_MAX) -> tuple[bytes, int]:
+def _scan(table: ReadableTable, range: dict[str, Any], rev: int, most: int = SCAN_LIMIT_MAX) -> tuple[bytes, int]:
     """The reply, and how many rows are in it: at most `most`."""
-    limit, keys_only = min(range["limit"], most), range["keys_only"]
+    limit = min(range["limit"], most)
+    keys_only = range["keys_only"]
     items: list[bytes] = []
     size = 0
     more = b"false"

@@ -49,10 +49,12 @@ class Leases:
         self.clock_ms = int(records.by_name.get(_CLOCK, 0))
         for name, value in records.by_name.items():
             if name.startswith(_KIND):
-                lease, said = int(name[len(_KIND) :]), decode_trusted(value)
-                self.ttl_ms[lease], self.owner[lease] = said if type(said) is list else (said, 0)
+                lease = int(name[len(_KIND) :])
+                fields = decode_trusted(value)
+                self.ttl_ms[lease], self.owner[lease] = fields if type(fields) is list else (fields, 0)
             elif name.startswith(_KEY_KIND):
-                key, lease = name[len(_KEY_KIND) :], int(value)
+                key = name[len(_KEY_KIND) :]
+                lease = int(value)
                 self.of[key] = lease
                 self._keys.setdefault(lease, set()).add(key)
             elif name.startswith(_OVERDUE_KIND):

@@ -84,7 +84,7 @@ class Sessions:
         self._record(rev, session)
 
     def close(self, client: int, owner: int | None = None) -> bool:
-        """Forget a session, if it is one of `owner` (None: whosever it is). Returns whether there was one."""
+        """Forget a session, if it belongs to `owner` (None: to anybody). Returns whether there was one."""
         session = self._sessions.get(client)
         if session is None or owner not in (session.owner, None):
             return False

@@ -1,4 +1,4 @@
-"""System records: what the state machine remembers besides the users' keys, which is sessions and leases.
+"""System records: what the state machine remembers besides the users' keys, which is sessions, leases and users.
 
 A record is a short compact JSON text under a name that begins with its kind:
 

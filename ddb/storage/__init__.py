@@ -1,1 +1,1 @@
-"""What a node keeps on its disk: the log, the snapshot file, and the way of a snapshot from one member to another."""
+"""A node's files: the data directory, the log and the snapshot."""

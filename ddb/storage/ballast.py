@@ -24,10 +24,10 @@ LOW_SHARE: Final = 4  # with less than this part, not even deletions are taken
 
 
 class Ballast:
-    """The file `path`. It begins without any room, which `take` gets. Any thread may call it."""
+    """The file `path`. It holds no space until `take` is called. Any thread may call it."""
 
     def __init__(self, disk: Disk, path: Path, size_bytes: int = BALLAST_BYTES) -> None:
-        """Open the file, and give up what it holds, for the start may need it. Raises OSError."""
+        """Open the file, and release its space, because the start may need it. Raises OSError."""
         self.size_bytes = size_bytes
         self.held_bytes = 0
         self.lent_bytes = 0
@@ -39,23 +39,23 @@ class Ballast:
 
     @property
     def room(self) -> Room:
-        """The writes that the disk has room for."""
+        """The kinds of writes that the disk has space for."""
         own_bytes = self.held_bytes + self.lent_bytes
         if own_bytes >= self.size_bytes:
             return Room.EVERYTHING
         return Room.REMOVALS if own_bytes * LOW_SHARE >= self.size_bytes else Room.NOTHING
 
     def give(self) -> bool:
-        """The caller found no room on the disk: give up half of what is held. Returns whether it should try again."""
+        """Release half of the held space, because a write ran out of it. Returns whether to try the write again."""
         return self._keep(self.held_bytes // 2) > 0
 
     def lend(self, grows: bool) -> None:
-        """A checkpoint found no room: give up half of the ballast if the file grows, or all but the last part, until
-        `take` is called. `room` stays as it is."""
+        """Release space for a checkpoint until `take` is called: half of the ballast if the checkpoint `grows` the
+        file, and otherwise all but the last share. `room` does not change."""
         self.lent_bytes += self._keep(self.size_bytes // (2 if grows else LAST_SHARE))
 
     def _keep(self, size_bytes: int) -> int:
-        """Give up all but so many bytes, or the last part. Returns how many that were."""
+        """Shrink to `size_bytes`, but not below the last share. Returns how many bytes were released."""
         with self._lock:
             given_bytes = self.held_bytes - max(size_bytes, self.size_bytes // LAST_SHARE)
             if self._handle is None or given_bytes <= 0:
@@ -65,7 +65,7 @@ class Ballast:
             return given_bytes
 
     def take(self) -> None:
-        """Take as much as there is room for, but no less than is held."""
+        """Grow to the full size, or as far as the free space allows."""
         with self._lock:
             wanted = self.size_bytes
             while self._handle is not None and wanted > self.held_bytes and wanted * LAST_SHARE >= self.size_bytes:
@@ -79,8 +79,9 @@ class Ballast:
             self.lent_bytes = 0
 
     def close(self) -> None:
-        """Leave the file as it is, so that the room is there at the next start. May be called twice."""
+        """Leave the file as it is, so that its space is there at the next start. May be called twice."""
         with self._lock:
-            handle, self._handle = self._handle, None
+            handle = self._handle
+            self._handle = None
             if handle is not None:
                 self._disk.close(handle)

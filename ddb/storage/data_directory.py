@@ -5,10 +5,10 @@
     state.db        the snapshot (sqlite_snapshot.py)
     certificate.pem proves which machine this is, in a secured cluster (security/joining.py)
     ddb.sock        takes the connections of local programs
-    ballast         room for the time when the disk is full (disk_space.py)
+    ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the cluster does without, and why.txt
-    migration-…/    new files for the data of an old version, until they take its place (migration.py)
+    migration-…/    new files for the data of an old version, until they replace it (migration.py)
     lock            locked while a process uses the directory
 
 The node's id is made with the directory. So a node whose disk was wiped is a new member, and has no right to the old
@@ -32,8 +32,7 @@ from zlib import crc32
 
 from ddb.errors import CorruptLog, StartupError
 from ddb.storage.ballast import BALLAST_BYTES, Ballast
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, read_file, replace_durably
-from ddb.storage.sqlite_snapshot import remove_database
+from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, read_file, remove_database, replace_durably
 
 FORMAT: Final = 2  # of all that is in the directory
 STARTS_MAX: Final = 50
@@ -43,10 +42,19 @@ START_ANEW: Final = (
     "Restore that file. If the other members have a majority without this node, move the whole directory away instead, "
     "and start the node again: it joins as a new member."
 )
-OF_THE_MACHINE: Final = frozenset({
-    "lost+found",
-    "lock", "identity.json", "ballast", "certificate.pem", "ddb.sock", "authority.pem", "codes.json", "admin.ddb",
-})  # fmt: skip
+HOST_FILES: Final = frozenset(
+    {
+        "lost+found",
+        "lock",
+        "identity.json",
+        "ballast",
+        "certificate.pem",
+        "ddb.sock",
+        "authority.pem",
+        "codes.json",
+        "admin.ddb",
+    }
+)
 """Files that are not data, and stay if the data is set aside."""
 START: Final = re.compile(r"[0-9]{1,9}-[\w.]{1,16}")
 
@@ -186,7 +194,7 @@ class DataDirectory:
 
     def _move_aside(self, folder: str) -> None:
         for name in self._disk.list(self.path):
-            if name not in OF_THE_MACHINE and not name.startswith("set-aside-"):
+            if name not in HOST_FILES and not name.startswith("set-aside-"):
                 _move(self._disk, self.path / name, self.path / folder / name)
         fsync_directory(self._disk, self.path / folder)
         fsync_directory(self._disk, self.path)
@@ -207,12 +215,12 @@ class DataDirectory:
 
 def encode_identity(identity: Identity) -> bytes:
     """The content of identity.json."""
-    said = {"format": FORMAT, **asdict(identity)}
-    return json.dumps({**said, "checksum": _checksum(said)}, indent=1).encode()
+    fields = {"format": FORMAT, **asdict(identity)}
+    return json.dumps({**fields, "checksum": _checksum(fields)}, indent=1).encode()
 
 
-def _checksum(said: dict[str, Any]) -> int:
-    return crc32(json.dumps(said, sort_keys=True).encode())
+def _checksum(fields: dict[str, Any]) -> int:
+    return crc32(json.dumps(fields, sort_keys=True).encode())
 
 
 def _move(disk: Disk, old: Path, new: Path) -> None:
@@ -238,7 +246,7 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
     try:
         disk.make_directory(path)
         names = {name for name in disk.list(path) if not name.startswith((".", "set-aside-"))}
-        foreign = {name for name in names if not name.endswith(".new")} - OF_THE_MACHINE
+        foreign = {name for name in names if not name.endswith(".new")} - HOST_FILES
         if foreign and not names & {main_file, "log", "state.db"}:
             raise StartupError(f"The directory {path} holds other files, such as {min(foreign)}; give an empty one.")
         lock = disk.lock(path / "lock")
@@ -257,10 +265,10 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
 def _read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identity:
     file = path / "identity.json"
     try:
-        said = json.loads(read_file(disk, file))
-        checksum = said.pop("checksum", None)
-        is_whole = checksum == _checksum(said)
-        format = said.pop("format", None)
+        fields = json.loads(read_file(disk, file))
+        checksum = fields.pop("checksum", None)
+        is_whole = checksum == _checksum(fields)
+        format = fields.pop("format", None)
         if format != FORMAT:
             raise StartupError(
                 f"{file} has format {format}, but this version reads only {FORMAT}. Start a node there with the "
@@ -268,9 +276,9 @@ def _read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identit
             )
         if not is_whole:
             raise ValueError("its checksum is wrong")
-        said["starts"] = tuple(said.get("starts", ()))
-        said["seen"] = {id: (start, address) for id, (start, address) in said.get("seen", {}).items()}
-        identity = Identity(**said)
+        fields["starts"] = tuple(fields.get("starts", ()))
+        fields["seen"] = {id: (start, address) for id, (start, address) in fields.get("seen", {}).items()}
+        identity = Identity(**fields)
         if type(identity.id) is not str or not identity.id:
             raise ValueError("no id")
         return identity

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-DATABASE_PATIENCE_S: Final = 0.5  # for another program that holds a lock on the file
+DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # to wait for another program that holds a lock on the file
 FLUSH_EVERY_S: Final = 0.03
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get the interpreter
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -181,7 +181,7 @@ class Disk:
             uri=True,
             isolation_level=None,
             check_same_thread=False,
-            timeout=DATABASE_PATIENCE_S,
+            timeout=DATABASE_BUSY_TIMEOUT_S,
         )
 
     @contextlib.contextmanager
@@ -192,7 +192,8 @@ class Disk:
 
         Raises OSError at the end if that failed, because the system might report the failure to nobody else.
         """
-        ended, failures = threading.Event(), list[OSError]()
+        ended = threading.Event()
+        failures: list[OSError] = []
 
         def flush() -> None:
             try:
@@ -246,6 +247,13 @@ def remove_if_there(disk: Disk, path: Path) -> None:
     """Remove the name `path`, if it is there."""
     with contextlib.suppress(FileNotFoundError):
         disk.remove(path)
+
+
+def remove_database(disk: Disk, path: Path) -> None:
+    """Remove the closed SQLite database at `path`, and its side files, which would damage the next database of that
+    name."""
+    for suffix in ("", "-wal", "-shm", "-journal"):
+        remove_if_there(disk, Path(f"{path}{suffix}"))
 
 
 def fsync_directory(disk: Disk, path: Path) -> None:

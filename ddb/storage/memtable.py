@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import filterfalse, islice
 from typing import Any, Final
 
-from ddb.state.kv import Row
+from ddb.state.table import Row, Rows
 from ddb.storage.disk import pause
 
 ROW_OVERHEAD_BYTES: Final = 350  # of a row in a dict, beside its key's and its value's bytes (CPython, 64 bits)
@@ -22,9 +22,7 @@ GENERATIONS_MAX: Final = 4
 SLICE_KEYS: Final = 1000  # handled without a pause: some 0.3 ms
 
 UNKNOWN: Final[Any] = object()
-"""What a look-up returns that knows nothing of the key. None means that the key is known to be absent."""
-
-Rows = dict[str, Row | None]
+"""The result of a look-up that knows nothing of the key. None means that the key is known to be absent."""
 
 
 def row_bytes(key: str, row: Row | None) -> int:
@@ -35,21 +33,21 @@ def row_bytes(key: str, row: Row | None) -> int:
 class Memtable:
     """The keys that have changed since some moment, and their rows (None: removed).
 
-    `born` has the keys that did not exist at that moment, so that keys can be counted without a look at the file.
+    `created` has the keys that did not exist at that moment, so that keys can be counted without reading the file.
     `removed` has those that don't exist now. Keys are only ever added to `rows`.
     """
 
-    __slots__ = ("_order", "born", "bytes", "removed", "rows")
+    __slots__ = ("_order", "bytes", "created", "removed", "rows")
 
     def __init__(self) -> None:
         self.rows: Rows = {}
-        self.born: set[str] = set()
+        self.created: set[str] = set()
         self.removed: set[str] = set()
         self.bytes = 0
         self._order: list[str] = []
 
     def put(self, key: str, row: Row | None, old: Row | None) -> None:
-        """Set `key` to `row` (None: removed), where it was `old` just now."""
+        """Set `key` to `row` (None: removed). `old` is the present row."""
         if key in self.rows:
             self.bytes += (0 if row is None else len(row[0])) - (0 if old is None else len(old[0]))
             if old is None:
@@ -57,7 +55,7 @@ class Memtable:
         else:
             self.bytes += row_bytes(key, row)
             if old is None:
-                self.born.add(key)
+                self.created.add(key)
         if row is None:
             self.removed.add(key)
         self.rows[key] = row
@@ -66,14 +64,14 @@ class Memtable:
         """A new memtable with the changes of this one and those of `newer`, which are later."""
         both = Memtable()
         both.rows = {**self.rows, **newer.rows}
-        both.born = self.born | {key for key in newer.born if key not in self.rows}
+        both.created = self.created | {key for key in newer.created if key not in self.rows}
         both.removed = (self.removed - newer.rows.keys()) | newer.removed
         both.bytes = sum(row_bytes(key, row) for key, row in both.rows.items())
         return both
 
     def ordered(self, start: str, end: str | None, reverse: bool, newer: Rows) -> Iterator[tuple[str, Row]]:
-        """The keys that exist from `start` up to `end` (None: to the last) and their rows, in order or backwards, but
-        for those in `newer`."""
+        """The keys that exist from `start` up to `end` (None: to the last) and their rows, in order or backwards. Keys
+        in `newer` are left out."""
         first, last = self._bounds(start, end)
         indexes = range(last - 1, first - 1, -1) if reverse else range(first, last)
         keys: Iterator[str] = map(self._order.__getitem__, indexes)
@@ -87,10 +85,11 @@ class Memtable:
         """How many more keys the range has with these changes than without them."""
         first, last = self._bounds(start, end)
         keys = self._order[first:last]
-        return sum(map(self.born.__contains__, keys)) - sum(map(self.removed.__contains__, keys))
+        return sum(map(self.created.__contains__, keys)) - sum(map(self.removed.__contains__, keys))
 
     def _bounds(self, start: str, end: str | None) -> tuple[int, int]:
-        order, rows = self._order, self.rows
+        order = self._order
+        rows = self.rows
         missing = len(rows) - len(order)
         if missing:
             # A dict keeps the order of insertion, and this one loses no key: the last ones are those not yet sorted.
@@ -105,7 +104,7 @@ class Memtable:
 
 
 class RowCache:
-    """Rows that are on disk, too, in about `bytes_max` bytes of memory. They spare look-ups in the snapshot file.
+    """Copies of rows in the snapshot file, which save look-ups there. They take about `bytes_max` bytes of memory.
 
     They are in a few generations of dicts, the newest first. A hit in an older one moves the row to the newest, and the
     oldest is dropped whole. That is nearly LRU, and costs a dict look-up rather than a linked list. After a checkpoint,
@@ -155,7 +154,7 @@ class RowCache:
             self._begin({}, 0)
 
     def _begin(self, rows: Rows, size: int) -> None:
-        """Make `rows` the newest generation, and leave it room to grow by a share."""
+        """Make `rows` the newest generation, and drop old ones until it can grow by a share."""
         self._generations.insert(0, rows)
         self._sizes.insert(0, size)
         while len(self._sizes) > 1 and (
@@ -163,7 +162,7 @@ class RowCache:
         ):
             self._sizes.pop()
             dropped = self._generations.pop()
-            if len(dropped) > SLICE_KEYS:  # to free a million rows at once takes the interpreter for 0.1 s
+            if len(dropped) > SLICE_KEYS:  # freeing a million rows at once would block the loop for 0.1 s
                 threading.Thread(target=_free, args=(dropped,), name="ddb-free", daemon=True).start()
 
 

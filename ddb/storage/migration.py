@@ -36,8 +36,9 @@ from ddb.messages import Batch, Command, Configuration, HardState
 from ddb.state import kv
 from ddb.state.commands import READS
 from ddb.state.history import Extract, Page, Record
-from ddb.state.kv import DIGEST_MASK, Row, StateMachine, checksum
+from ddb.state.kv import StateMachine
 from ddb.state.system_records import record_checksum
+from ddb.state.table import DIGEST_MASK, Row, checksum
 from ddb.storage import log_record, sqlite_history, sqlite_snapshot
 from ddb.storage.data_directory import Identity, encode_identity, lock_directory
 from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, read_file, replace_durably
@@ -142,7 +143,8 @@ def _replace_identity(directory: Path, disk: Disk, identity: dict[str, Any]) -> 
 
 def _finish(directory: Path, disk: Disk) -> None:
     """Step 4. The log goes last, because no version starts beside the old one or without any."""
-    work, old = directory / WORK, directory / OLD
+    work = directory / WORK
+    old = directory / OLD
     fsync_directory(disk, directory)  # a crash may have come before the new identity.json was durable
     if disk.exists(work / OLD):
         _move(disk, work / OLD, old)
@@ -359,10 +361,10 @@ class _OldStateMachine(StateMachine):
         options = [{"lease": self.leases.of[key]}] if key in self.leases.of else []
         return ["put", key, wire.decode_trusted(row[0]), *options]
 
-    def _check_room(self, op: str, reply: bytes) -> None:
+    def _charge_reply(self, op: str, reply: bytes) -> None:
         """Only a long reply was refused when a batch had too many."""
         if self._client:
-            super()._check_room(op, reply)
+            super()._charge_reply(op, reply)
         elif op != "once":
             self._replied_bytes += len(reply)
             if self._replied_bytes > 32 << 20:
@@ -402,11 +404,11 @@ class _OldStateMachine(StateMachine):
         _, conditions, then, otherwise = command
         succeeded = self._all_hold(conditions)
         results = []
-        room = 16 << 20
+        bytes_left = 16 << 20
         for part in then if succeeded else otherwise:
             result = kv.answer(self.table, part, rev) if part[0] in READS else self._apply_by_op[part[0]](rev, part)
-            room -= len(result)
-            if room < 0:
+            bytes_left -= len(result)
+            if bytes_left < 0:
                 raise TooLarge(f"The results of the transaction are over {16 << 20} bytes; read less in it.")
             results.append(result)
         return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (wire.encode(succeeded), b",".join(results), rev)

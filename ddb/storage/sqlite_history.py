@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from ddb.state.history import Extract, Record
-from ddb.state.kv import checksum
+from ddb.state.table import checksum
 from ddb.storage.disk import pause
 from ddb.storage.sqlite_rows import insert
 
@@ -57,19 +57,20 @@ def read(
 ) -> list[tuple[int, Record]]:
     """The next changes with an id from `low` up to and without `high`, and a key from `start` up to and without `end`:
     at most READ_AT_ONCE, each with its id. Raises sqlite3.Error, and ValueError if one is not what was written."""
-    keys, values = ("", (start,)) if end is None else (" AND key < ?", (start, end))
-    where = f" WHERE id >= ? AND id < ? AND key >= ?{keys} ORDER BY id {'DESC' if reverse else 'ASC'} LIMIT ?"
+    keys = "key >= ?" if end is None else "key >= ? AND key < ?"
+    bounds = (start,) if end is None else (start, end)
+    where = f" WHERE id >= ? AND id < ? AND {keys} ORDER BY id {'DESC' if reverse else 'ASC'} LIMIT ?"
     found: list[tuple[int, Record]] = []
-    for fields in connection.execute(SELECT + where, (low, high, *values, READ_AT_ONCE)):
+    for fields in connection.execute(SELECT + where, (low, high, *bounds, READ_AT_ONCE)):
         id, key, created, version, client, term, at_ms, crc, value = fields
         rev = origin + (id >> CHANGE_BITS)
         try:
             row = None if value is None else (value, rev, created, version, checksum(key, value, rev, created, version))
             record = (rev, key, row, client, term, at_ms)
-            is_sound = _checksum(id, record) == crc
+            is_intact = _checksum(id, record) == crc
         except (AttributeError, TypeError):
-            is_sound = False  # not even of the right types
-        if not is_sound:
+            is_intact = False  # not even of the right types
+        if not is_intact:
             raise ValueError(f"what it tells of revision {rev} is not what was written")
         found.append((id, record))
     return found

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ddb.state.kv import Row
+from ddb.state.table import Row
 
 PARTS_MAX: Final = 4  # of one value
 PART_BYTES_MAX: Final = 1008  # four of them fill a page
@@ -63,13 +63,15 @@ class RowWriter:
                 continue
             place = places.get(key)
             if place is None:
-                place, self._next = self._next, self._next + PARTS_MAX
+                place = self._next
+                self._next += PARTS_MAX
             written += (key, None, *row[1:], place)
             if len(value) > PARTS_MAX * PART_BYTES_MAX:
                 insert(self._connection, "parts", "(?, ?)", [place, value])
                 unused.discard(place)
                 continue
-            part_bytes = -(-len(value) // -(-len(value) // PART_BYTES_MAX))  # both divisions round up
+            part_count = -(-len(value) // PART_BYTES_MAX)  # both divisions round up
+            part_bytes = -(-len(value) // part_count)
             for part, first in enumerate(range(0, len(value), part_bytes), place):
                 parts += (part, value[first : first + part_bytes])
                 unused.discard(part)
@@ -89,7 +91,8 @@ class RowWriter:
 
 def insert(connection: sqlite3.Connection, table: str, row: str, fields: list[Any]) -> None:
     """Insert or replace rows with a few statements. `row` has a `?` for each of a row's `fields`."""
-    first, width = 0, row.count("?")
+    first = 0
+    width = row.count("?")
     rows_max = max(1, _variables_max(connection) // width)
     for count in (min(count, rows_max) for count in STATEMENT_ROWS):
         while len(fields) - first >= count * width:

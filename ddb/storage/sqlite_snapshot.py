@@ -12,7 +12,7 @@ Invariants:
 - The rows and the index that they belong to are committed in one transaction.
 - A file under its final name is always whole: it is written under another name, synced and renamed.
 - Nothing that was read is used before its checksum has been compared.
-- Only damage is called damage, because a member gives up a damaged file. A limit or a lack of something is none.
+- Only real damage raises CorruptStore, because a member gives up a damaged file. A limit or a shortage does not.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from zlib import crc32
 
 from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.messages import Configuration
-from ddb.state.kv import DIGEST_MASK, Row, checksum
 from ddb.state.system_records import record_checksum
+from ddb.state.table import DIGEST_MASK, Row, checksum
 from ddb.storage import sqlite_history
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, pause, read_file, remove_if_there, replace_durably
+from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, pause, read_file, remove_database, replace_durably
 from ddb.storage.sqlite_history import HISTORY, Kept
 from ddb.storage.sqlite_rows import DATA, KV, PARTS, insert
 from ddb.wire import decode_trusted, encode
@@ -47,7 +47,7 @@ TABLES: Final = (KV, PARTS, DATA, META, LEDGER, HISTORY)
 SELECT: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data"
 SYNCHRONOUS: Final = "FULL"  # in WAL mode, anything less would commit without fsync
 HASHED_BYTES: Final = 256 << 10  # read in one go
-SPARE_FACTOR: Final = 1.25  # of a copy's size must be free: the log needs room, too
+SPARE_FACTOR: Final = 1.25  # of a copy's size must be free: the log needs space, too
 PAUSE_EVERY_ROWS: Final = 500
 FAILURES: Final = (sqlite3.Error, ValueError)  # the second: what was read makes no sense
 
@@ -61,7 +61,7 @@ class Meta:
     configuration: Configuration | None = None
     digest: int = 0
     count: int = 0
-    kept: Kept = field(default=Kept(), compare=False)  # of history, which is this file's own: another may keep more
+    kept: Kept = field(default=Kept(), compare=False)  # not part of the state: another file may keep more history
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ def connect(disk: Disk, path: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA cell_size_check=ON")
         connection.execute("PRAGMA trusted_schema=OFF")
         # Some systems build SQLite so that it overwrites deleted rows with zeros. Each deletion would then write as
-        # much to the write-ahead log as it removes, and a full disk has no room for that.
+        # much to the write-ahead log as it removes, and a full disk has no space for that.
         connection.execute("PRAGMA secure_delete=OFF")
     except BaseException:
         connection.close()
@@ -104,19 +104,23 @@ def connect(disk: Disk, path: Path) -> sqlite3.Connection:
     return connection
 
 
-NOT_WRITTEN: Final = frozenset({
-    sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_TRUNCATE, sqlite3.SQLITE_IOERR_SHMSIZE
-})  # fmt: skip
+NOT_WRITTEN: Final = frozenset(
+    {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_TRUNCATE, sqlite3.SQLITE_IOERR_SHMSIZE}
+)
 """Nothing was changed, so it may be tried again, unless the disk is broken: see `expect_full`."""
 NOT_READ: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, 8458)  # SQLITE_IOERR_CORRUPTFS
 SIGNS_OF_DAMAGE: Final = (
-    "no such table", "no such column", "unsupported file format", "integer overflow", "user-defined function raised",
-)  # fmt: skip
+    "no such table",
+    "no such column",
+    "unsupported file format",
+    "integer overflow",
+    "user-defined function raised",
+)
 """SQLite has one code for all that it can't do, for example beyond a limit. With these texts, the file is the cause."""
 
 
 def translated(error: sqlite3.Error | ValueError, path: Path) -> Exception:
-    """The error to raise in the place of `error`, which the database at `path` raised.
+    """The error to raise instead of `error`, which the database at `path` raised.
 
     ReadOnly: the disk is full or another program has locked the file, and that may pass. StartupError: the file can't
     be used as things are. OSError: the disk failed. CorruptStore: the file is damaged.
@@ -192,18 +196,11 @@ def errors(path: Path) -> Iterator[None]:
 # ------------------------------------------------------------------- files
 
 
-def remove_database(disk: Disk, path: Path) -> None:
-    """Remove the database at `path`, which nobody has open, and what SQLite has left beside it. That would damage
-    another file that gets this name."""
-    for suffix in ("", "-wal", "-shm", "-journal"):
-        remove_if_there(disk, Path(f"{path}{suffix}"))
-
-
 def put_in_place(disk: Disk, new: Path, path: Path) -> None:
     """Replace the database at `path` with the closed and fsynced one at `new`, durably.
 
-    The old one and its side files are removed first. So `new` gets a name before by which `finish_replacement` finds it
-    after a crash.
+    The old one and its side files are removed first. Before that, `new` gets a name by which `finish_replacement` finds
+    it after a crash.
     """
     disk.rename(new, Path(f"{path}.next"))
     finish_replacement(disk, path)
@@ -241,7 +238,7 @@ def make_new(disk: Disk, path: Path) -> Path:
 
 def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
     """Make `meta` the state that the database says it is, inside the open transaction."""
-    said = {
+    fields = {
         "format": FORMAT,
         "applied": meta.applied,
         "term": meta.term,
@@ -250,7 +247,7 @@ def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
         "count": meta.count,
         "history": list(meta.kept if meta.kept.origin else meta.kept[:3]),  # as older versions know it
     }
-    texts = {name: encode(value).decode() for name, value in said.items()}
+    texts = {name: encode(value).decode() for name, value in fields.items()}
     texts["crc"] = _meta_checksum(texts)
     connection.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", texts.items())
 
@@ -260,18 +257,19 @@ def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
     texts: dict[str, Any] = dict(connection.execute("SELECT name, value FROM meta"))
     if texts.pop("crc", None) != _meta_checksum(texts):
         raise corrupt(path, "the checksum of its table meta is wrong")
-    said = {name: decode_trusted(text.encode()) for name, text in texts.items()}
-    if said.pop("format", None) != FORMAT:
+    fields = {name: decode_trusted(text.encode()) for name, text in texts.items()}
+    if fields.pop("format", None) != FORMAT:
         raise StartupError(
             f"The snapshot {path} has format {texts.get('format')}, but this version of ddb reads only format {FORMAT}."
         )
-    configuration, history = said.pop("configuration"), said.pop("history")
-    return Meta(configuration=configuration and Configuration.from_json(configuration), kept=Kept(*history), **said)
+    configuration = fields.pop("configuration")
+    history = fields.pop("history")
+    return Meta(configuration=configuration and Configuration.from_json(configuration), kept=Kept(*history), **fields)
 
 
 def _meta_checksum(texts: dict[str, Any]) -> str:
-    said = "".join([f"{name} {texts[name]}\n" for name in sorted(texts, key=str)])
-    return f"{crc32(said.encode()):08x}"
+    lines = "".join([f"{name} {texts[name]}\n" for name in sorted(texts, key=str)])
+    return f"{crc32(lines.encode()):08x}"
 
 
 def check_schema(connection: sqlite3.Connection, path: Path) -> None:
@@ -290,7 +288,7 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
 # -------------------------------------------------------------------- rows
 
 
-def sound(key: Any, row: tuple[Any, ...]) -> bool:
+def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
     """Whether `row`, read from a file under `key`, is what was once written there."""
     try:
         return bool(checksum(key, *row[:4]) == row[4])
@@ -305,18 +303,20 @@ def select_rows(
     end: str | None = None,
     reverse: bool = False,
     *,
-    unchanged: bool = False,
+    skip_changed: bool = False,
 ) -> Iterator[tuple[str, Row]]:
-    """The rows of a range in order, or backwards, each one checked. With `unchanged`, SQLite skips the keys for which
-    the connection's function `changed` returns true. Raises CorruptStore at the first row that is wrong."""
-    where = " WHERE key >= ?" + ("" if end is None else " AND key < ?") + (" AND NOT changed(key)" if unchanged else "")
+    """The rows of a range in order, or backwards, each one checked. With `skip_changed`, SQLite skips the keys for
+    which the connection's function `changed` returns true. Raises CorruptStore at the first row that is wrong."""
+    where = " WHERE key >= ?" if end is None else " WHERE key >= ? AND key < ?"
+    if skip_changed:
+        where += " AND NOT changed(key)"
     order = " ORDER BY key DESC" if reverse else " ORDER BY key"
     last: str | None = None
     with errors(path):
         cursor = connection.execute(SELECT + where + order, (start,) if end is None else (start, end))
         for key, *fields in cursor:
             row: Row = tuple(fields)
-            if not sound(key, row) or (last is not None and (last >= key) is not reverse):
+            if not is_intact(key, row) or (last is not None and (last >= key) is not reverse):
                 raise corrupt(path, f"the row of {key!r} is not what was written")
             last = key
             yield key, row
@@ -359,10 +359,12 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
         (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
             raise corrupt(path, str(verdict))
-        digest = count = 0
+        digest = 0
+        count = 0
         for name, value in select_records(connection, path):
             digest += record_checksum(name, value) ** 2
-        low, high = meta.kept.first_id(meta.kept.floor + 1), meta.kept.first_id(meta.applied + 1)
+        low = meta.kept.first_id(meta.kept.floor + 1)
+        high = meta.kept.first_id(meta.applied + 1)
         while found := sqlite_history.read(connection, meta.kept.origin, low, high):
             low = found[-1][0] + 1
             pause()
@@ -393,7 +395,8 @@ def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
     try:
         disk.close(disk.open(path))
         with errors(path), closing(connect(disk, source)) as reader, closing(connect(disk, path)) as writer:
-            pages, page_bytes = [reader.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "page_size")]
+            (pages,) = reader.execute("PRAGMA page_count").fetchone()
+            (page_bytes,) = reader.execute("PRAGMA page_size").fetchone()
             if disk.free_bytes(path.parent) < SPARE_FACTOR * pages * page_bytes:
                 raise ReadOnly(f"The disk has no room for a copy of the snapshot {source}; free some space.")
             writer.execute("PRAGMA synchronous=OFF")
@@ -409,7 +412,8 @@ def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
 
 def size_and_hash(disk: Disk, path: Path) -> tuple[int, str]:
     """How many bytes the file has, and their SHA-256."""
-    sha256, size_bytes = hashlib.sha256(), 0
+    sha256 = hashlib.sha256()
+    size_bytes = 0
     while piece := read_file(disk, path, size_bytes, HASHED_BYTES):
         sha256.update(piece)
         size_bytes += len(piece)

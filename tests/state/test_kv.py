@@ -18,7 +18,8 @@ from ddb.messages import Batch, Configuration
 from ddb.sim.memory_table import MemoryTable
 from ddb.state import commands, kv
 from ddb.state.commands import prefix_end, prepare, prepare_read, written_keys
-from ddb.state.kv import DIGEST_MASK, Row, StateMachine, answer, holds
+from ddb.state.kv import StateMachine, answer, holds
+from ddb.state.table import DIGEST_MASK, Row, checksum
 from ddb.wire import decode, encode
 from tests.support import hostile_data
 from tests.support.proving import examples
@@ -49,7 +50,7 @@ class Database:
         (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
         return decode(reply)
 
-    def state(self) -> dict[str, kv.Row]:
+    def state(self) -> dict[str, Row]:
         return dict(self.table.rows())
 
 
@@ -736,8 +737,8 @@ def test_a_scan_of_keys_only_has_no_values(db: Database) -> None:
 
 def test_the_checksum_never_changes_its_definition() -> None:
     """A new version must read the snapshots of an old one."""
-    assert kv.checksum("city", b'"Oslo"', 12, 7, 3) == 0xCFF9B538
-    assert kv.checksum("é\n", b"{}", 2**40, 1, 1) == 0x89EA15D7
+    assert checksum("city", b'"Oslo"', 12, 7, 3) == 0xCFF9B538
+    assert checksum("é\n", b"{}", 2**40, 1, 1) == 0x89EA15D7
 
 
 KEYS = st.sampled_from(["a", "b", "c", "é", "\U0001f600", 'quote"', "back\\slash", "line\n", "nul\0"])
@@ -800,7 +801,7 @@ def test_leader_and_follower_answer_alike_and_keep_the_same_rows(requests: list[
     assert leader.table.digest == digest_of(iter(rows.items()))
     assert leader.table.count() == len(rows)
     for key, (value, rev, created, version, crc) in rows.items():
-        assert crc == kv.checksum(key, value, rev, created, version)
+        assert crc == checksum(key, value, rev, created, version)
         assert encode(json.loads(value)) == value
         assert 1 <= created <= rev <= leader.applied and version >= 1
 

@@ -17,8 +17,9 @@ from ddb.errors import BadRequest
 from ddb.sim.memory_table import MemoryTable
 from ddb.state import sessions
 from ddb.state.commands import prepare, well_formed
-from ddb.state.kv import DIGEST_MASK, StateMachine
+from ddb.state.kv import StateMachine
 from ddb.state.system_records import SystemRecords, record_checksum
+from ddb.state.table import DIGEST_MASK
 from ddb.store import Store
 from ddb.wire import decode, decode_trusted, encode
 from tests.state.test_kv import batch_of, digest_of

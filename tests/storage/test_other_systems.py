@@ -117,7 +117,7 @@ def test_a_limit_of_sqlite_is_no_damage(tmp_path: Path, limit: str) -> None:
         put(store, "k", b'"%b"' % (b"v" * 100), 1)  # newer versions of SQLite allow no limit below 30 bytes
         checkpoint(store, 1)
     with Store.open(tmp_path / "state.db") as store:
-        store._connection.setlimit(getattr(sqlite3, f"SQLITE_LIMIT_{limit}"), 0 if "LENGTH" not in limit else 5)
+        store._file._connection.setlimit(getattr(sqlite3, f"SQLITE_LIMIT_{limit}"), 0 if "LENGTH" not in limit else 5)
         with pytest.raises(StartupError, match="limits") as caught:
             list(store.rows())
     assert type(caught.value) is StartupError

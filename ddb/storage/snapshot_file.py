@@ -1,0 +1,191 @@
+"""A node's open snapshot file, and the reads that the store makes from it.
+
+sqlite_snapshot.py defines the format. checkpoint_writer.py writes the file on a worker thread, through a connection of
+its own. The connection here only reads, and belongs to the loop's thread.
+
+Invariants:
+- No row is returned before its checksum has been compared.
+- A read of the history notices if a checkpoint has dropped the changes that it wants.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.errors import Compacted, invariant
+from ddb.state.history import Record
+from ddb.state.table import Row
+from ddb.storage import sqlite_history, sqlite_snapshot
+from ddb.storage.disk import Disk, remove_database
+from ddb.storage.sqlite_rows import execute_in
+from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
+
+POINT: Final = "SELECT CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key = ?"
+MANY: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key IN"
+READER_CACHE_KIB: Final = 8 << 10  # the inner pages of some two million rows; 2 MiB would double a look-up's time
+
+
+def prepare(disk: Disk, path: Path) -> None:
+    """Make sure that a whole, durable database is at `path`: clean up after a crash, or create an empty one. Raises
+    StartupError and ReadOnly."""
+    try:
+        sqlite_snapshot.finish_replacement(disk, path)
+        remove_database(disk, Path(f"{path}.new"))
+        if not disk.exists(path):
+            sqlite_snapshot.put_in_place(disk, sqlite_snapshot.make_new(disk, path), path)
+        for file in filter(disk.exists, (path, Path(f"{path}-wal"))):  # the last process may not have synced them
+            handle = disk.open(file)
+            disk.fdatasync(handle)
+            disk.close(handle)
+    except OSError as error:
+        raise sqlite_snapshot.not_writable(path, error) from error
+
+
+class SnapshotFile:
+    """The snapshot file at `path`. `handle` is its descriptor while it is open, and `meta` its last durable checkpoint.
+
+    Every read may raise CorruptStore. `sqlite_snapshot.translated` lists the other errors.
+    """
+
+    def __init__(self, path: Path, disk: Disk) -> None:
+        self.path = path
+        self.disk = disk
+        self.handle = -1
+        self.meta = Meta()
+        self._reader: sqlite3.Connection | None = None
+
+    # --- opening and closing ------------------------------------------------------------------------------------
+
+    def open(self, is_changed: Callable[[str], bool]) -> None:
+        """Open the file and check its format. Call `close` even if this raises.
+
+        `is_changed(key)` tells whether memory has something newer for a key than the file has.
+        """
+        # SQLite would open a write-protected file, too, and fail only at the first checkpoint. The handle must stay
+        # open for as long as the connections, or they lose their locks: see Disk.database.
+        try:
+            self.handle = self.disk.open(self.path)
+        except OSError as error:
+            raise sqlite_snapshot.not_writable(self.path, error) from error
+        with errors(self.path):
+            self._reader = sqlite_snapshot.connect(self.disk, self.path)
+            sqlite_snapshot.check_schema(self._reader, self.path)
+            self._reader.execute("PRAGMA journal_mode=WAL")
+            self._reader.execute(f"PRAGMA cache_size=-{READER_CACHE_KIB}")
+            self._reader.create_function("changed", 1, is_changed)
+
+    def close(self) -> None:
+        """Close the file. May be called twice."""
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None
+        if self.handle >= 0:
+            self.disk.close(self.handle)
+            self.handle = -1
+
+    def replace_with(self, new: Path, is_changed: Callable[[str], bool]) -> None:
+        """Replace the file with the database at `new`, durably, and open that. The caller updates `meta`."""
+        self.close()
+        sqlite_snapshot.put_in_place(self.disk, new, self.path)
+        self.open(is_changed)
+
+    @property
+    def _connection(self) -> sqlite3.Connection:
+        invariant(self._reader is not None, "a closed store is not used")
+        assert self._reader is not None
+        return self._reader
+
+    # --- the state ----------------------------------------------------------------------------------------------
+
+    def read_meta(self) -> Meta:
+        """The last checkpoint that was committed to the file."""
+        with errors(self.path):
+            return sqlite_snapshot.read_meta(self._connection, self.path)
+
+    def read_system_records(self) -> dict[str, bytes]:
+        """All system records, by name."""
+        return dict(sqlite_snapshot.select_records(self._connection, self.path))
+
+    def row(self, key: str) -> Row | None:
+        """The row of `key`, or None."""
+        try:  # cheaper than `with errors`
+            fields = self._connection.execute(POINT, (key,)).fetchone()
+        except sqlite_snapshot.FAILURES as error:
+            raise translated(error, self.path) from error
+        return None if fields is None else self._checked(key, fields)
+
+    def rows_of(self, keys: Sequence[str]) -> dict[str, Row]:
+        """The rows of those `keys` that exist."""
+        with errors(self.path):
+            found = execute_in(self._connection, MANY, keys)
+        return {key: self._checked(key, tuple(fields)) for key, *fields in found}
+
+    def rows(self, start: str, end: str | None, reverse: bool, *, skip_changed: bool) -> Iterator[tuple[str, Row]]:
+        """The rows in the range, read lazily. With `skip_changed`, SQLite leaves out the keys that `is_changed`."""
+        return sqlite_snapshot.select_rows(self._connection, self.path, start, end, reverse, skip_changed=skip_changed)
+
+    def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
+        """`fields` as a row. Raises CorruptStore if they are not what was written under `key`."""
+        if not sqlite_snapshot.is_intact(key, fields):
+            raise corrupt(self.path, f"the row of {key!r} is not what was written")
+        return fields
+
+    def begin_count(self, start: str, end: str | None, *, for_worker: bool) -> tuple[int, Callable[[int], int]]:
+        """Begin a transaction that counts the keys in the range. A count `for_worker` gets a connection of its own.
+
+        Returns the applied index that the transaction sees, and a function that the caller must call once. That counts
+        up to a limit (-1: none), and ends the transaction.
+        """
+        with errors(self.path):
+            connection = sqlite_snapshot.connect(self.disk, self.path) if for_worker else self._connection
+            connection.execute("BEGIN")
+            applied = sqlite_snapshot.read_meta(connection, self.path).applied  # the first read fixes what it sees
+        where = "key >= ?" if end is None else "key >= ? AND key < ?"
+        bounds = [start] if end is None else [start, end]
+        sql = f"SELECT count(*) FROM (SELECT 1 FROM kv WHERE {where} LIMIT ?)"
+
+        def count(limit: int) -> int:
+            with errors(self.path), closing(connection) if for_worker else nullcontext():
+                try:
+                    (found,) = connection.execute(sql, (*bounds, limit)).fetchone()
+                finally:
+                    connection.execute("ROLLBACK")
+            return int(found)
+
+        return applied, count
+
+    # --- the history --------------------------------------------------------------------------------------------
+
+    def history(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
+        """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises Compacted."""
+        low = self.meta.kept.first_id(after + 1)
+        high = self.meta.kept.first_id(upto + 1)
+        while found := self._changes(low, high, start, end, reverse):
+            for _, record in found:
+                yield record
+            last_id = found[-1][0]
+            if reverse:
+                high = last_id
+            else:
+                low = last_id + 1
+
+    def _changes(self, low: int, high: int, start: str, end: str | None, reverse: bool) -> list[tuple[int, Record]]:
+        """The next few changes; see sqlite_history.read. If a checkpoint has dropped some of them meanwhile, this
+        updates `meta` and raises Compacted."""
+        connection = self._connection
+        with errors(self.path):
+            connection.execute("BEGIN")
+            try:
+                kept = sqlite_snapshot.read_meta(connection, self.path).kept
+                if kept.origin != self.meta.kept.origin or low < kept.first_id(kept.floor + 1):
+                    self.meta = replace(self.meta, kept=kept)
+                    oldest = kept.floor + 1
+                    raise Compacted(f"What was before revision {oldest} is not kept any more.", oldest=oldest)
+                return sqlite_history.read(connection, kept.origin, low, high, start, end, reverse)
+            finally:
+                connection.execute("ROLLBACK")
