@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ddb.raft import Raft
     from ddb.replica import Replica
     from ddb.replication import Leadership
-    from ddb.store import Store
+    from ddb.state.table import Table
     from ddb.waiter import Waiter
 
     Read = tuple[Command, Waiter]
@@ -81,7 +81,7 @@ class Reads:
     """
 
     def __init__(
-        self, replica: Replica, look_up: Callable[[Store, Command, int], bytes], first_ticket: int = 0
+        self, replica: Replica, look_up: Callable[[Table, Command, int], bytes], first_ticket: int = 0
     ) -> None:
         self.look_up = look_up  # finds what a command reads: in the table, or in the history (state/history.py)
         # Only says when a turn has taken too long. In the simulator, no time passes in a turn.

@@ -295,7 +295,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
     discovery.register()
     sim.run(1.0)
     assert sim.node(leader).engine.replica.reaches(moved.identity.id)
-    assert moved.replica.raft.hears_leader(moved.now())
+    assert moved.engine.replica.raft.hears_leader(moved.loop.now())
 
 
 @pytest.mark.parametrize("nodes, down, mistakes", [(1, 0, 1), (3, 0, 4), (3, 1, 2)])

@@ -24,7 +24,7 @@ from ddb import wire
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.errors import BadRequest, Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
 from ddb.storage import sqlite_snapshot
-from ddb.storage.disk import read_file, remove_if_there, replace_durably
+from ddb.storage.disk import read_file, remove_database, remove_if_there, replace_durably
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
 from ddb.waiter import Continuation, Waiter
@@ -68,7 +68,7 @@ class BackupCopy:
         self._copy: Copy | None = None
         self._failure: DdbError | None = None
         self.last: dict[str, int] | None = None
-        sqlite_snapshot.remove_database(self._disk, self._path)
+        remove_database(self._disk, self._path)
         with contextlib.suppress(FileNotFoundError, ValueError):
             self.last = json.loads(read_file(self._disk, self._note))
 

@@ -26,7 +26,7 @@ from ddb.messages import Batch
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
-from ddb.storage.checkpoint_writer import Checkpoint, shrink
+from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
 from ddb.waiter import Waiter
@@ -277,7 +277,7 @@ class Checkpoints:
         elif error is not None:
             raise error
         elif goes_on and not self._store.checkpointing:
-            self.use_file(lambda: shrink(self._store), self._shrink, self._maintenance)
+            self.use_file(self._store.shrink, self._shrink, self._maintenance)
 
     # --- other uses of the file ---------------------------------------------------------------------------------
 

@@ -306,7 +306,7 @@ def test_a_member_that_finds_damage_while_it_writes_the_file_distrusts_it_and_ca
             connection.execute("UPDATE meta SET value = '0' WHERE name = 'crc'")
     else:
         damaged = sqlite_snapshot.corrupt(member.store.path, "database disk image is malformed")
-        monkeypatch.setattr(checkpoints, "shrink", mock.Mock(side_effect=damaged))
+        monkeypatch.setattr(member.store, "shrink", mock.Mock(side_effect=damaged))
     member.checkpoints.checkpoint(None, 0.0)
     member.replica.distrust.assert_called_once()
     assert not member.store.checkpointing

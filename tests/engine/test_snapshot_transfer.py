@@ -20,7 +20,7 @@ from ddb.errors import CorruptStore
 from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply
 from ddb.raft import Ready
 from ddb.sim.disk import SimDisk
-from ddb.state.kv import checksum
+from ddb.state.table import checksum
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import read_file
 from ddb.storage.sqlite_snapshot import Copy

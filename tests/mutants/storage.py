@@ -77,7 +77,7 @@ STORAGE: list[Mutant] = [
     mutant(
         "a bad record in the middle of the log treated as a torn tail",
         "damage before valid records is cut away, and with it what was acknowledged",
-        "ddb.storage.log_segment:_read",
+        "ddb.storage.log_segment:recover",
         "if not is_last or any(line.group > end for line in search(buffer, end)):",
         "if False:",
         claim="storage/test_log_crash.py::test_a_hole_of_reserve_inside_the_last_group_is_torn_and_before_it_is_refused",
@@ -215,7 +215,7 @@ STORAGE: list[Mutant] = [
     mutant(
         "a row's checksum is not compared",
         "a flipped bit in the snapshot is served",
-        "ddb.storage.sqlite_snapshot:sound",
+        "ddb.storage.sqlite_snapshot:is_intact",
         "return bool(checksum(key, *row[:4]) == row[4])",
         "return True",
         claim="test_store.py::test_no_damaged_row_is_prefetched",
@@ -223,8 +223,8 @@ STORAGE: list[Mutant] = [
     mutant(
         "a prefetched row's checksum is not compared",
         "a flipped bit in the snapshot is served after a start",
-        "ddb.store:Store.prefetch",
-        "self._sound(key, tuple(fields))",
+        "ddb.storage.snapshot_file:SnapshotFile.rows_of",
+        "self._checked(key, tuple(fields))",
         "tuple(fields)",
         claim="test_store.py::test_no_damaged_row_is_prefetched",
     ),

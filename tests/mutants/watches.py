@@ -6,7 +6,7 @@ from tests.mutants.planting import Mutant, mutant
 
 HISTORY = "ddb.state.history:History."
 WATCHERS = "ddb.service.watchers:Watchers."
-STORE = "ddb.store:Store."
+FILE = "ddb.storage.snapshot_file:SnapshotFile."
 IN_HISTORY = "state/test_history.py::"
 IN_WATCHERS = "service/test_watchers.py::"
 
@@ -62,7 +62,7 @@ WATCHES: list[Mutant] = [
         "changes that both the file and memory have are sent twice",
         HISTORY + "records",
         "self._read(after, self.base, start, end, reverse=False)",
-        "self._read(after, self.stored.meta.applied, start, end, reverse=False)",
+        "self._read(after, self.stored.history_span[1], start, end, reverse=False)",
         claim=IN_HISTORY + "test_the_last_entries_survive_checkpoints_and_restarts",
     ),
     mutant(
@@ -80,14 +80,14 @@ WATCHES: list[Mutant] = [
         "a gap in history is not noticed",
         "changes in the file count although memory has dropped the ones after them",
         HISTORY + "floor",
-        "stored.meta.kept.floor < self.base <= stored.meta.applied",
-        "stored.meta.kept.floor < self.base",
+        "stored_floor < self.base <= stored_last",
+        "stored_floor < self.base",
         claim=IN_HISTORY + "test_after_a_gap_the_file_is_ignored",
     ),
     mutant(
         "history is read from a file that has just forgotten it",
         "a worker's checkpoint drops the oldest between two reads, and the reader goes on behind the gap",
-        STORE + "_changes",
+        FILE + "_changes",
         "or low < kept.first_id(kept.floor + 1)",
         "",
         claim=IN_HISTORY + "test_a_reader_gets_an_error_if_a_checkpoint_drops_what_it_reads",

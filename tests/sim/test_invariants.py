@@ -338,7 +338,7 @@ def a_snapshot_has_a_later_configuration(c: Healthy) -> None:
 def a_snapshot_is_ahead_of_the_log(c: Healthy) -> None:
     node = c.node(c.follower)
     store: Any = node.engine.replica.machine.table
-    store.begin_checkpoint(node.log.last[0] + 1, 1, None)
+    store.begin_checkpoint(node.engine.log.last[0] + 1, 1, None)
     c.turn(c.follower)
 
 
