@@ -10,7 +10,7 @@
 
     asyncio.run(main())
 
-It is written by hand in client/aio_*.py. The blocking client is generated from it by tools/blocking_client.py.
+It is written by hand in client/aio_*.py. tools/blocking_client.py generates the blocking client from it.
 """
 
 from ddb.client.aio_api import *  # noqa: F403

@@ -6,8 +6,9 @@ import contextlib
 import os
 import weakref
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease
 from ddb.client.aio_recipes import CLEAN_UP_S, Hold, Semaphore, Shared
 from ddb.client.aio_runtime import Background, surely
@@ -16,16 +17,13 @@ from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
 from ddb.errors import BadRequest, DdbError, LockLost
 
-if TYPE_CHECKING:
-    from ddb.client.aio_client import Client
-
 
 class Barrier(Shared):
     """A barrier, made by `Client.barrier`. While anybody holds it, others wait. Tasks may share the object."""
 
     kind = "barrier"
 
-    def __init__(self, db: Client, name: str, ttl_s: float | None = None) -> None:
+    def __init__(self, db: Core, name: str, ttl_s: float | None = None) -> None:
         super().__init__(db, name)
         self.ttl_s = ttl_s
 
@@ -95,7 +93,7 @@ class DoubleBarrier(Semaphore):
 
     kind = "double"
 
-    def __init__(self, db: Client, name: str, count: int, ttl_s: float = 10.0) -> None:
+    def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
         super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)
         self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()  # who entered together
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import time
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, overload
 
 from ddb.client import requests, results
 from ddb.client.aio_connections import Connections
 from ddb.client.aio_runtime import Dictionary
-from ddb.client.aio_sessions import current, is_numbered
 from ddb.client.clock import countdown
 from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
 from ddb.client.results import (
@@ -30,32 +29,18 @@ T = TypeVar("T")
 
 
 class Operations(Dictionary):
-    """The operations of a client."""
+    """The methods that build a request and read its reply. They all send it through `call`."""
 
     def __init__(self, connections: Connections) -> None:
+        self.timeout_s = connections.timeout_s
         self._connections = connections
+        self._known = connections.known
 
+    @abstractmethod
     async def call(
         self, request: Mapping[str, Any], *, at: str | None = None, timeout_s: float | None = None, repeat: bool = False
     ) -> dict[str, Any]:
-        """Send any `request` object of docs/protocol.md, and return the server's reply.
-
-        The request goes to the leader, or only to the address `at`. An unknown operation is treated like a write. With
-        `repeat`, a write is sent again until it is answered. Raises a DdbError if the reply is a failure.
-
-        >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
-        1
-        """
-        session = current(self)
-        if session is None or not is_numbered(request):
-            return await self._connections.call(request, at, timeout_s, repeat)
-        began_s = time.monotonic()
-        (numbered,) = await session.begin([request], timeout_s)
-        try:
-            left_s = None if timeout_s is None else max(began_s + timeout_s - time.monotonic(), 0.0)
-            return await self._connections.call(numbered, at, left_s)
-        finally:
-            session.end([numbered])
+        """Send `request`, and return the reply."""
 
     async def _ask(
         self,

@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from ddb.client import requests
+from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease
 from ddb.client.aio_recipes import CLEAN_UP_S, Recipe
 from ddb.client.aio_runtime import INTERRUPTS, Background, surely
@@ -22,9 +23,6 @@ from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, DdbError, LockLost, NotInTime, SessionExpired
 
-if TYPE_CHECKING:
-    from ddb.client.aio_client import Client
-
 T = TypeVar("T")
 PAGE: Final = 16
 PRIORITY: Final = 100
@@ -34,10 +32,9 @@ class Sessional(Recipe):
     """A recipe whose writes are done exactly once, in the session of the block around it or in one of the client's.
     Tasks may share it. It may stand in an `async with` statement, but nothing has to be closed."""
 
-    @property
-    def client(self) -> Client:
-        """The client that made it."""
-        return self._db
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self.client: Final = db
 
     async def close(self) -> None:
         """Does nothing, because the sessions belong to the client, which closes them."""

@@ -18,9 +18,10 @@ import itertools
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
+from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
 from ddb.client import requests, results
+from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease
 from ddb.client.aio_runtime import Monitor, has_ended, share_thread, surely, tell, this_task
 from ddb.client.aio_watch import Watch
@@ -41,9 +42,6 @@ from ddb.client.results import Event, Item, PutResult
 from ddb.clock import now
 from ddb.errors import BadRequest, Compacted, LockLost, NotInTime
 
-if TYPE_CHECKING:
-    from ddb.client.aio_client import Client
-
 T = TypeVar("T")
 LOOK_AGAIN_S: Final = 15.0
 CLEAN_UP_S: Final = 1.0
@@ -54,7 +52,7 @@ class Recipe:
 
     kind: ClassVar[str]
 
-    def __init__(self, db: Client, name: str) -> None:
+    def __init__(self, db: Core, name: str) -> None:
         self.name = name
         self.prefix = prefix_of(self.kind, name)
         self._db = db
@@ -148,7 +146,7 @@ class Hold:
 class Shared(Recipe):
     """Something that several tasks may hold through one object. Each has a hold of its own."""
 
-    def __init__(self, db: Client, name: str) -> None:
+    def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
         self._holds: tuple[Hold, ...] = ()
         self._blocks: list[object] = []  # who began the blocks that have not ended
@@ -272,7 +270,7 @@ class Semaphore(Shared):
 
     def __init__(
         self,
-        db: Client,
+        db: Core,
         name: str,
         limit: int,
         ttl_s: float = 10.0,
@@ -446,7 +444,7 @@ class Lock(Semaphore):
 
     kind = "lock"
 
-    def __init__(self, db: Client, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
+    def __init__(self, db: Core, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
         if limit != 1:  # 4.0.0 had `ttl_s` in this place, and that must not become a number of holders
             raise BadRequest(f"A lock has one holder, not {limit}. Give its time to live as `ttl_s=`.")
         super().__init__(db, name, limit, ttl_s, **options)

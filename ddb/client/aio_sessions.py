@@ -15,14 +15,12 @@ import os
 import sys
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from ddb.client.aio_operations import Operations
 from ddb.client.aio_runtime import Monitor
 from ddb.client.retry import NUMBERED
 from ddb.errors import BadRequest, DdbError, Overloaded
-
-if TYPE_CHECKING:
-    from ddb.client.aio_client import Client
 
 _log = logging.getLogger("ddb.client")
 WINDOW: Final = 64
@@ -39,7 +37,7 @@ class Session:
     """A session, made by `Client.session`: the writes of its `async with` block are done exactly once. It holds for the
     task that entered the block, and for those that it starts, until the block ends."""
 
-    def __init__(self, db: Client, timeout_s: float | None = None) -> None:
+    def __init__(self, db: Operations, timeout_s: float | None = None) -> None:
         self.db = db
         self._timeout_s = timeout_s
         self._client: int | None = None  # its number in the cluster
@@ -152,10 +150,10 @@ class Session:
         await self.close()
 
 
-async def close_all(db: Client, sessions: Sequence[Session], timeout_s: float) -> None:
+async def close_all(db: Operations, sessions: Sequence[Session], timeout_s: float) -> None:
     """Close `sessions` together, unless the last call has found no node: then the cluster forgets them by itself."""
     requests = [{"op": "session_close", "client": session.id} for session in sessions if session.is_open]
-    if requests and db.state == "connected":
+    if requests and db._known.state == "connected":
         with contextlib.suppress(DdbError):
             await db._connections.call_many(requests, timeout_s)
 

@@ -17,18 +17,17 @@ import logging
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from ddb.client import requests, results
+from ddb.client.aio_core import Core
+from ddb.client.aio_operations import Operations
 from ddb.client.aio_runtime import Subscripts, sleep
 from ddb.client.clock import seconds
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.retry import Outcome
 from ddb.errors import BadRequest, Conflict, DdbError
-
-if TYPE_CHECKING:
-    from ddb.client.aio_client import Client
 
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
@@ -67,7 +66,7 @@ class Pipeline:
     """Collects calls, and sends them when its `async with` block ends. If the block raises an exception, nothing is
     sent. Made by `Client.pipeline`. Its methods are those of the client."""
 
-    def __init__(self, db: Client, timeout_s: float | None) -> None:
+    def __init__(self, db: Core, timeout_s: float | None) -> None:
         self._db = db
         self._timeout_s = timeout_s
         self.calls: list[Later[Any]] = []  # collected, and not yet sent
@@ -136,7 +135,7 @@ class Attempt(Subscripts):
     """One attempt at a transaction, for an `async with` block. It remembers what it reads, and writes when the block
     ends. If somebody else changed what it read, it writes nothing."""
 
-    def __init__(self, db: Client, deadline_s: float) -> None:
+    def __init__(self, db: Operations, deadline_s: float) -> None:
         self.committed: TxnResult | None = None
         self._db = db
         self._deadline_s = deadline_s
@@ -237,7 +236,7 @@ class Attempt(Subscripts):
 class Attempts:
     """The attempts at a transaction, made by `Client.transaction`. Each loop over it is a transaction of its own."""
 
-    def __init__(self, db: Client, timeout_s: float) -> None:
+    def __init__(self, db: Operations, timeout_s: float) -> None:
         self._db = db
         self._timeout_s = timeout_s
         self._latest = _attempts(db, timeout_s)
@@ -254,7 +253,7 @@ class Attempts:
         await self._latest.aclose()
 
 
-async def _attempts(db: Client, timeout_s: float) -> AsyncGenerator[Attempt, None]:
+async def _attempts(db: Operations, timeout_s: float) -> AsyncGenerator[Attempt, None]:
     """Attempts at a transaction, until one is committed. Raises Conflict if `timeout_s` is over."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_s = time.monotonic() + timeout_s

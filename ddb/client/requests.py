@@ -10,9 +10,14 @@ from ddb.errors import BadRequest, DdbError
 
 T = TypeVar("T")
 IN_PYTHON: Final = {
-    "`if`": "`if_`", "`else`": "`else_`", "`from`": "`from_rev`", "`to`": "`to_rev`", "`max_lag`": "`max_lag_s`",
-    "`ttl`": "`ttl_s`", "lease_grant": "`db.lease`",
-}  # fmt: skip
+    "`if`": "`if_`",
+    "`else`": "`else_`",
+    "`from`": "`from_rev`",
+    "`to`": "`to_rev`",
+    "`max_lag`": "`max_lag_s`",
+    "`ttl`": "`ttl_s`",
+    "lease_grant": "`db.lease`",
+}
 """How the client calls what an error of the server names."""
 
 

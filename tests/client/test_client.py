@@ -16,7 +16,7 @@ import pytest
 
 import ddb
 from ddb import errors, wire
-from ddb.client.client import Client, next_page
+from ddb.client.generated.client import Client, next_page
 from ddb.client.results import Item, from_wire, to_wire
 from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support.fake_server import FakeServer, failure

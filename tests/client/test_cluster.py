@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ddb import connect, errors
-from ddb.client.client import Client, next_page
+from ddb.client.generated.client import Client, next_page
 from ddb.client.results import Item
 from tests.support.harness import Cluster, ask, wait
 from tests.support.proving import size

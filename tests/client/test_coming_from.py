@@ -14,7 +14,7 @@ import pytest
 
 import ddb
 from ddb import errors
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support.harness import wait
 
 TOWNS = {"town/a": "Oslo", "town/b#1:80": "Bonn", "town/c": "Lima"}

@@ -29,8 +29,9 @@ from tests.client.test_generated import generated
 from tests.support.harness import Cluster
 from tests.support.processes import REPOSITORY
 
-BLOCKING = [path.stem for path in generated()]
-ASYNCIO = [f"aio_{name}" for name in BLOCKING]
+MODULES = [path.stem for path in generated() if path.stem != "__init__"]
+BLOCKING = [f"generated.{name}" for name in MODULES]
+ASYNCIO = [f"aio_{name}" for name in MODULES]
 OPTIONS = doctest.ELLIPSIS | doctest.IGNORE_EXCEPTION_DETAIL
 
 
@@ -121,9 +122,10 @@ def test_an_example_for_asyncio_answers_what_it_says(alone: Cluster, text: str) 
         assert not asyncio.all_tasks(loop), "no task outlives its client"
 
 
-@pytest.mark.parametrize("module", ["client", "operations", "aio_client", "aio_operations"])
-def test_every_method_of_a_client_has_an_example(module: str) -> None:
-    missing = {name.split(".")[1] for name, text in examples_of(module) if "." in name and ">>>" not in text}
+@pytest.mark.parametrize("client", [ddb.Client, aio_client.Client], ids=["blocking", "asyncio"])
+def test_every_method_of_a_client_has_an_example(client: type) -> None:
+    methods = inspect.getmembers(client, inspect.isfunction)
+    missing = {name for name, method in methods if not name.startswith("_") and ">>>" not in (method.__doc__ or "")}
     assert missing <= {"enter", "idle_session", "ping", "transfer", "lease_keepalive", "lease_revoke"}
 
 

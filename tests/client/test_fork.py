@@ -13,7 +13,7 @@ import pytest
 
 import ddb
 from ddb import aio, errors, wire
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.client.timing import HANG_S
 from tests.support.fake_server import FakeServer
 from tests.support.proving import size

@@ -26,8 +26,8 @@ from ddb import errors, wire
 from ddb.client import aio_client, aio_connections
 from ddb.client.aio_connections import Link
 from ddb.client.aio_runtime import tell
-from ddb.client.client import Client
 from ddb.client.connections import Stream, ready
+from ddb.client.generated.client import Client
 from ddb.client.results import Event
 from ddb.client.runtime import surely
 from ddb.security.credentials import Credentials
@@ -116,7 +116,7 @@ def test_a_change_may_take_long_to_arrive_while_its_bytes_come(
             threading.Thread(target=slowly).start()
             return await watch.wait(HANG_S)
 
-    for module in ("watch", "aio_watch"):
+    for module in ("generated.watch", "aio_watch"):
         monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", 0.6)
     server.answer = stream()
     if kind == "asyncio":
@@ -239,7 +239,7 @@ class Leases:
 def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
+    monkeypatch.setattr("ddb.client.generated.leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
     leases = Leases(server)
     before = set(threading.enumerate()) | set(server._threads)
     with client_of(server) as db, db.lease(HOUR_S) as lease:
@@ -316,8 +316,9 @@ def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(ser
 def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, seconds in (("client.CLOSE_S", 0.1), ("leases.KEEPALIVE_S", 0.3), ("runtime.STOP_S", HOUR_S)):
-        monkeypatch.setattr(f"ddb.client.{name}", seconds)
+    monkeypatch.setattr("ddb.client.generated.core.CLOSE_S", 0.1)
+    monkeypatch.setattr("ddb.client.generated.leases.KEEPALIVE_S", 0.3)
+    monkeypatch.setattr("ddb.client.runtime.STOP_S", HOUR_S)
     Leases(server)
     db = client_of(server, timeout_s=HOUR_S)
     lease = db.lease(HOUR_S)

@@ -21,8 +21,8 @@ import ddb
 from ddb import aio, errors
 from ddb.client import clock
 from ddb.client.aio_connections import Link
-from ddb.client.client import Client
-from ddb.client.queues import Queue
+from ddb.client.generated.client import Client
+from ddb.client.generated.queues import Queue
 from ddb.verify.hostile_values import SCALARS, STRINGS
 from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support.alone import proc
@@ -402,7 +402,7 @@ def test_who_will_not_wait_for_a_lock_does_not_wait_for_a_majority_either(
 def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.watch.HEAD_FIRST_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.generated.watch.HEAD_FIRST_S", HOUR_S)
     server.answer = lambda request: {"ok": True, "watch": True, "rev": 7}
     with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db, db.watch("k") as watch:
         server.silent = True
@@ -561,7 +561,7 @@ def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cl
 def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.client.CLOSE_S", 0.1)
+    monkeypatch.setattr("ddb.client.generated.core.CLOSE_S", 0.1)
     server.answer = lambda request: {"ok": True, "lease": len(server.requests), "ttl": 60}
     db = ddb.connect(server.address, discover=False, timeout_s=HOUR_S)
     leases = [db.lease(HOUR_S).keep() for _ in range(20)]
@@ -711,7 +711,7 @@ def test_what_the_docs_name_can_be_imported() -> None:
     names: dict[str, Any] = {}
     exec("from ddb import *", names)
     assert names["connect"] is ddb.connect and {"connect", "Lock", "aio", "errors"} <= {*dir(ddb)}
-    assert {*ddb.client.api.__all__} <= {*dir(aio)} and aio.Lock is not ddb.Lock
+    assert {*ddb.client.generated.api.__all__} <= {*dir(aio)} and aio.Lock is not ddb.Lock
 
 
 def test_what_is_wrong_with_an_argument_is_said_in_the_clients_words(client: Client) -> None:

@@ -14,9 +14,9 @@ import ddb
 from ddb import errors
 from ddb.cli import console
 from ddb.client import aio_client, recipe_keys
-from ddb.client.client import Client
-from ddb.client.leases import Lease
-from ddb.client.recipes import Hold
+from ddb.client.generated.client import Client
+from ddb.client.generated.leases import Lease
+from ddb.client.generated.recipes import Hold
 from ddb.client.runtime import Background
 from ddb.client.servers import Knowledge
 from ddb.state.commands import KEY_BYTES_MAX
@@ -221,7 +221,13 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
     return False
 
 
-OWN = ("client/recipes.py", "client/leases.py", "client/barriers.py", "client/queues.py", "client/runtime.py")
+OWN = (
+    "generated/recipes.py",
+    "generated/leases.py",
+    "generated/barriers.py",
+    "generated/queues.py",
+    "client/runtime.py",
+)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")

@@ -116,6 +116,16 @@ def test_a_program_that_misuses_the_client_is_told_so(directory: Path) -> None:
     assert done.returncode == 1 and done.stdout.count("error:") >= len(mistakes), done.stdout
 
 
+@pytest.mark.skipif(importlib.util.find_spec("mypy") is None, reason="mypy is not installed")
+def test_the_earlier_path_of_the_client_keeps_its_types(directory: Path) -> None:
+    program = (
+        "import typing, ddb\nfrom ddb.client.client import Client\ntyping.assert_type(Client('a:1'), ddb.Client)\n"
+    )
+    done = mypy(directory, program)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_the_package_says_that_it_is_typed() -> None:
     assert (REPOSITORY / "ddb/py.typed").exists()
-    assert '"py.typed"' in (REPOSITORY / "setup.py").read_text(encoding="utf-8")
+    setup = (REPOSITORY / "setup.py").read_text(encoding="utf-8")
+    assert '"py.typed"' in setup and '"ddb.client": ["*.pyi"]' in setup

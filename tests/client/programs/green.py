@@ -61,7 +61,7 @@ watch.close()
 assert result_of(reader) == [VALUE]
 
 # A lease is kept alive while the program sleeps.
-ddb.client.leases.KEEPALIVES_PER_TTL = 60_000
+ddb.client.generated.leases.KEEPALIVES_PER_TTL = 60_000
 with db.lease(600) as lease:
     until_s = lease.until_s
     until(lambda: lease.until_s > until_s)

@@ -20,18 +20,17 @@ import logging
 import random
 import time
 from collections.abc import Generator, Iterator, Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from ddb.client import requests, results
+from ddb.client.generated.core import Core
+from ddb.client.generated.operations import Operations
 from ddb.client.runtime import Subscripts, sleep
 from ddb.client.clock import seconds
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.retry import Outcome
 from ddb.errors import BadRequest, Conflict, DdbError
-
-if TYPE_CHECKING:
-    from ddb.client.client import Client
 
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
@@ -70,7 +69,7 @@ class Pipeline:
     """Collects calls, and sends them when its `with` block ends. If the block raises an exception, nothing is
     sent. Made by `Client.pipeline`. Its methods are those of the client."""
 
-    def __init__(self, db: Client, timeout_s: float | None) -> None:
+    def __init__(self, db: Core, timeout_s: float | None) -> None:
         self._db = db
         self._timeout_s = timeout_s
         self.calls: list[Later[Any]] = []  # collected, and not yet sent
@@ -139,7 +138,7 @@ class Attempt(Subscripts):
     """One attempt at a transaction, for a `with` block. It remembers what it reads, and writes when the block
     ends. If somebody else changed what it read, it writes nothing."""
 
-    def __init__(self, db: Client, deadline_s: float) -> None:
+    def __init__(self, db: Operations, deadline_s: float) -> None:
         self.committed: TxnResult | None = None
         self._db = db
         self._deadline_s = deadline_s
@@ -240,7 +239,7 @@ class Attempt(Subscripts):
 class Attempts:
     """The attempts at a transaction, made by `Client.transaction`. Each loop over it is a transaction of its own."""
 
-    def __init__(self, db: Client, timeout_s: float) -> None:
+    def __init__(self, db: Operations, timeout_s: float) -> None:
         self._db = db
         self._timeout_s = timeout_s
         self._latest = _attempts(db, timeout_s)
@@ -257,7 +256,7 @@ class Attempts:
         self._latest.close()
 
 
-def _attempts(db: Client, timeout_s: float) -> Generator[Attempt, None]:
+def _attempts(db: Operations, timeout_s: float) -> Generator[Attempt, None]:
     """Attempts at a transaction, until one is committed. Raises Conflict if `timeout_s` is over."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_s = time.monotonic() + timeout_s

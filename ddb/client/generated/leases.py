@@ -14,14 +14,14 @@ import logging
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
+from ddb.client.connections import Connections
+from ddb.client.generated.operations import Operations
 from ddb.client.runtime import Background, Closing, Ending, Monitor, close_with, surely, tell
+from ddb.client.retry import CLOSED
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError
-
-if TYPE_CHECKING:
-    from ddb.client.client import Client
 
 _log = logging.getLogger("ddb.client")
 KEEPALIVES_PER_TTL: Final = 3
@@ -30,12 +30,64 @@ KEEPALIVE_S: Final = 2.0  # for one keep-alive; then another node is asked
 CLOSE_S: Final = 2.0  # for ending the leases of a client that is closed
 
 
+class Closable(Protocol):
+    """A lease or a watch: it has a thread that must end with the client."""
+
+    def close(self) -> Closing:
+        """End the thread."""
+
+
+class LeaseOwner(Operations):
+    """The part of a client that grants leases, and remembers which threads must end when the client closes."""
+
+    def __init__(self, connections: Connections) -> None:
+        super().__init__(connections)
+        self._state = Monitor()
+        self._kept: set[Lease] = set()  # the leases that are being kept alive
+        self._closables: weakref.WeakSet[Closable] = weakref.WeakSet()
+        self._closing = False
+
+    def lease(
+        self, ttl_s: float, *, on_lost: Callable[[], object] | None = None, timeout_s: float | None = None
+    ) -> Lease:
+        """Return a new lease. Keys that are put with it are deleted if nobody keeps it alive for `ttl_s` seconds.
+
+        A `with` block keeps it alive from a thread of its own, and ends it with the block. If the client can't
+        reach the cluster for so long that the lease may have ended, it calls `on_lost` in that thread.
+
+        >>> with db.lease(10) as lease:
+        ...     _ = db.put("here", "I am", lease=lease)
+        ...     db.get("here").value
+        'I am'
+        >>> db.get("here")
+        """
+        asked_s = now()
+        request = {"op": "lease_grant", "ttl": ttl_s}
+        lease = self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
+        return Lease(self, lease, ttl_s, asked_s, on_lost)
+
+    def enter(self, closable: Closable) -> None:
+        """Close `closable` together with the client. Raises BadRequest if the client is closed."""
+        with self._state.lock:
+            if self._closing:
+                raise BadRequest(CLOSED)
+            self._closables.add(closable)
+
+    def _begin_closing(self) -> list[Closable]:
+        """Let nothing `enter` any more. Returns what has entered, for the caller to close."""
+        with self._state.lock:
+            self._closing = True
+            closables = list(self._closables)
+            self._closables.clear()
+        return closables
+
+
 class Lease:
     """A lease, made by `Client.lease`. `id` is its number in the cluster. It surely lives until `until_s`, by the clock
     `ddb.clock.now`."""
 
     def __init__(
-        self, db: Client, lease: int, ttl_s: float, asked_s: float, on_lost: Callable[[], object] | None
+        self, db: LeaseOwner, lease: int, ttl_s: float, asked_s: float, on_lost: Callable[[], object] | None
     ) -> None:
         self.id = lease
         self.ttl_s = ttl_s
@@ -174,7 +226,7 @@ def _keep(forgettable: weakref.ref[Lease], background: Background) -> None:
         del lease
 
 
-def end_all(db: Client, leases: Sequence[Lease], timeout_s: float | None) -> None:
+def end_all(db: LeaseOwner, leases: Sequence[Lease], timeout_s: float | None) -> None:
     """End `leases` together. If no node can be reached, they end after their time. A forked process leaves them to its
     parent."""
     own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]

@@ -9,18 +9,16 @@ import contextlib
 import os
 import weakref
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ddb.client.leases import Lease
-from ddb.client.recipes import CLEAN_UP_S, Hold, Semaphore, Shared
+from ddb.client.generated.core import Core
+from ddb.client.generated.leases import Lease
+from ddb.client.generated.recipes import CLEAN_UP_S, Hold, Semaphore, Shared
 from ddb.client.runtime import Background, surely
 from ddb.client.clock import Deadline
 from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
 from ddb.errors import BadRequest, DdbError, LockLost
-
-if TYPE_CHECKING:
-    from ddb.client.client import Client
 
 
 class Barrier(Shared):
@@ -28,7 +26,7 @@ class Barrier(Shared):
 
     kind = "barrier"
 
-    def __init__(self, db: Client, name: str, ttl_s: float | None = None) -> None:
+    def __init__(self, db: Core, name: str, ttl_s: float | None = None) -> None:
         super().__init__(db, name)
         self.ttl_s = ttl_s
 
@@ -98,7 +96,7 @@ class DoubleBarrier(Semaphore):
 
     kind = "double"
 
-    def __init__(self, db: Client, name: str, count: int, ttl_s: float = 10.0) -> None:
+    def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
         super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)
         self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()  # who entered together
 

@@ -5,14 +5,13 @@
 
 from __future__ import annotations
 
-import time
+from abc import abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, overload
 
 from ddb.client import requests, results
 from ddb.client.connections import Connections
 from ddb.client.runtime import Dictionary
-from ddb.client.sessions import current, is_numbered
 from ddb.client.clock import countdown
 from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
 from ddb.client.results import (
@@ -33,32 +32,18 @@ T = TypeVar("T")
 
 
 class Operations(Dictionary):
-    """The operations of a client."""
+    """The methods that build a request and read its reply. They all send it through `call`."""
 
     def __init__(self, connections: Connections) -> None:
+        self.timeout_s = connections.timeout_s
         self._connections = connections
+        self._known = connections.known
 
+    @abstractmethod
     def call(
         self, request: Mapping[str, Any], *, at: str | None = None, timeout_s: float | None = None, repeat: bool = False
     ) -> dict[str, Any]:
-        """Send any `request` object of docs/protocol.md, and return the server's reply.
-
-        The request goes to the leader, or only to the address `at`. An unknown operation is treated like a write. With
-        `repeat`, a write is sent again until it is answered. Raises a DdbError if the reply is a failure.
-
-        >>> db.call({"op": "put", "key": "city", "value": "Oslo"})["version"]
-        1
-        """
-        session = current(self)
-        if session is None or not is_numbered(request):
-            return self._connections.call(request, at, timeout_s, repeat)
-        began_s = time.monotonic()
-        (numbered,) = session.begin([request], timeout_s)
-        try:
-            left_s = None if timeout_s is None else max(began_s + timeout_s - time.monotonic(), 0.0)
-            return self._connections.call(numbered, at, left_s)
-        finally:
-            session.end([numbered])
+        """Send `request`, and return the reply."""
 
     def _ask(
         self,

@@ -12,21 +12,19 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from ddb.client import requests
-from ddb.client.leases import Lease
-from ddb.client.recipes import CLEAN_UP_S, Recipe
+from ddb.client.generated.core import Core
+from ddb.client.generated.leases import Lease
+from ddb.client.generated.recipes import CLEAN_UP_S, Recipe
 from ddb.client.runtime import INTERRUPTS, Background, surely
-from ddb.client.sessions import Session, current, within
+from ddb.client.generated.sessions import Session, current, within
 from ddb.client.clock import Deadline
 from ddb.client.recipe_keys import is_numbered
 from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, DdbError, LockLost, NotInTime, SessionExpired
-
-if TYPE_CHECKING:
-    from ddb.client.client import Client
 
 T = TypeVar("T")
 PAGE: Final = 16
@@ -37,10 +35,9 @@ class Sessional(Recipe):
     """A recipe whose writes are done exactly once, in the session of the block around it or in one of the client's.
     Tasks may share it. It may stand in a `with` statement, but nothing has to be closed."""
 
-    @property
-    def client(self) -> Client:
-        """The client that made it."""
-        return self._db
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self.client: Final = db
 
     def close(self) -> None:
         """Does nothing, because the sessions belong to the client, which closes them."""

@@ -11,29 +11,19 @@ Invariants:
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar, Unpack
 
-from ddb.client import sessions
-from ddb.client.barriers import Barrier, DoubleBarrier
+from ddb.client.generated.barriers import Barrier, DoubleBarrier
 from ddb.client.connections import Connections
-from ddb.client.leases import CLOSE_S, Lease, end_all
-from ddb.client.operations import Operations
-from ddb.client.queues import Counter, Queue
-from ddb.client.recipes import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
-from ddb.client.runtime import Monitor
-from ddb.client.sessions import Session
-from ddb.client.transactions import Attempt, Attempts, Pipeline
-from ddb.client.watch import Feed, Watch
+from ddb.client.generated.core import Core
+from ddb.client.generated.queues import Counter, Queue
+from ddb.client.generated.recipes import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
 from ddb.client.clock import seconds
-from ddb.client.requests import given, next_page
-from ddb.client.results import Event
-from ddb.client.retry import CLOSED, Outcome
-from ddb.client.servers import OF_REGISTRY, Knowledge, State, know
-from ddb.clock import now
-from ddb.errors import BadRequest, DdbError
+from ddb.client.requests import next_page
+from ddb.client.servers import Knowledge, know
 from ddb.security.credentials import Credentials
 
 __all__ = ["TIMEOUT_S", "Client", "connect", "next_page"]
@@ -74,7 +64,7 @@ def connect(
     )
 
 
-class Client(Operations):
+class Client(Core):
     """A client of a cluster, made by `connect`. Use it in a `with` statement, or `close` it.
 
     Every method takes `timeout_s`, the seconds that the whole call may take, and raises a `DdbError` if it fails.
@@ -92,72 +82,12 @@ class Client(Operations):
         unreachable_s: float = TIMEOUT_S,
     ) -> None:
         """The arguments are those of `connect`."""
-        self.timeout_s = seconds(timeout_s, "timeout_s")
+        timeout_s = seconds(timeout_s, "timeout_s")
         if isinstance(servers, Knowledge):
             known = servers
         else:
             known = know(servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s"))
-        super().__init__(Connections(known, self.timeout_s))
-        self._known = known
-        self._state = Monitor()
-        self._closables: weakref.WeakSet[Watch | Lease] = weakref.WeakSet()
-        self._kept: set[Lease] = set()  # alive
-        self._closing = False  # nothing can `enter` any more
-        self.idle_sessions: list[Session] = []  # of queues and counters, which use them one after the other
-
-    # --------------------------------------------------------- changes
-
-    def watch(
-        self,
-        key: str | None = None,
-        *,
-        prefix: str | None = None,
-        from_rev: int | None = None,
-        timeout_s: float | None = None,
-    ) -> Watch:
-        """Return an iterator of the changes of `key`, of all keys with `prefix`, or of all keys.
-
-        It gets every change from now on, or from revision `from_rev` on, also if the node that it asks fails. Use it in
-        a `with` statement, or `close` it. Raises Compacted if no node has the changes since `from_rev` any more.
-
-        >>> with db.watch(prefix="city/") as watch:
-        ...     _ = db.put("city/no", "Oslo"), db.delete("city/no")
-        ...     [(event.kind, event.key) for event in (next(watch), next(watch))]
-        [('put', 'city/no'), ('delete', 'city/no')]
-        """
-        if key is not None and prefix is not None:
-            raise BadRequest("Watch a key or a prefix, not both.")
-        patience_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        request = given(op="watch", key=key, prefix=prefix or "" if key is None else None)
-        watch = Watch(Feed(self._connections, request, from_rev, patience_s))
-        self.enter(watch)
-        return watch.start(patience_s)
-
-    def on_change(
-        self,
-        callback: Callable[[Event], object],
-        key: str | None = None,
-        *,
-        prefix: str | None = None,
-        from_rev: int | None = None,
-        timeout_s: float | None = None,
-        on_end: Callable[[DdbError], object] | None = None,
-    ) -> Watch:
-        """Call `callback` with each change of `key`, of all keys with `prefix`, or of all keys, in a thread of its own.
-        Close the watch that this returns to end it.
-
-        A callback that is much too slow misses changes that the cluster no longer keeps. Then the calls end, and
-        `on_end` gets the error.
-
-        >>> from threading import Event
-        >>> called = Event()
-        >>> with db.on_change(lambda event: called.set(), "city"):
-        ...     _ = db.put("city", "Oslo")
-        ...     called.wait()
-        True
-        """
-        watch = self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
-        return watch.tell(callback, on_end)
+        super().__init__(Connections(known, timeout_s))
 
     # ------------------------------------------------- several at a time
 
@@ -173,25 +103,6 @@ class Client(Operations):
         99
         """
         return Pipeline(self, timeout_s)
-
-    def _call_many(self, wanted: Sequence[Mapping[str, Any]], timeout_s: float | None) -> list[Outcome]:
-        """Send the requests of a pipeline. In a session's block, send as many at a time as the session allows."""
-        session = sessions.current(self)
-        if session is None:
-            return self._connections.call_many(wanted, timeout_s)
-        end_s = now() + (self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s"))
-        outcomes: list[Outcome] = []
-        while len(outcomes) < len(wanted):
-            try:
-                some = session.begin(wanted[len(outcomes) :], max(end_s - now(), 0.0))
-            except DdbError as error:  # no more of them can begin
-                outcomes += [error] * (len(wanted) - len(outcomes))
-                break
-            try:
-                outcomes += self._connections.call_many(some, max(end_s - now(), 0.0))
-            finally:
-                session.end(some)
-        return outcomes
 
     def transaction(self, *, timeout_s: float | None = None) -> Attempts:
         """Return a loop of attempts at a transaction. What the block writes is only done if nothing that it read has
@@ -222,41 +133,6 @@ class Client(Operations):
             with attempt as tx:
                 done = function(tx)
         return done
-
-    def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a session: every write in its `with` block is done exactly once, even if the client must send it
-        again. It holds for the thread that enters the block. A
-        write raises SessionExpired if the session was unused for an hour.
-
-        >>> with db.session():
-        ...     db.incr("visits").value
-        1
-        """
-        return Session(self, timeout_s)
-
-    def idle_session(self) -> Session:
-        """Take one of the `idle_sessions`, or a new one. The caller puts it back there."""
-        with self._state.lock:
-            return self.idle_sessions.pop() if self.idle_sessions else self.session()
-
-    def lease(
-        self, ttl_s: float, *, on_lost: Callable[[], object] | None = None, timeout_s: float | None = None
-    ) -> Lease:
-        """Return a new lease. Keys that are put with it are deleted if nobody keeps it alive for `ttl_s` seconds.
-
-        A `with` block keeps it alive from a thread of its own, and ends it with the block. If the client can't
-        reach the cluster for so long that the lease may have ended, it calls `on_lost` in that thread.
-
-        >>> with db.lease(10) as lease:
-        ...     _ = db.put("here", "I am", lease=lease)
-        ...     db.get("here").value
-        'I am'
-        >>> db.get("here")
-        """
-        asked_s = now()
-        request = {"op": "lease_grant", "ttl": ttl_s}
-        lease = self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
-        return Lease(self, lease, ttl_s, asked_s, on_lost)
 
     # ----------------------------------------------------------- recipes
 
@@ -362,71 +238,6 @@ class Client(Operations):
         (1, 6)
         """
         return Counter(self, name)
-
-    # ------------------------------------------------------- its own state
-
-    @property
-    def state(self) -> State:
-        """ "connected" if the last request was served, "suspended" while the client looks for a node, as it does before
-        its first request, and "lost" after it gave up a call."""
-        return self._known.state
-
-    def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever that changes, in the thread whose call noticed. Returns a
-        function that removes the callback.
-
-        >>> with connect(servers) as other:
-        ...     forget = other.on_state(print)
-        ...     other.count()
-        connected
-        0
-        """
-        callbacks = self._known.on_state
-        callbacks.append(callback)
-        return lambda: callbacks.remove(callback) if callback in callbacks else None
-
-    @property
-    def servers(self) -> tuple[str, ...]:
-        """The known addresses: those given, then those learnt."""
-        return self._known.servers
-
-    @property
-    def given(self) -> tuple[str, ...]:
-        """The addresses that were given, with "registry=HOST:PORT". Pass these on to another client, and not `servers`:
-        it would trust the learnt ones without asking which cluster answers there."""
-        known = self._known
-        return (*known.given, *([] if known.registry is None else [OF_REGISTRY + known.registry]))
-
-    def enter(self, closable: Watch | Lease) -> None:
-        """Close `closable` together with the client. Raises BadRequest if the client is closed."""
-        with self._state.lock:
-            if self._closing:
-                raise BadRequest(CLOSED)
-            self._closables.add(closable)
-
-    def close(self) -> None:
-        """End all watches, threads and connections of this client. End its leases, too, so that others get its locks at
-        once. May be called twice.
-
-        >>> other = connect(servers)
-        >>> other.lock("printer").acquire()
-        True
-        >>> other.close()
-        >>> db.lock("printer").holders()
-        []
-        """
-        with self._state.lock:
-            self._closing = True
-            closables = list(self._closables)
-            self._closables.clear()
-        try:
-            end_all(self, list(self._kept), CLOSE_S)
-            sessions.close_all(self, self.idle_sessions, CLOSE_S)
-        finally:
-            self._known.closed = True
-            for closable in closables:
-                closable.close()
-            self._connections.close()
 
     def __enter__(self) -> Client:
         return self
