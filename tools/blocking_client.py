@@ -48,8 +48,8 @@ SENTENCES = {
     "an `async with`": "a `with`",
     "An `async with`": "A `with`",
     "`ddb.aio`": "`ddb`",
-    ", and for those that it starts, until the block ends": "",
-    ", and for the tasks that it starts, until the block ends": "",
+    ", and those that it starts, until the block ends": "",
+    ", and the tasks that it starts, until the block ends": "",
 }
 """Phrases that a word-by-word translation would get wrong."""
 

@@ -4,7 +4,7 @@ retry.py decides what a call does next. Many calls share a few connections: a ca
 up to LINKS_MAX for each server, or waits behind the fewest others.
 
 Invariants:
-- The n-th reply of a connection belongs to its n-th request, also if the task that sent it was cancelled.
+- The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
 - A request counts as sent, unless the server surely did not receive the whole of it.
 - A connection on which a reply did not come in time takes no new requests.
 - At most UNDER_WAY_MAX calls are under way, and the URGENT ones. The others wait for their turn.
@@ -55,7 +55,7 @@ class Request:
 
     answer: asyncio.Future[Answer]
     end: int
-    patience_s: float
+    timeout_s: float
     end_s: float
     unsent: int  # bytes of the connection, when this was last looked at
     alarm: asyncio.TimerHandle | None = None
@@ -72,7 +72,8 @@ async def dial(protocol: asyncio.BaseProtocol, address: str, credentials: Creden
 
 async def _dial(protocol: asyncio.BaseProtocol, known: Knowledge, address: str, deadline_s: float) -> asyncio.Transport:
     """Connect `protocol` to `address`, with TLS if the client has credentials. Raises Failed."""
-    loop, credentials = asyncio.get_running_loop(), known.credentials_for(address)
+    loop = asyncio.get_running_loop()
+    credentials = known.credentials_for(address)
     try:
         if is_local(address):
             path = min(address, os.path.relpath(address), key=len)  # the kernel takes some 100 bytes
@@ -81,9 +82,9 @@ async def _dial(protocol: asyncio.BaseProtocol, known: Knowledge, address: str, 
         host = wire.parse_address(address)[0]
         tls: Any = {} if credentials is None else {"ssl": credentials.context(), "server_hostname": host}
         tries = Tries(known, address, numeric(address) or await _look_up(address, deadline_s), deadline_s)
-        for target, patience_s in tries:
+        for target, timeout_s in tries:
             try:
-                sock = await _connected(target, patience_s)
+                sock = await _connected(target, timeout_s)
                 async with asyncio.timeout(deadline_s - time.monotonic() if tls else None):
                     return (await loop.create_connection(lambda: protocol, sock=sock, **tls))[0]
             except OSError as error:
@@ -103,12 +104,12 @@ async def _look_up(address: str, deadline_s: float) -> list[Target]:
             raise unconnected(LOOK_UP_LATE) from None
 
 
-async def _connected(target: Target, patience_s: float) -> socket.socket:
+async def _connected(target: Target, timeout_s: float) -> socket.socket:
     """A socket that is connected to `target`. Raises OSError."""
     sock = socket.socket(target.family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # so asyncio sets TCP_NODELAY
     try:
         sock.setblocking(False)
-        async with asyncio.timeout(patience_s):
+        async with asyncio.timeout(timeout_s):
             await asyncio.get_running_loop().sock_connect(sock, target.address)
         return sock
     except BaseException:
@@ -182,17 +183,19 @@ class Link(asyncio.Protocol):
         frame = wire.frame(payload)
         self._offered += len(frame)
         self._transport.write(frame)
-        patience_s = deadline_s - time.monotonic()
-        request = Request(answer, self._offered, patience_s, end_s, self._transport.get_write_buffer_size())
-        request.alarm = self._loop.call_later(patience_s, self._late, request)
+        timeout_s = deadline_s - time.monotonic()
+        request = Request(answer, self._offered, timeout_s, end_s, self._transport.get_write_buffer_size())
+        request.alarm = self._loop.call_later(timeout_s, self._late, request)
         self.waiting.append(request)
         return answer
 
     def _late(self, request: Request) -> None:
         """Fail a request, unless bytes have come or gone lately."""
-        now_s, before, request.unsent = time.monotonic(), request.unsent, self._transport.get_write_buffer_size()
+        now_s = time.monotonic()
+        before = request.unsent
+        request.unsent = self._transport.get_write_buffer_size()
         moved_s = now_s if request.unsent < before else self._received_s
-        until_s = min(moved_s + request.patience_s, request.end_s)
+        until_s = min(moved_s + request.timeout_s, request.end_s)
         if until_s > now_s:
             request.alarm = self._loop.call_later(until_s - now_s, self._late, request)
         else:
@@ -210,7 +213,7 @@ class Link(asyncio.Protocol):
             self.close()
 
     def close(self) -> None:
-        """Close the connection, also if replies are awaited. May be called twice."""
+        """Close the connection, even if replies are awaited. Safe to call more than once."""
         self.retired = True
         if self._transport is not None and not self._loop.is_closed() and self._process == os.getpid():
             self._transport.abort()
@@ -273,19 +276,20 @@ class Stream(Link):
         stream._transport.write(wire.frame(payload))
         return stream
 
-    async def receive(self, patience_s: float) -> list[bytes]:
-        """Return the payloads of the next messages, at least one. Raises Failed if no byte comes for `patience_s`."""
+    async def receive(self, timeout_s: float) -> list[bytes]:
+        """Return the payloads of the next messages, at least one. Raises Failed if no byte comes for `timeout_s`."""
         while not self._payloads:
             if self.retired:
                 raise Failed(self._reason, sent=True)
             self._changed.clear()
             self._transport.resume_reading()
             try:
-                async with asyncio.timeout(patience_s):
+                async with asyncio.timeout(timeout_s):
                     await self._changed.wait()
             except TimeoutError:
                 raise Failed(LATE, sent=True) from None
-        payloads, self._payloads = self._payloads, []
+        payloads = self._payloads
+        self._payloads = []
         return payloads
 
     def told(self, payload: bytes) -> None:
@@ -326,23 +330,23 @@ class Connections:
     ) -> dict[str, Any]:
         """Send `request` to the leader, or only to the address `at`, until it is served or `timeout_s` is over. Returns
         the reply. Raises a DdbError. A write is sent again after an unknown outcome only if `repeat` allows that."""
-        turns, patience_s = await self._turn([request], timeout_s)
+        turns, left_s = await self._turn([request], timeout_s)
         try:
-            return await self._drive(Call(self.known, request, at, patience_s, time.monotonic, self._rng, repeat).run())
+            return await self._drive(Call(self.known, request, at, left_s, time.monotonic, self._rng, repeat).run())
         finally:
             turns.release()
 
     async def call_many(self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None) -> list[Outcome]:
         """Send all `requests` together. Returns the outcome of each."""
-        turns, patience_s = await self._turn(requests, timeout_s)
+        turns, left_s = await self._turn(requests, timeout_s)
         try:
-            calls = [Call(self.known, request, None, patience_s, time.monotonic, self._rng) for request in requests]
+            calls = [Call(self.known, request, None, left_s, time.monotonic, self._rng) for request in requests]
             return await self._drive(run_together(calls))
         finally:
             turns.release()
 
     async def close(self) -> None:
-        """Close all connections. Calls under way fail. May be called twice."""
+        """Close all connections. Calls under way fail. Safe to call more than once."""
         self.known.closed = True
         self._close_all()
         await asyncio.sleep(0)  # for the connections to notice
@@ -350,7 +354,9 @@ class Connections:
     def _notice_fork(self) -> None:
         """After a fork, leave all connections and their loop to the parent, and pause for other times than it does."""
         if self._process != os.getpid():
-            self._process, self._loop, self.links = os.getpid(), None, {}
+            self._process = os.getpid()
+            self._loop = None
+            self.links = {}
             self._rng.seed()
 
     def _close_all(self) -> None:
@@ -376,20 +382,21 @@ class Connections:
         if loop is not self._loop:
             if self._loop is not None and self._loop.is_running():
                 raise BadRequest("This client is in use in another event loop; connect once in each.")
-            self._loop, self._turns = loop, asyncio.Semaphore(UNDER_WAY_MAX)
+            self._turns = asyncio.Semaphore(UNDER_WAY_MAX)
+            self._loop = loop
             self._close_all()
-        patience_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        left_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         turns = asyncio.Semaphore() if all(request.get("op") in URGENT for request in requests) else self._turns
         if not turns.locked():
             await turns.acquire()
-            return turns, patience_s
+            return turns, left_s
         began_s = time.monotonic()
         while True:
             served = self._served
             try:
-                async with asyncio.timeout(patience_s):
+                async with asyncio.timeout(left_s):
                     await turns.acquire()
-                return turns, patience_s if timeout_s is None else max(began_s + patience_s - time.monotonic(), 0)
+                return turns, left_s if timeout_s is None else max(began_s + left_s - time.monotonic(), 0)
             except TimeoutError:
                 if timeout_s is not None or served == self._served:
                     raise Overloaded(f"{UNDER_WAY_MAX} calls of this client are waiting for their replies.") from None
@@ -417,8 +424,8 @@ class Connections:
         link.calls += 1
         try:
             if not link.opening.done():
-                patience_s = step.deadline_s - time.monotonic() if step.deadline_s < link.deadline_s else None
-                await asyncio.wait([link.opening], timeout=patience_s)  # it goes on for others if this call ends
+                left_s = step.deadline_s - time.monotonic() if step.deadline_s < link.deadline_s else None
+                await asyncio.wait([link.opening], timeout=left_s)  # it goes on for others if this call ends
                 if not link.opening.done():
                     raise unconnected(LATE)
                 if link.opening.cancelled():

@@ -1,6 +1,6 @@
-"""The core of a client: all that pipelines, transactions and recipes build on.
+"""The core of a client: the layer that pipelines and recipes build on.
 
-To the operations and leases, it adds sessions and watches. It also closes all of them.
+It adds sessions and watches to the operations and leases. Its `close` ends all of them.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ class Core(LeaseOwner):
     async def call(
         self, request: Mapping[str, Any], *, at: str | None = None, timeout_s: float | None = None, repeat: bool = False
     ) -> dict[str, Any]:
-        """Send any `request` object of docs/protocol.md, and return the server's reply.
+        """Send a raw `request`, as described in docs/protocol.md, and return the server's reply.
 
         The request goes to the leader, or only to the address `at`. An unknown operation is treated like a write. With
-        `repeat`, a write is sent again until it is answered. Raises a DdbError if the reply is a failure.
+        `repeat`, a write is retried until it is answered. Raises a DdbError if the server replies with an error.
 
         >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
         1
@@ -64,7 +64,7 @@ class Core(LeaseOwner):
         while len(outcomes) < len(wanted):
             try:
                 some = await session.begin(wanted[len(outcomes) :], max(end_s - now(), 0.0))
-            except DdbError as error:  # no more of them can begin
+            except DdbError as error:  # the session can't start any more of them
                 outcomes += [error] * (len(wanted) - len(outcomes))
                 break
             try:
@@ -74,9 +74,9 @@ class Core(LeaseOwner):
         return outcomes
 
     def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a session: every write in its `async with` block is done exactly once, even if the client must send it
-        again. It holds for the task that enters the block, and for the tasks that it starts, until the block ends. A
-        write raises SessionExpired if the session was unused for an hour.
+        """Return a session. Every write in its `async with` block is applied exactly once, even if the client must
+        retry it. The session covers the task that enters the block, and the tasks that it starts, until the block ends.
+        A write raises SessionExpired if the session has been idle for an hour.
 
         >>> async with db.session():
         ...     (await db.incr("visits")).value
@@ -85,7 +85,7 @@ class Core(LeaseOwner):
         return Session(self, timeout_s)
 
     def idle_session(self) -> Session:
-        """Take one of the `idle_sessions`, or a new one. The caller puts it back there."""
+        """Borrow one of the `idle_sessions`, or create one. The caller must append it to that list afterwards."""
         with self._state.lock:
             return self.idle_sessions.pop() if self.idle_sessions else self.session()
 
@@ -100,10 +100,11 @@ class Core(LeaseOwner):
         from_rev: int | None = None,
         timeout_s: float | None = None,
     ) -> Watch:
-        """Return an iterator of the changes of `key`, of all keys with `prefix`, or of all keys.
+        """Return an iterator over the changes to `key`, to all keys with `prefix`, or to all keys.
 
-        It gets every change from now on, or from revision `from_rev` on, also if the node that it asks fails. Use it in
-        an `async with` statement, or `close` it. Raises Compacted if no node has the changes since `from_rev` any more.
+        It yields every change from now on, or from revision `from_rev` on, even if the node that serves it fails. Use
+        it in an `async with` statement, or `close` it. Raises Compacted if no node still has the changes since
+        `from_rev`.
 
         >>> async with db.watch(prefix="city/") as watch:
         ...     _ = await db.put("city/no", "Oslo"), await db.delete("city/no")
@@ -112,11 +113,13 @@ class Core(LeaseOwner):
         """
         if key is not None and prefix is not None:
             raise BadRequest("Watch a key or a prefix, not both.")
-        patience_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        request = given(op="watch", key=key, prefix=prefix or "" if key is None else None)
-        watch = Watch(Feed(self._connections, request, from_rev, patience_s))
+        timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        if key is None:
+            prefix = prefix or ""
+        request = given(op="watch", key=key, prefix=prefix)
+        watch = Watch(Feed(self._connections, request, from_rev, timeout_s))
         self.enter(watch)
-        return await watch.start(patience_s)
+        return await watch.start(timeout_s)
 
     @opening
     async def on_change(
@@ -129,11 +132,11 @@ class Core(LeaseOwner):
         timeout_s: float | None = None,
         on_end: Callable[[DdbError], object] | None = None,
     ) -> Watch:
-        """Call `callback` with each change of `key`, of all keys with `prefix`, or of all keys, in a task of its own.
-        Close the watch that this returns to end it.
+        """Call `callback` in a background task for each change to `key`, to all keys with `prefix`, or to all keys. To
+        stop the calls, close the watch that this returns.
 
-        A callback that is much too slow misses changes that the cluster no longer keeps. Then the calls end, and
-        `on_end` gets the error.
+        If the callback falls so far behind that the cluster no longer has the next change, the calls stop and `on_end`
+        receives the error.
 
         >>> from asyncio import Event
         >>> called = Event()
@@ -149,13 +152,13 @@ class Core(LeaseOwner):
 
     @property
     def state(self) -> State:
-        """ "connected" if the last request was served, "suspended" while the client looks for a node, as it does before
-        its first request, and "lost" after it gave up a call."""
+        """The state of the connection to the cluster. It is "connected" if the last request was served, "suspended"
+        before the first request and while the client looks for a node, and "lost" after a call gave up."""
         return self._known.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever that changes, in the task whose call noticed. Returns a
-        function that removes the callback.
+        """Call `callback` with the new `state` whenever it changes. It runs in the task whose call noticed the change.
+        Returns a function that removes the callback.
 
         >>> async with connect(servers) as other:
         ...     forget = other.on_state(print)
@@ -169,19 +172,20 @@ class Core(LeaseOwner):
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """The known addresses: those given, then those learnt."""
+        """All known addresses: first those passed to `connect`, then those that the client has learnt."""
         return self._known.servers
 
     @property
     def given(self) -> tuple[str, ...]:
-        """The addresses that were given, with "registry=HOST:PORT". Pass these on to another client, and not `servers`:
-        it would trust the learnt ones without asking which cluster answers there."""
-        known = self._known
-        return (*known.given, *([] if known.registry is None else [OF_REGISTRY + known.registry]))
+        """The addresses passed to `connect`, including any "registry=HOST:PORT". Give another client these rather than
+        `servers`, or it will trust the learnt addresses without checking which cluster answers there."""
+        if self._known.registry is None:
+            return tuple(self._known.given)
+        return (*self._known.given, OF_REGISTRY + self._known.registry)
 
     async def close(self) -> None:
-        """End all watches, tasks and connections of this client. End its leases, too, so that others get its locks at
-        once. May be called twice.
+        """Close this client's watches, tasks and connections. Also revoke its leases, so that its locks are released at
+        once. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> await other.lock("printer").acquire()

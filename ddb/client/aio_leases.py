@@ -1,6 +1,6 @@
 """Leases: keys that are deleted when their owner is gone.
 
-A task of its own keeps each lease alive. A lease counts as lost before the cluster can end it: the client counts from
+A background task keeps each lease alive. A lease counts as lost before the cluster can end it: the client counts from
 the moment before it sent a keep-alive, and the cluster from a moment after it arrived.
 """
 
@@ -48,10 +48,10 @@ class LeaseOwner(Operations):
     async def lease(
         self, ttl_s: float, *, on_lost: Callable[[], object] | None = None, timeout_s: float | None = None
     ) -> Lease:
-        """Return a new lease. Keys that are put with it are deleted if nobody keeps it alive for `ttl_s` seconds.
+        """Return a new lease. Keys attached to it are deleted if it is not renewed for `ttl_s` seconds.
 
-        An `async with` block keeps it alive from a task of its own, and ends it with the block. If the client can't
-        reach the cluster for so long that the lease may have ended, it calls `on_lost` in that task.
+        An `async with` block renews it from a background task, and revokes it when the block ends. If the client can't
+        reach the cluster for so long that the lease may have expired, it calls `on_lost` in that task.
 
         >>> async with db.lease(10) as lease:
         ...     _ = await db.put("here", "I am", lease=lease)
@@ -81,8 +81,8 @@ class LeaseOwner(Operations):
 
 
 class Lease:
-    """A lease, made by `Client.lease`. `id` is its number in the cluster. It surely lives until `until_s`, by the clock
-    `ddb.clock.now`."""
+    """A lease, made by `Client.lease`. `id` is its number in the cluster. It is guaranteed to last until `until_s`, on
+    the clock `ddb.clock.now`."""
 
     def __init__(
         self, db: LeaseOwner, lease: int, ttl_s: float, asked_s: float, on_lost: Callable[[], object] | None
@@ -104,18 +104,18 @@ class Lease:
 
     @property
     def lost(self) -> bool:
-        """Whether it may have ended. Once lost, it is always lost."""
+        """Whether the lease may have expired. A lost lease stays lost."""
         if now() >= self.until_s or self._is_parents:  # a forked process can't know how long it lives
             self.until_s = 0.0
         return not self.until_s
 
     @property
     def remaining_s(self) -> float:
-        """For how many seconds it surely lives."""
+        """How many more seconds the lease is guaranteed to last."""
         return 0.0 if self._is_parents else max(self.until_s - now(), 0.0)
 
     async def keepalive(self, *, timeout_s: float | None = None) -> float:
-        """Renew the lease once. Returns for how many seconds it surely lives now. Raises BadRequest if it has ended."""
+        """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
         sent_s = now()
         try:
             await self._db.lease_keepalive(self.id, timeout_s=timeout_s)
@@ -125,7 +125,8 @@ class Lease:
             self._due_s = now() + self.ttl_s / TRIES_PER_TTL
             raise
         if not self.lost:
-            self.until_s, self._due_s = sent_s + self.ttl_s, sent_s + self.ttl_s / KEEPALIVES_PER_TTL
+            self.until_s = sent_s + self.ttl_s
+            self._due_s = sent_s + self.ttl_s / KEEPALIVES_PER_TTL
         return self.remaining_s
 
     async def keys(self) -> list[str]:
@@ -140,7 +141,7 @@ class Lease:
         return await self._db._ask(request, lambda reply: list(reply["leases"][0]["attached"]), None)
 
     async def revoke(self, *, timeout_s: float | None = None) -> None:
-        """End the lease now, and delete its keys. It may have ended already."""
+        """Revoke the lease now, and delete its keys. It is not an error if the lease has already ended."""
         try:
             if not self.lost:  # else the task that kept it alive ends by itself, and may be the one that calls this
                 await self.close()
@@ -152,8 +153,8 @@ class Lease:
             self.until_s = 0.0
 
     def keep(self) -> Lease:
-        """Keep the lease alive, until `close`, `revoke` or the end of an `async with` block. After that, it raises
-        BadRequest."""
+        """Keep the lease alive, until `close`, `revoke` or the end of an `async with` block. Raises BadRequest if
+        called again after that."""
         if self._is_parents:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
@@ -166,15 +167,15 @@ class Lease:
         return self
 
     def close(self) -> Closing:
-        """Stop keeping the lease alive at once, so that it ends after its time. May be called twice."""
+        """Stop renewing the lease, so that it expires. Safe to call more than once."""
         return close_with(lambda: self._db._kept.discard(self), self._background)
 
     def give_back(self, timeout_s: float | None = None) -> Ending:
-        """End the lease, like `revoke`, but raise no error: if no node can be reached, it ends after its time."""
+        """Like `revoke`, but never raises. If no node can be reached, the lease is left to expire."""
         return Ending(self._give_back(timeout_s).wait)
 
     def _give_back(self, timeout_s: float | None = None) -> Background:
-        """End the lease in a task of its own, which goes on if the caller is interrupted."""
+        """End the lease in a background task, which continues if the caller is interrupted."""
         if self._background is not None and not self.lost:
             self._background.end()  # first, because perhaps no other thread can start
         return Background(lambda background: end_all(self._db, [self], timeout_s), "ddb-lease-ends", cleans_up=True)
@@ -225,7 +226,7 @@ async def _keep(forgettable: weakref.ref[Lease], background: Background) -> None
 
 
 async def end_all(db: LeaseOwner, leases: Sequence[Lease], timeout_s: float | None) -> None:
-    """End `leases` together. If no node can be reached, they end after their time. A forked process leaves them to its
+    """End `leases` together. If no node can be reached, they are left to expire. A forked process leaves them to its
     parent."""
     own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]
     if not own or db._known.closed:  # `close` has ended them

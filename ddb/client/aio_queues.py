@@ -1,7 +1,7 @@
-"""Queues and counters, whose writes are done exactly once. docs/recipes.md shows how to use them.
+"""Queues and counters, whose writes are applied exactly once. docs/recipes.md shows how to use them.
 
-An item is a key below `item/`. Its name begins with the priority, and goes on with a number that was drawn before. Who
-works on an item puts a key below `claim/` with a lease. Who deletes the item's key has it.
+An item is a key below `item/`. Its name is the priority, followed by a sequence number. A consumer claims an item by
+putting a key below `claim/` with a lease. The consumer that deletes the item's key owns the item.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ PRIORITY: Final = 100
 
 
 class Sessional(Recipe):
-    """A recipe whose writes are done exactly once, in the session of the block around it or in one of the client's.
-    Tasks may share it. It may stand in an `async with` statement, but nothing has to be closed."""
+    """A recipe whose writes are applied exactly once, in the session of the block around it or in one of the client's.
+    Tasks may share it. It works in an `async with` statement, but needs no closing."""
 
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
@@ -82,7 +82,7 @@ class Queue(Sessional):
         return await self.put_all([value], priority=priority)
 
     async def put_all(self, values: Sequence[Any], *, priority: int = PRIORITY) -> int:
-        """Add all `values` at the end, or none. Returns the number of the last one."""
+        """Append all `values` atomically. Returns the number of the last one."""
         if not isinstance(priority, int) or not 0 <= priority <= 255:
             raise BadRequest("`priority` must be a whole number from 0 to 255. Lower ones come first.")
         values = requests.listed(values, "`values` must be a list")
@@ -142,20 +142,20 @@ class Queue(Sessional):
         within `wait_s`.
 
         The item is removed when the block ends. If the block raises an exception or the program dies, another consumer
-        gets the item within `ttl_s`. So work on an item may begin more than once, but ends once.
+        gets the item within `ttl_s`. So work on an item may start more than once, but it completes only once.
 
         >>> async with db.queue("letters") as queue:
         ...     _ = await queue.put("to Ada")
         ...     async with queue.take() as task:
-        ...         task.put("last letter", task.value)  # in the same step in which the item is removed
+        ...         task.put("last letter", task.value)  # in the transaction that removes the item
         ...     await queue.size(), (await db.get("last letter")).value
         (0, 'to Ada')
         """
         return Task(self, wait_s, ttl_s)
 
     async def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
-        """Remove an `item` that was claimed with `lease`, and do the `writes` in the same step, as the block of `take`
-        does at its end. Raises LockLost if the claim is gone."""
+        """Remove an `item` that was claimed with `lease`, and apply `writes` in the same transaction, as the block of
+        `take` does at its end. Raises LockLost if the claim is gone."""
         claim = self._claim(item)
         mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
         remove = [requests.delete(item.key), requests.delete(claim)]
@@ -163,7 +163,7 @@ class Queue(Sessional):
             raise LockLost(f"The claim on an item of the queue {self.name!r} ran out before it was done.")
 
     async def size(self) -> int:
-        """Count the items, including those that somebody works on."""
+        """Count the items, including those that a consumer has claimed."""
         return await self._db.count(f"{self.prefix}item/")
 
     async def _first(self, take: Callable[[Item], Awaitable[bool]], deadline: Deadline, wait_s: float | None) -> Item:
@@ -189,7 +189,8 @@ class Queue(Sessional):
         prefix = f"{self.prefix}item/"
         wanted = requests.ranged("scan", prefix, limit=PAGE + 2 * len(claimed))
         async for page in self._db._pages(wanted, deadline.timeout_s):  # large items fill one, and all may be claimed
-            if free := [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]:
+            free = [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]
+            if free:
                 return free, rev
         return [], rev
 
@@ -201,7 +202,8 @@ class Queue(Sessional):
 def _in_turn(items: Sequence[Item]) -> Iterator[Item]:
     """The `items` in the order in which to try to get them: the first one, and then, because another consumer was
     faster, one of the next 3, 9, … with the same priority. So consumers soon try different ones."""
-    left, spread = list(items), 1
+    left = list(items)
+    spread = 1
     while left:
         equal = sum(item.key[-16:-14] == left[0].key[-16:-14] for item in left)
         yield left.pop(random.randrange(min(spread, equal)))
@@ -232,26 +234,26 @@ class Task:
 
     @property
     def token(self) -> int:
-        """The fencing token: a revision, higher than that of everybody who worked on this item before."""
+        """The fencing token: a revision, higher than that of any earlier claim on this item."""
         return self._claim[2]
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may work on the item now."""
+        """Whether another consumer may have claimed the item by now."""
         return self._claim[1].lost
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_`. A write with it is only done while the item is claimed here."""
+        """A condition for `if_`. A write with it is applied only while this claim lasts."""
         item, lease, _ = self._claim
         return {"key": self._queue._claim(item), "value": lease.id}
 
     def put(self, key: str, value: Any, *, lease: int | HasId | None = None) -> None:
-        """Set `key` in the same step in which the item is removed, at the end of the block."""
+        """Set `key` at the end of the block, in the transaction that removes the item."""
         self._writes.append({"op": "put", "key": key, "value": value, **requests.leased(lease)})
 
     def delete(self, key: str) -> None:
-        """Delete `key` in the same step in which the item is removed, at the end of the block."""
+        """Delete `key` at the end of the block, in the transaction that removes the item."""
         self._writes.append({"op": "delete", "key": key})
 
     async def __aenter__(self) -> Task:
@@ -290,18 +292,20 @@ class Task:
                     raise LockLost("This item was taken by the process from which this one was forked.")
                 await self._queue.finish(item, lease.id, self._writes)
         finally:
-            ending, self._writes, self._claimed = lease._give_back(), [], None
+            ending = lease._give_back()
+            self._writes = []
+            self._claimed = None
             await ending.wait()
 
 
 class Counter(Sessional):
-    """A counter, made by `Client.counter`. Each addition counts exactly once."""
+    """A counter, made by `Client.counter`. Each increment is applied exactly once."""
 
     kind = "counter"
 
     @property
     def key(self) -> str:
-        """The key that has the value."""
+        """The key that stores the value."""
         return f"{self.prefix}value"
 
     async def get(self) -> int:

@@ -26,7 +26,7 @@ INTERRUPTS = (asyncio.CancelledError, KeyboardInterrupt)
 
 
 def this_task() -> object:
-    """The present task, or None outside of tasks."""
+    """The current task, or None outside of tasks."""
     try:
         return asyncio.current_task()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""Sessions: the cluster does each of their writes once, however often the client sends it.
+"""Sessions: the cluster applies each of their writes once, however often the client sends it.
 
 Invariants (docs/protocol.md, "Exactly once"):
 - Each number of a session is used for one write. A repeated write keeps its number.
@@ -34,8 +34,8 @@ class Numbered(dict[str, Any]):
 
 
 class Session:
-    """A session, made by `Client.session`: the writes of its `async with` block are done exactly once. It holds for the
-    task that entered the block, and for those that it starts, until the block ends."""
+    """A session, made by `Client.session`: the writes of its `async with` block are applied exactly once. It covers the
+    task that entered the block, and those that it starts, until the block ends."""
 
     def __init__(self, db: Operations, timeout_s: float | None = None) -> None:
         self.db = db
@@ -67,14 +67,18 @@ class Session:
             client = int((await self.db.call({"op": "session_open"}, timeout_s=self._timeout_s))["client"])
             with self._state.lock:
                 if not self.is_open:  # else another task was faster
-                    self._client, self._process = client, os.getpid()
-                    self._next, self._under_way, self._alone = 1, weakref.WeakValueDictionary(), False
+                    self._under_way = weakref.WeakValueDictionary()
+                    self._process = os.getpid()
+                    self._next = 1
+                    self._alone = False
+                    self._client = client
         return self
 
     async def close(self) -> None:
-        """Close the session in the cluster, which otherwise forgets it after an hour. May be called twice."""
+        """Close the session in the cluster, which otherwise expires it after an hour. Safe to call more than once."""
         with self._state.lock:
-            client, self._client = self._client if self.is_open else None, None
+            client = self._client if self.is_open else None
+            self._client = None
             if client is None:
                 return
             await self._state.wait_for(lambda: not self._under_way, self.db.timeout_s)
@@ -101,11 +105,12 @@ class Session:
                 begun.append(self._numbered(request))
             return bool(begun)
 
-        patience_s = self.db.timeout_s if timeout_s is None else timeout_s
+        wait_s = self.db.timeout_s if timeout_s is None else timeout_s
         try:
             with self._state.lock:
-                while not await self._state.wait_for(some, patience_s, in_line=is_numbered(requests[0])):
-                    ended, self._ended = self._ended, 0
+                while not await self._state.wait_for(some, wait_s, in_line=is_numbered(requests[0])):
+                    ended = self._ended
+                    self._ended = 0
                     if not ended or timeout_s is not None:
                         raise Overloaded(
                             f"{WINDOW} writes of this session wait for their replies. Open another session for more."
@@ -135,9 +140,11 @@ class Session:
         """Give `request` the next number if it is a write. If the session was closed meanwhile, it is sent without."""
         if self._client is None or not is_numbered(request):
             return dict(request)
-        seq, self._next = self._next, self._next + 1
+        seq = self._next
+        self._next += 1
         self._alone = _may_reply_much(request)
-        self._under_way[seq] = numbered = Numbered(request, client=self._client, seq=seq)
+        numbered = Numbered(request, client=self._client, seq=seq)
+        self._under_way[seq] = numbered
         return numbered
 
     async def __aenter__(self) -> Session:
@@ -159,7 +166,7 @@ async def close_all(db: Operations, sessions: Sequence[Session], timeout_s: floa
 
 
 _entered: contextvars.ContextVar[tuple[Session, ...]] = contextvars.ContextVar("ddb_sessions", default=())
-"""The sessions in whose blocks this task is, or was when its own task began it. The innermost is the last."""
+"""The sessions whose blocks the caller has entered or inherited. The innermost is the last."""
 
 
 def current(db: object) -> Session | None:

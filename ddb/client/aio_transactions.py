@@ -1,13 +1,13 @@
 """Pipelines, and transactions that read, compute and write.
 
-A pipeline collects calls and sends them together. Each stands for itself.
+A pipeline collects calls and sends them together. Each succeeds or fails on its own.
 
 A transaction is repeated on a conflict (optimistic concurrency control). An attempt remembers the revisions of the keys
-and ranges that it read, and keeps its writes back. The commit is one `txn`, on the condition that these are unchanged.
-If they are not, the attempt is repeated after a random pause that grows.
+and ranges that it read, and buffers its writes. The commit is one `txn`, on the condition that these are unchanged. If
+they are not, the attempt is repeated after a random pause that grows.
 
 Invariants:
-- A committed transaction is as if it had happened in one moment.
+- A committed transaction appears to happen at a single instant.
 - It sees its own writes. Nobody else sees them before the commit.
 """
 
@@ -48,8 +48,7 @@ class Later(Generic[T]):
 
     @property
     def result(self) -> T:
-        """What the client's method would return. Raises what that would raise, and BadRequest before the pipeline was
-        sent."""
+        """The call's result. Raises the call's error, or BadRequest if the pipeline has not been sent yet."""
         if self._outcome is None:
             raise BadRequest("This pipeline has not been sent yet; its block must end first.")
         if isinstance(self._outcome, DdbError):
@@ -105,7 +104,7 @@ class Pipeline:
         return call
 
     async def send(self) -> None:
-        """Send the collected calls now. Raises the first error; the other results are with their calls.
+        """Send the collected calls now. Raises the first error. Each call still has its own result or error.
 
         >>> pipe = db.pipeline()
         >>> visits = pipe.incr("visits")
@@ -113,7 +112,8 @@ class Pipeline:
         >>> visits.result.value
         1
         """
-        calls, self.calls = self.calls, []
+        calls = self.calls
+        self.calls = []
         if not calls:
             return
         outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
@@ -133,7 +133,7 @@ class Pipeline:
 
 class Attempt(Subscripts):
     """One attempt at a transaction, for an `async with` block. It remembers what it reads, and writes when the block
-    ends. If somebody else changed what it read, it writes nothing."""
+    ends. If another client changed what it read, it writes nothing."""
 
     def __init__(self, db: Operations, deadline_s: float) -> None:
         self.committed: TxnResult | None = None
@@ -154,8 +154,8 @@ class Attempt(Subscripts):
         return default if value is MISSING else value
 
     async def items(self, prefix: str) -> AsyncIterator[tuple[str, Any]]:
-        """Iterate over the keys with `prefix` and their values, at most 20,000. If somebody adds, changes or deletes
-        such a key, the transaction is repeated.
+        """Iterate over the keys with `prefix` and their values, at most 20,000. If another client adds, changes or
+        deletes such a key, the transaction is retried.
 
         >>> await db.update({"seat/1": "Ada", "seat/2": "Bob"})
         >>> async for attempt in db.transaction():
@@ -212,7 +212,8 @@ class Attempt(Subscripts):
     def _write(self, request: dict[str, Any], value: Any) -> None:
         if self.committed is not None:
             raise BadRequest("This transaction has ended; write within its block.")
-        self._writes[request["key"]], self._values[request["key"]] = request, value
+        self._writes[request["key"]] = request
+        self._values[request["key"]] = value
 
     def _knows(self, key: str) -> bool:
         return any(key.startswith(prefix) for prefix in self._ranges)
@@ -249,12 +250,12 @@ class Attempts:
         return await anext(self._latest)
 
     async def aclose(self) -> None:
-        """Make no more attempts in the present loop."""
+        """Make no more attempts in the current loop."""
         await self._latest.aclose()
 
 
 async def _attempts(db: Operations, timeout_s: float) -> AsyncGenerator[Attempt, None]:
-    """Attempts at a transaction, until one is committed. Raises Conflict if `timeout_s` is over."""
+    """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_s = time.monotonic() + timeout_s
     pause_s = 0.0

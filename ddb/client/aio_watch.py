@@ -1,7 +1,7 @@
 """Watches: a task follows the changes at one node after another, and keeps them until the program takes them.
 
 Invariants:
-- The program gets each change once and in order, whichever nodes send it, also after an interrupt.
+- The program gets each change once and in order, whichever nodes send it, even after an interrupt.
 - `Compacted` is raised only if no node that answers has the changes, and the others had time to answer.
 - A node that is silent for SILENCE_S is dead.
 - At most BUFFER_BYTES_MAX wait for the program. Then the client reads no more, and resumes later.
@@ -36,7 +36,7 @@ BUFFER_BYTES_MAX: Final = 8 << 20
 
 
 class Watch:
-    """An iterator of changes, without end until it is closed. Made by `Client.watch`."""
+    """An iterator over changes that ends only when it is closed. Made by `Client.watch`."""
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
@@ -61,21 +61,22 @@ class Watch:
 
     @property
     def rev(self) -> int:
-        """The revision up to which you have got all changes."""
+        """The revision up to which you have received every change."""
         with self._feed.state.lock:
             waiting = self._feed.told
             return (waiting[0][0].rev if waiting else self._feed.next_rev or 1) - 1
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed. A watch that calls a function is closed in a forked process, where nobody would."""
+        """Whether it was closed. In a forked child, a watch with a callback counts as closed, because nothing would
+        call it."""
         if self._telling is not None and self._telling.gone:
             self._feed.end()
         return self._feed.closed
 
     def tell(self, callback: Callable[[Event], object], on_end: Callable[[DdbError], object] | None) -> Watch:
-        """Call `callback` with each change, in a task of its own, until the watch is closed. If an error ends it,
-        `on_end` gets that."""
+        """Call `callback` with each change, in a background task, until the watch is closed. If an error ends it,
+        `on_end` receives the error."""
         self._telling = Background(lambda background: self._tell(callback, on_end), "ddb-on-change")
         return self
 
@@ -104,7 +105,8 @@ class Watch:
         >>> async with db.watch("city") as watch:
         ...     await watch.wait(0.01)
         """
-        feed, patience_s = self._feed, seconds(timeout_s, "timeout_s")
+        feed = self._feed
+        timeout_s = seconds(timeout_s, "timeout_s")
         if self.closed:
             return None
         event = None
@@ -113,7 +115,7 @@ class Watch:
                 if not feed.told:
                     if feed.background is None or feed.background.gone:
                         feed.start()
-                    await feed.state.wait_for(lambda: feed.told or feed.error or feed.closed, patience_s)
+                    await feed.state.wait_for(lambda: feed.told or feed.error or feed.closed, timeout_s)
                 event = feed.take()
         except INTERRUPTS:
             if event is not None:  # the program will not get it now
@@ -125,7 +127,7 @@ class Watch:
         return event
 
     def close(self) -> Closing:
-        """End the watch at once, also for a task that waits for it. May be called twice."""
+        """End the watch at once, and wake any task that waits for it. Safe to call more than once."""
         return close_with(self._feed.end, self._feed.background, self._telling)
 
     async def __aenter__(self) -> Watch:
@@ -142,25 +144,26 @@ class Feed:
     """What the background task and the watch share. It does not refer to the watch, so that a forgotten one ends."""
 
     def __init__(
-        self, connections: Connections, request: dict[str, Any], from_rev: int | None, patience_s: float
+        self, connections: Connections, request: dict[str, Any], from_rev: int | None, timeout_s: float
     ) -> None:
         self.known = connections.known
         self.state = Monitor()
         self.told: deque[tuple[Event, int]] = deque()  # the changes that wait for the program, and their sizes
         self.next_rev = from_rev  # from which on changes are missing in `told`
-        self.begun = self.closed = False
+        self.begun = False
+        self.closed = False
         self.error: DdbError | None = None
         self.background: Background | None = None
         self._connections = connections
         self._request = request
-        self._patience_s = patience_s  # for a node that may still have compacted changes
+        self._timeout_s = timeout_s  # for a node that may still have compacted changes
         self._failures: dict[str, DdbError] = {}  # the last one of each server
         self._unlearnt: DdbError | None = None  # why nobody told where the nodes are
         self._stream: Stream | None = None
         self._waiting_bytes = 0
 
     def start(self) -> None:
-        """Begin to follow, or go on after a fork or in another event loop."""
+        """Start following, or resume after a fork or in another event loop."""
         self._stream = None  # the old one is the parent's
         self.background = Background(self._run, "ddb-watch")
 
@@ -180,7 +183,7 @@ class Feed:
             return None
         event, size = self.told[0]
         if self._waiting_bytes - size < BUFFER_BYTES_MAX <= self._waiting_bytes:
-            self.state.notify()  # there is room again
+            self.state.notify()  # the buffer has space again
         # From here on there is no call: Ctrl-C could come within one, and the change would be lost.
         del self.told[0]
         self._waiting_bytes -= size
@@ -209,7 +212,9 @@ class Feed:
 
     async def _follow_all(self, background: Background) -> None:
         """Follow at one node after another. Raises a DdbError if none will serve the watch."""
-        last, pause_s, head_s = None, BACKOFF_FIRST_S, HEAD_FIRST_S
+        last = None
+        pause_s = BACKOFF_FIRST_S
+        head_s = HEAD_FIRST_S
         lost_s = time.monotonic()
         while not self.closed:
             await self._learn(head_s, again=last is not None)
@@ -218,18 +223,21 @@ class Feed:
                     return
                 last = address
                 if await self._follow(address, head_s, time.monotonic() - lost_s):
-                    lost_s, pause_s, head_s = time.monotonic(), BACKOFF_FIRST_S, HEAD_FIRST_S
+                    lost_s = time.monotonic()
+                    pause_s = BACKOFF_FIRST_S
+                    head_s = HEAD_FIRST_S
                     self._failures.clear()
                     break
             else:
                 everywhere = all(isinstance(error, Compacted) for error in self._failures.values())
-                if everywhere or time.monotonic() - lost_s > self._patience_s:
+                if everywhere or time.monotonic() - lost_s > self._timeout_s:
                     error = self.trouble()
                     if isinstance(error, Compacted):
                         raise error
                 self.known.turn("suspended")
                 await background.sleep(random.uniform(0, pause_s))
-                pause_s, head_s = min(2 * pause_s, BACKOFF_MAX_S), min(2 * head_s, HEAD_MAX_S)
+                pause_s = min(2 * pause_s, BACKOFF_MAX_S)
+                head_s = min(2 * head_s, HEAD_MAX_S)
             self.known.learn_due = self.known.discover
 
     def _order(self, last: str | None) -> list[str]:
@@ -242,11 +250,11 @@ class Feed:
         """Ask any node, or the registry, for the addresses of the others, if that seems useful."""
         known = self.known
         if known.learn_due or (known.registry is not None and (again or not known.servers)):
-            patience_s = ASIDE_S if known.servers else head_s
+            timeout_s = ASIDE_S if known.servers else head_s
             if not self.begun:  # leave time to tell the cause
-                patience_s = min(patience_s, self._patience_s / 2)
+                timeout_s = min(timeout_s, self._timeout_s / 2)
             try:
-                await self._connections.call({"op": "ping"}, None, patience_s)
+                await self._connections.call({"op": "ping"}, None, timeout_s)
             except DdbError as error:
                 _log.debug("nobody tells where the nodes are: %s", error)
                 self._unlearnt = error
@@ -278,7 +286,8 @@ class Feed:
                         )
                     payloads = await stream.receive(SILENCE_S)
             finally:
-                self._stream = None if self._stream is stream else self._stream  # after a fork, it may be a new one
+                if self._stream is stream:  # after a fork, it may be a new one
+                    self._stream = None
                 stream.close()
         except Failed as failure:
             if not self.closed and (failure.late or not served):

@@ -53,6 +53,6 @@ class Deadline:
     @property
     def timeout_s(self) -> float:
         """How long the next request may take."""
-        return (
-            self._timeout_s if self._until_s is None else max(min(self._until_s + LAST_S - now(), self._timeout_s), 0.0)
-        )
+        if self._until_s is None:
+            return self._timeout_s
+        return max(min(self._until_s + LAST_S - now(), self._timeout_s), 0.0)

@@ -95,11 +95,11 @@ class Link:
         the connection."""
         return self.idle and self._process == os.getpid() and not self._choice.has_failed and not self._readable(0)
 
-    def _readable(self, patience_s: float) -> bool:
+    def _readable(self, timeout_s: float) -> bool:
         """Wait until there is something to read. Returns whether there is. Faster than `ready`."""
         if self._poll is None:
-            return ready(self._socket, False, patience_s)[0]
-        return bool(self._poll.poll(math.ceil(max(patience_s, 0) * 1000)))
+            return ready(self._socket, False, timeout_s)[0]
+        return bool(self._poll.poll(math.ceil(max(timeout_s, 0) * 1000)))
 
     def exchange(self, payloads: Sequence[bytes], deadline_s: float, end_s: float) -> list[Answer]:
         """Send all `payloads`, each as a frame, and return the answer to each. While bytes come or go, `deadline_s`
@@ -111,11 +111,11 @@ class Link:
         unsent = memoryview(b"".join(frames))
         answers: list[Answer] = []
         self.idle = False
-        patience_s = deadline_s - time.monotonic()
+        timeout_s = deadline_s - time.monotonic()
         try:
             unsent = unsent[self._send(unsent) :]  # nearly always all
             while len(answers) < len(frames):
-                wait_s = min(patience_s, end_s - time.monotonic())
+                wait_s = min(timeout_s, end_s - time.monotonic())
                 readable, writable = ready(self._socket, True, wait_s) if unsent else (self._readable(wait_s), False)
                 if not readable and not writable:
                     raise TimeoutError
@@ -143,7 +143,7 @@ class Link:
             raise ConnectionAbortedError("the connection is that of the parent process")
 
     def _send(self, data: bytes | memoryview) -> int:
-        """Send what there is room for, and return how much that was."""
+        """Send as much as the socket accepts, and return how much that was."""
         try:
             return self._socket.send(data)
         except BlockingIOError:
@@ -187,12 +187,12 @@ class Stream(Link):
             raise Failed(reason_of(error), sent=False) from None
         return stream
 
-    def receive(self, patience_s: float) -> list[bytes]:
-        """Return the payloads of the next messages, at least one. Raises Failed if no byte comes for `patience_s`."""
+    def receive(self, timeout_s: float) -> list[bytes]:
+        """Return the payloads of the next messages, at least one. Raises Failed if no byte comes for `timeout_s`."""
         payloads: list[bytes] = []
         try:
             while not payloads:
-                if not self._readable(patience_s):
+                if not self._readable(timeout_s):
                     raise TimeoutError
                 payloads = self._receive()
         except OSError as error:
@@ -214,10 +214,10 @@ def _dial(
         return _connected(socket.AF_UNIX, path, max(deadline_s - time.monotonic(), 0.001)), None
     context = None if credentials is None else credentials.context()
     tries = Tries(known, address, numeric(address) or _look_up(address, deadline_s), deadline_s)
-    for target, patience_s in tries:
+    for target, timeout_s in tries:
         with contextlib.ExitStack() as unless_used:
             try:
-                sock = unless_used.enter_context(_connected(*target, patience_s))
+                sock = unless_used.enter_context(_connected(*target, timeout_s))
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 encryption = None
                 if context is not None:
@@ -242,11 +242,11 @@ def _look_up(address: str, deadline_s: float) -> list[Target]:
             raise unconnected(LOOK_UP_LATE) from None
 
 
-def _connected(family: int, address: Any, patience_s: float) -> socket.socket:
+def _connected(family: int, address: Any, timeout_s: float) -> socket.socket:
     """A socket that is connected to `address`. Raises OSError."""
     sock = socket.socket(family)
     try:
-        sock.settimeout(patience_s)
+        sock.settimeout(timeout_s)
         sock.connect(address)
         return sock
     except BaseException:
@@ -254,15 +254,15 @@ def _connected(family: int, address: Any, patience_s: float) -> socket.socket:
         raise
 
 
-def ready(sock: socket.socket, writing: bool, patience_s: float) -> tuple[bool, bool]:
-    """Wait until there is something to read, or room to write if `writing`. Returns which."""
-    patience_s = max(patience_s, 0)
+def ready(sock: socket.socket, writing: bool, timeout_s: float) -> tuple[bool, bool]:
+    """Wait until there is something to read, or buffer space to write if `writing`. Returns which."""
+    timeout_s = max(timeout_s, 0)
     if not hasattr(select, "poll"):
-        readable, writable, _ = select.select([sock], [sock] if writing else [], [], patience_s)
+        readable, writable, _ = select.select([sock], [sock] if writing else [], [], timeout_s)
         return bool(readable), bool(writable)
     poll = select.poll()
     poll.register(sock, select.POLLIN | select.POLLOUT if writing else select.POLLIN)
-    happened = sum(event for _, event in poll.poll(math.ceil(patience_s * 1000)))
+    happened = sum(event for _, event in poll.poll(math.ceil(timeout_s * 1000)))
     return bool(happened & ~select.POLLOUT), bool(happened & select.POLLOUT)
 
 
@@ -281,13 +281,13 @@ class Connections:
     ) -> dict[str, Any]:
         """Send `request` to the leader, or only to the address `at`, until it is served or `timeout_s` is over. Returns
         the reply. Raises a DdbError. A write is sent again after an unknown outcome only if `repeat` allows that."""
-        patience_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        return self._drive(Call(self.known, request, at, patience_s, time.monotonic, self._rng, repeat).run())
+        timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        return self._drive(Call(self.known, request, at, timeout_s, time.monotonic, self._rng, repeat).run())
 
     def call_many(self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None) -> list[Outcome]:
         """Send all `requests` together. Returns the outcome of each."""
-        patience_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        calls = [Call(self.known, request, None, patience_s, time.monotonic, self._rng) for request in requests]
+        timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        calls = [Call(self.known, request, None, timeout_s, time.monotonic, self._rng) for request in requests]
         return self._drive(run_together(calls))
 
     def close(self) -> None:

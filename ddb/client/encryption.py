@@ -19,7 +19,8 @@ class Encryption:
     """The client's side of one TLS connection to a server whose certificate must be for `host`."""
 
     def __init__(self, context: ssl.SSLContext, host: str) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
 
     def shake_hands(self, sock: socket.socket, deadline_s: float) -> None:

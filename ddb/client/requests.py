@@ -18,7 +18,7 @@ IN_PYTHON: Final = {
     "`ttl`": "`ttl_s`",
     "lease_grant": "`db.lease`",
 }
-"""How the client calls what an error of the server names."""
+"""The client's names for the terms that appear in a server's errors."""
 
 
 class Condition(TypedDict, total=False):
@@ -43,8 +43,8 @@ Operations = Mapping[str, Any] | Sequence[Mapping[str, Any]]
 """The operations of a transaction: `{"op": "put", "key": "a", "value": 1}`, or a list of such objects."""
 
 Consistency = Literal["linearizable", "stale"]
-"""How fresh a read is: `linearizable` sees every write acknowledged before it was asked, `stale` is one node's own
-state without a round trip among the nodes."""
+"""How fresh a read is: `linearizable` sees every write acknowledged before it began, `stale` is one node's own state
+without a round trip among the nodes."""
 
 
 class Reading(TypedDict, total=False):

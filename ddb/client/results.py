@@ -32,7 +32,7 @@ class Item:
 @dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of a put. It is true if the put was `applied`. If not, the condition did not hold and nothing changed;
-    `found`, `value` and `rev` then describe the present key."""
+    `found`, `value` and `rev` then describe the key as it is now."""
 
     rev: int
     applied: bool = True
@@ -61,10 +61,8 @@ class DeleteResult:
 class IncrResult(int):
     """The new value. It prints and compares as an integer. `value` is the plain integer, and `rev` its revision."""
 
-    __match_args__ = (
-        "value",
-        "rev",
-    )  # not a dataclass, or `asdict` would turn it into a dictionary in people's records
+    # It is not a dataclass, or `asdict` would turn it into a dictionary in a program's own records.
+    __match_args__ = ("value", "rev")
 
     def __new__(cls, value: int, rev: int = 0) -> Self:
         return super().__new__(cls, value)
@@ -101,7 +99,7 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A change that a watch got. `kind` is "put" or "delete". A delete has no value, and version 0."""
+    """A change reported by a watch. `kind` is "put" or "delete". A delete has no value, and version 0."""
 
     kind: Kind
     key: str
@@ -124,7 +122,7 @@ class Change(Event):
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
     """A page of past changes. `more` tells whether there are more of them, `oldest` is the first revision kept, and
-    `rev` the state that was asked."""
+    `rev` the revision at which the page was read."""
 
     changes: tuple[Change, ...]
     more: bool
@@ -228,7 +226,7 @@ def read(request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], rep
 
 
 def rev(reply: Mapping[str, Any]) -> int:
-    """Read a reply that tells only a revision."""
+    """Read a reply that contains only a revision."""
     return int(reply["rev"])
 
 

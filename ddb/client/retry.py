@@ -148,7 +148,7 @@ class Call:
         self.knowledge = knowledge
         self.request = dict(request)
         self.at = at or next(filter(is_local, knowledge.given), None)
-        self.tells_state = at is None  # its outcome says how the client stands to the cluster
+        self.tells_state = at is None  # its outcome sets the client's state
         self.now = now
         self.rng = rng
         self.began_s = now()
@@ -333,34 +333,34 @@ class Call:
 
     # ------------------------------------------------- questions of its own
 
-    def _ask(self, address: str, op: str, patience_s: float) -> Steps[Answer]:
+    def _ask(self, address: str, op: str, timeout_s: float) -> Steps[Answer]:
         """Ask something that the call itself does not need."""
-        until_s = min((self.now() + self.deadline_s) / 2, self.now() + patience_s)
+        until_s = min((self.now() + self.deadline_s) / 2, self.now() + timeout_s)
         (answer,) = yield from self.exchange(Exchange(address, [wire.encode({"op": op})], until_s, until_s))
         return answer
 
-    def _greet(self, address: str, patience_s: float) -> Steps[None]:
+    def _greet(self, address: str, timeout_s: float) -> Steps[None]:
         """Find out whether the server at `address` answers at all. Raises Unreachable, or the error of a server that
         refuses the connection: it closes it, and a write would get no answer."""
         if address in self.knowledge.answering:
             return
         try:
             if self.knowledge.learn_due and self.at is None:
-                reply = yield from self._learn(address, patience_s)
+                reply = yield from self._learn(address, timeout_s)
             else:
-                reply = decoded((yield from self._ask(address, "ping", patience_s)))
+                reply = decoded((yield from self._ask(address, "ping", timeout_s)))
         except Failed as failure:
             raise _unreachable(address, failure) from None
         if isinstance(reply, dict) and reply.get("error") in (Unauthorized.code, Overloaded.code):
             raise error_of(address, reply)
         self.knowledge.heard(address)
 
-    def _learn(self, address: str, patience_s: float) -> Steps[Any]:
+    def _learn(self, address: str, timeout_s: float) -> Steps[Any]:
         """Ask the node at `address` for the other members. Returns its reply. Raises Failed or a DdbError."""
         knowledge = self.knowledge
         knowledge.learn_due = False  # so that of the calls that overlap, one asks
         try:
-            answer = yield from self._ask(address, "status", patience_s)
+            answer = yield from self._ask(address, "status", timeout_s)
         except BaseException:  # the call is given up
             knowledge.learn_due = True
             raise
@@ -405,7 +405,8 @@ def doubtful_s(waited_s: float) -> float:
 
 def together(address: str, calls: Sequence[Call]) -> Exchange:
     """The next attempt of `calls`, which began together, at one server."""
-    first, now_s = calls[0], calls[0].now()
+    first = calls[0]
+    now_s = first.now()
     until_s = first.deadline_s
     if all(call.again for call in calls):
         until_s = min(until_s, now_s + first.attempt_s + EACH_MORE_S * (len(calls) - 1))
@@ -428,7 +429,8 @@ def run_together(calls: Sequence[Call]) -> Steps[list[Outcome]]:
     left = list(calls)
     while left:
         first = left[0]
-        knowledge, address = first.knowledge, first.at or first.knowledge.leader
+        knowledge = first.knowledge
+        address = first.at or knowledge.leader
         if address in knowledge.answering and not knowledge.closed and first.now() < first.deadline_s:
             answers = yield from first.exchange(together(address, left))
             left = _settle(address, dict(zip(left, answers, strict=True)), outcomes)
@@ -483,11 +485,11 @@ def _has_answered(error: DdbError) -> bool:
     return not isinstance(error, Unreachable) or "reached" in error.fields
 
 
-def _servers_s(patience_s: float) -> float:
-    """The `timeout` that the server gets if the client waits for `patience_s`. It is shorter, so that the server's
+def _servers_s(timeout_s: float) -> float:
+    """The `timeout` that the server gets if the client waits for `timeout_s`. It is shorter, so that the server's
     answer still arrives."""
-    left_s = max(patience_s / 10, min(ANSWER_S, patience_s / 2))
-    return min(max(round(patience_s - left_s, 3), 0.001), SERVERS_MAX_S)
+    left_s = max(timeout_s / 10, min(ANSWER_S, timeout_s / 2))
+    return min(max(round(timeout_s - left_s, 3), 0.001), SERVERS_MAX_S)
 
 
 def decoded(answer: Answer) -> Any:

@@ -53,7 +53,7 @@ _context: contextvars.ContextVar[_Context] = contextvars.ContextVar("ddb_context
 
 
 def this_task() -> object:
-    """The present caller."""
+    """The current caller."""
     of_thread = vars(threading.current_thread())
     first: Caller = of_thread.get("ddb_caller") or of_thread.setdefault("ddb_caller", Caller())
     asyncio = sys.modules.get("asyncio")

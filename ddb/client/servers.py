@@ -32,8 +32,7 @@ SHUN_MAX_S: Final = 120.0
 
 
 State = Literal["connected", "suspended", "lost"]
-"""How a client stands to its cluster: its last request was served; it looks for a server that serves (as it does before
-its first request); or it gave a call up because none did."""
+"""The state of a client's connection to its cluster. `Core.state` explains the values."""
 
 
 @dataclass(slots=True)
@@ -95,7 +94,7 @@ class Knowledge:
         listed = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
         addresses = _addresses(node.get("address") for node in listed)
         if addresses:
-            if cluster not in self.ids:  # it is a new one, and its nodes may have been taken for strangers
+            if cluster not in self.ids:  # it is a new one, and its nodes may have been taken for non-members
                 self.silent_s = {address: s for address, s in list(self.silent_s.items()) if address in self.given}
             self.ids = [cluster, *(node.get("id") for node in listed)]
             self.learnt = addresses
@@ -117,7 +116,8 @@ class Knowledge:
 
     def is_shunned(self, address: str, now_s: float) -> bool:
         """Whether `address` is silent, and was tried lately. The longer it has been silent, the longer the pause."""
-        since_s, tried_s = self.silent_s.get(address), self.failed_s.get(address, 0.0)
+        since_s = self.silent_s.get(address)
+        tried_s = self.failed_s.get(address, 0.0)
         return since_s is not None and now_s < tried_s + min(max(tried_s - since_s, SHUN_FIRST_S), SHUN_MAX_S)
 
     def heard(self, address: str) -> None:
@@ -134,9 +134,12 @@ class Knowledge:
 
     def avoid(self, address: str, now_s: float) -> None:
         """Ask others before the server at `address`, which didn't serve."""
-        self.failed_s[address] = self.failed_s[self.dialed.get(address, address)] = now_s
-        self.home = None if self.home == address else self.home
-        self.leader = None if self.leader == address else self.leader
+        self.failed_s[address] = now_s
+        self.failed_s[self.dialed.get(address, address)] = now_s
+        if self.home == address:
+            self.home = None
+        if self.leader == address:
+            self.leader = None
 
     def credentials_for(self, address: str) -> Credentials | None:
         """The credentials for the server at `address`. The registry knows no users."""
@@ -172,7 +175,8 @@ def using(credentials: str | None) -> Iterator[None]:
     finally:
         if credentials is not None:
             os.environ.pop(VARIABLE)
-            os.environ.update({} if before is None else {VARIABLE: before})
+            if before is not None:
+                os.environ[VARIABLE] = before
 
 
 def know(

@@ -47,7 +47,8 @@ class Caller:
 
     def _continue(self, answer: Answer | None) -> None:
         """Give the result of its last step to the retry logic, and do the next step."""
-        steps, done = self._steps, self._done
+        steps = self._steps
+        done = self._done
         assert steps is not None and done is not None
         try:
             step = steps.send(None if answer is None else [answer])
@@ -77,8 +78,10 @@ class _Link:
         self._answer: Callable[[Answer], None] | None = None
         self._alarm: SimAlarm | None = None
         timeout_s = max(min(CONNECT_TIMEOUT_S, step.deadline_s - loop.now()), 0.001)
-        self._channel = channel = loop.connect(wire.parse_address(step.address), timeout_s)
-        channel.on_open, channel.on_close, channel.on_payload = self._opened, self._closed, self._tell
+        self._channel = loop.connect(wire.parse_address(step.address), timeout_s)
+        self._channel.on_open = self._opened
+        self._channel.on_close = self._closed
+        self._channel.on_payload = self._tell
 
     def ask(self, step: Exchange, answer: Callable[[Answer], None]) -> None:
         """Send the request as soon as the connection is open. `answer` gets the reply."""
@@ -110,7 +113,8 @@ class _Link:
     def _tell(self, answer: bytes | Failed) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
-        then, self._answer = self._answer, None
+        then = self._answer
+        self._answer = None
         if then is not None:
             then(answer)
 
@@ -146,7 +150,7 @@ class Client:
         self._count = 0
         self._retries = rng.random() < 0.5
         self._stays = rng.random() < 0.3  # with the nodes that it knows
-        self._patience_s = rng.choice([0.3, 1.0, 5.0])
+        self._timeout_s = rng.choice([0.3, 1.0, 5.0])
         first = rng.sample(addresses, len(addresses))
         self._caller = Caller(host, Knowledge(first[:2], discover=not self._stays), rng)
         self._loop = SimLoop(host)
@@ -163,7 +167,7 @@ class Client:
     def _ask(self, request: Request) -> None:
         at = self._rng.choice(self._addresses) if self._stays and self._rng.random() < 0.5 else None
         operation = self.pending = Operation(self.name, request, self._host.clock.now)
-        self._caller.call(request, at, self._patience_s, lambda reply: self._ended(operation, reply))
+        self._caller.call(request, at, self._timeout_s, lambda reply: self._ended(operation, reply))
 
     def _ended(self, operation: Operation, reply: Request | DdbError) -> None:
         self.pending = None

@@ -55,11 +55,12 @@ class SessionClient(Client):
         if self._session:
             super()._next()
         else:
-            self._caller.call({"op": "session_open"}, None, self._patience_s, self._opened)
+            self._caller.call({"op": "session_open"}, None, self._timeout_s, self._opened)
 
     def _opened(self, reply: Request | DdbError) -> None:
         if not isinstance(reply, DdbError):
-            self._session, self._seq = reply["client"], 0
+            self._session = reply["client"]
+            self._seq = 0
         self._loop.call_later(self._pace_s * self._rng.random(), self._next)
 
     def _ask(self, request: Request) -> None:
@@ -76,7 +77,7 @@ class SessionClient(Client):
     def _send(self, operation: Operation, tries: int) -> None:
         at = self._rng.choice(self._addresses) if self._rng.random() < 0.5 else None
         self._caller.call(
-            operation.request, at, self._patience_s, lambda reply: self._heard(operation, tries + 1, reply)
+            operation.request, at, self._timeout_s, lambda reply: self._heard(operation, tries + 1, reply)
         )
 
     def _heard(self, operation: Operation, tries: int, reply: Request | DdbError) -> None:
@@ -160,13 +161,15 @@ class LeaseClient:
             self._soon(self._grant)
         else:
             self._lease = reply["lease"]
-            self._own = self._seen = None
+            self._own = None
+            self._seen = None
             self._attach()
 
     def _attach(self) -> None:
         """Attach keys to the lease, in one of many ways."""
         self._count += 1
-        rng, lease = self._rng, self._lease
+        rng = self._rng
+        lease = self._lease
         keys = rng.sample([f"{LEASED}{self.name}.{n}" for n in range(4)], 2)
         value = hostile_values.marked("v", self._count)
         puts: list[Request] = [{"op": "put", "key": key, "value": value, "lease": lease} for key in keys]
@@ -180,12 +183,14 @@ class LeaseClient:
         elif draw < 0.8:
             request = {"op": "txn", "if": [{"key": keys[0], "exists": False}], "then": puts, "else": puts[1:]}
         else:  # the last part fails, so that nothing is done
-            delete, incr = {"op": "delete", "key": keys[1]}, {"op": "incr", "key": keys[0]}
+            delete = {"op": "delete", "key": keys[1]}
+            incr = {"op": "incr", "key": keys[0]}
             request = {"op": "txn", "then": [*puts, delete, incr]}
 
         def attached(reply: Request | DdbError, asked: float) -> None:
             if draw < 0.25 and not isinstance(reply, DdbError):
-                self._own, self._seen = request, None
+                self._own = request
+                self._seen = None
             self._soon(self._keep)
 
         self._call(request, attached)

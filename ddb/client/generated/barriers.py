@@ -22,7 +22,7 @@ from ddb.errors import BadRequest, DdbError, LockLost
 
 
 class Barrier(Shared):
-    """A barrier, made by `Client.barrier`. While anybody holds it, others wait. Tasks may share the object."""
+    """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Tasks may share the object."""
 
     kind = "barrier"
 
@@ -31,7 +31,7 @@ class Barrier(Shared):
         self.ttl_s = ttl_s
 
     def hold(self) -> None:
-        """Hold the barrier. Several may hold it, and it falls when all have released it."""
+        """Hold the barrier. Several programs may hold it, and it opens when all have released it."""
         return self._hold_for(self._owner())
 
     def _hold_for(self, owner: object, again: bool = False) -> None:
@@ -39,7 +39,8 @@ class Barrier(Shared):
         if lost is not None and not lost.lost:
             return
         lease = None if self.ttl_s is None else self._db.lease(self.ttl_s)
-        key = f"{self.prefix}{int.from_bytes(os.urandom(8), 'big') if lease is None else lease.id:016x}"
+        number = int.from_bytes(os.urandom(8), "big") if lease is None else lease.id
+        key = f"{self.prefix}{number:016x}"
         held = False
         try:
             if lease is not None:
@@ -61,7 +62,7 @@ class Barrier(Shared):
             self._db.delete(key, repeat=True, timeout_s=CLEAN_UP_S)
 
     def wait(self, wait_s: float | None = None) -> bool:
-        """Wait until nobody holds it, at most `wait_s` seconds. Returns whether it fell."""
+        """Wait up to `wait_s` seconds for the barrier to open. Returns whether it did."""
         deadline = Deadline(wait_s, self._db.timeout_s)
         while True:
             line, rev = self._line(deadline.timeout_s)
@@ -70,7 +71,7 @@ class Barrier(Shared):
             self._until_left([item.key for item in line], rev, deadline)
 
     def clear(self) -> None:
-        """Release the barrier for everybody who holds it. Use it if a holder without `ttl_s` died."""
+        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died."""
         line, _ = self._line(self._db.timeout_s)
         for item in line:
             self._db.delete(item.key, repeat=True)
@@ -91,7 +92,7 @@ class DoubleBarrier(Semaphore):
     """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Tasks
     that share the object count as several participants.
 
-    It is a lock that all get at once, when there are `count` who want it.
+    It works like a lock that all participants acquire together, as soon as `count` of them are waiting.
     """
 
     kind = "double"
@@ -106,7 +107,7 @@ class DoubleBarrier(Semaphore):
         return self.limit
 
     def enter(self, wait_s: float | None = None) -> bool:
-        """Wait until `count` participants are here, at most `wait_s` seconds. Returns whether they are."""
+        """Wait up to `wait_s` seconds for `count` participants to arrive. Returns whether they did."""
         return self.acquire(wait_s)
 
     def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
@@ -121,23 +122,28 @@ class DoubleBarrier(Semaphore):
             here = {item.key for item in line}
 
             def complete(event: Event | None = None, here: set[str] = here) -> bool:
-                if event is not None:
-                    (here.add if event.kind == "put" else here.discard)(event.key)
-                met.update(here if key in here and len(here) >= self.limit else ())
+                if event is not None and event.kind == "put":
+                    here.add(event.key)
+                elif event is not None:
+                    here.discard(event.key)
+                if key in here and len(here) >= self.limit:
+                    met.update(here)
                 return bool(met)
 
             if not (complete() or self._until(complete, rev, deadline, lease)):  # the changes are no longer kept
                 line, rev = self._line(deadline.timeout_s)
         if not met:  # those who came at the last moment count, too
-            here = {item.key for item in self._line(deadline.timeout_s)[0]}
-            met = here if key in here and len(here) >= self.limit else met
+            line, _ = self._line(deadline.timeout_s)
+            here = {item.key for item in line}
+            if key in here and len(here) >= self.limit:
+                met = here
         if lease.lost:
             raise LockLost("The lease of a barrier's participant ran out while it waited.")
         self._met[lease] = met
         return token if met else None
 
     def leave(self, wait_s: float | None = None) -> bool:
-        """Leave, and wait until all others have left or died, at most `wait_s` seconds. Returns whether they have.
+        """Leave, and wait up to `wait_s` seconds until all others have left or died. Returns whether they have.
 
         Raises LockLost if this participant's lease has ended, because the others may have left without it.
         """

@@ -4,7 +4,7 @@
 """The blocking Python client: one method for each operation. docs/client.md shows how to use it.
 
 Invariants:
-- A write is never sent twice, unless the first attempt surely did nothing, or doing it twice does no harm.
+- A write is never sent twice, unless the first attempt certainly had no effect, or repeating it is harmless.
 - Every call ends within its `timeout_s`. An interrupt ends it at once and leaves the client usable.
 - The only threads are those that keep leases alive, follow watches and run callbacks. `close` ends them.
 """
@@ -47,28 +47,29 @@ def connect(
 
     One node is enough, because the client learns the others from it. It uses a learnt address only if the same cluster
     answers there, and none if `discover` is False. Instead of `servers`, you can name the `registry`. A secured cluster
-    wants `credentials`: a file that `ddb user add` has written, which names servers, too. Without arguments,
-    $DDB_SERVER and $DDB_CREDENTIALS count, as on the command line.
+    requires `credentials`: a file written by `ddb user add`, which also lists servers. Without arguments, the client
+    uses $DDB_SERVER and $DDB_CREDENTIALS, as the command line does.
 
-    A call takes at most `timeout_s` if it doesn't say otherwise. If no node can be reached at all, it gives up after
-    `unreachable_s`, which is `timeout_s` when not given. Nothing is sent before the first call. Raises BadRequest if an
-    address is wrong or missing.
+    `timeout_s` is the default timeout of a call. If no node can be reached at all, a call gives up after
+    `unreachable_s`, which defaults to `timeout_s`. Nothing is sent before the first call. Raises BadRequest if an
+    address is invalid or missing.
 
     >>> with connect(servers) as other:
     ...     other.put("city", "Oslo").applied
     True
     """
-    patience_s = timeout_s if unreachable_s is None else unreachable_s
+    if unreachable_s is None:
+        unreachable_s = timeout_s
     return Client(
-        servers, timeout_s, registry=registry, credentials=credentials, discover=discover, unreachable_s=patience_s
+        servers, timeout_s, registry=registry, credentials=credentials, discover=discover, unreachable_s=unreachable_s
     )
 
 
 class Client(Core):
     """A client of a cluster, made by `connect`. Use it in a `with` statement, or `close` it.
 
-    Every method takes `timeout_s`, the seconds that the whole call may take, and raises a `DdbError` if it fails.
-    `error.definite` is False if a write may have been done nevertheless. Any number of threads may share a client.
+    A method's `timeout_s` limits the whole call, retries included. A call that fails raises a `DdbError`. If
+    `error.definite` is False, the write may still have been applied. Any number of threads may share a client.
     """
 
     def __init__(
@@ -92,8 +93,8 @@ class Client(Core):
     # ------------------------------------------------- several at a time
 
     def pipeline(self, *, timeout_s: float | None = None) -> Pipeline:
-        """Return a pipeline. It collects calls and sends them together when its block ends. They take effect in their
-        order, but it is no transaction: one may fail while others succeed.
+        """Return a pipeline. It collects calls and sends them together when its block ends. They take effect in order,
+        but a pipeline is not a transaction: one call may fail while others succeed.
 
         >>> with db.pipeline() as pipe:
         ...     for n in range(100):
@@ -105,9 +106,9 @@ class Client(Core):
         return Pipeline(self, timeout_s)
 
     def transaction(self, *, timeout_s: float | None = None) -> Attempts:
-        """Return a loop of attempts at a transaction. What the block writes is only done if nothing that it read has
-        changed. Otherwise the block runs again, after a short random pause. Don't leave the loop by `break` or
-        `return`. Raises Conflict if `timeout_s` is over.
+        """Return an iterator of attempts at a transaction. The block's writes are applied only if nothing that it read
+        has changed. Otherwise the block runs again, after a short random pause. Don't leave the loop with `break` or
+        `return`. Raises Conflict if no attempt commits within `timeout_s`.
 
         >>> _ = db.put("left", 3)
         >>> for attempt in db.transaction():
@@ -119,8 +120,8 @@ class Client(Core):
         return Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
 
     def transact(self, function: Callable[[Attempt], T], *, timeout_s: float | None = None) -> T:
-        """Run `function` as a transaction, and return what it returned. It gets the transaction as its argument, and is
-        called again if somebody else changed what it read. Raises Conflict if `timeout_s` is over.
+        """Run `function` as a transaction, and return its result. It receives the transaction as its argument, and is
+        called again if another client changed what it read. Raises Conflict if no attempt commits within `timeout_s`.
 
         >>> def draw(tx):
         ...     left = tx.get("left", 3) - 1
@@ -137,11 +138,11 @@ class Client(Core):
     # ----------------------------------------------------------- recipes
 
     def lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> Lock:
-        """Return a lock, which one program at a time can hold, in the order of asking.
+        """Return a lock that one program can hold at a time. Waiters get it first come, first served.
 
-        Its `with` block waits for the lock, at most `wait_s` seconds, and then raises NotInTime. If the holder
-        dies, the lock is free after `ttl_s`. Others see `value`. A lock can be lost, and `on_lost` is then called:
-        docs/recipes.md shows how to use `guard` and `token`.
+        Its `with` block waits up to `wait_s` seconds for the lock, and then raises NotInTime. If the holder dies,
+        the lock is released after `ttl_s`. Other clients can read `value`. If the holder loses the lock, `on_lost` is
+        called. docs/recipes.md shows how to protect writes with `guard` and `token`.
 
         >>> with db.lock("printer", wait_s=5, value="Ada") as lock:
         ...     db.put("page", 1, if_=lock.guard).applied
@@ -150,8 +151,8 @@ class Client(Core):
         return Lock(self, name, 1, ttl_s, **options)
 
     def read_lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> ReadLock:
-        """Return a lock that many programs can hold at a time, but not while somebody holds the `write_lock` of the
-        same name. The arguments are those of `lock`.
+        """Return a shared lock. Many programs can hold it at once, but not while one holds the `write_lock` of the same
+        name. The arguments are those of `lock`.
 
         >>> with db.read_lock("ledger"), db.read_lock("ledger"):
         ...     db.write_lock("ledger").acquire(wait_s=0)
@@ -160,8 +161,8 @@ class Client(Core):
         return ReadLock(self, name, 1, ttl_s, **options)
 
     def write_lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> WriteLock:
-        """Return a lock that excludes everybody else who holds it or the `read_lock` of the same name. The arguments
-        are those of `lock`.
+        """Return an exclusive lock. While it is held, no other program can hold it or the `read_lock` of the same name.
+        The arguments are those of `lock`.
 
         >>> with db.write_lock("ledger"):
         ...     db.read_lock("ledger").acquire(wait_s=0)
@@ -170,8 +171,8 @@ class Client(Core):
         return WriteLock(self, name, 1, ttl_s, **options)
 
     def semaphore(self, name: str, limit: int, ttl_s: float = 10.0, **options: Unpack[Options]) -> Semaphore:
-        """Return a lock that `limit` programs can hold at a time. All must give the same limit. The other arguments are
-        those of `lock`.
+        """Return a lock that up to `limit` programs can hold at once. They must all pass the same limit. The other
+        arguments are those of `lock`.
 
         >>> with db.semaphore("licences", 2), db.semaphore("licences", 2):
         ...     db.semaphore("licences", 2).acquire(wait_s=0)
@@ -180,8 +181,8 @@ class Client(Core):
         return Semaphore(self, name, limit, ttl_s, **options)
 
     def election(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> Election:
-        """Return an election. One of those who `campaign` leads, and everybody can `observe` who. The arguments are
-        those of `lock`.
+        """Return an election. Candidates `campaign`, one of them leads, and any client can `observe` the leader. The
+        arguments are those of `lock`.
 
         >>> with db.election("mayor", value="Ada") as election:
         ...     election.leader().value
@@ -192,7 +193,7 @@ class Client(Core):
     def party(
         self, name: str, ttl_s: float = 10.0, *, value: Any = None, on_lost: Callable[[], object] | None = None
     ) -> Party:
-        """Return a party, whose members know of each other, and can share work. Others see `value`.
+        """Return a party: a group whose members can list each other and share work. Other clients can read `value`.
 
         >>> with db.party("workers", value="Ada") as party:
         ...     party.members(), party.share(["a", "b"])
@@ -201,7 +202,8 @@ class Client(Core):
         return Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
 
     def barrier(self, name: str, ttl_s: float | None = None) -> Barrier:
-        """Return a barrier. While anybody holds it, others wait. With `ttl_s` it falls if its holder dies.
+        """Return a barrier. While any program holds it, the others wait. With `ttl_s`, it is released if its holder
+        dies.
 
         >>> with db.barrier("release"):
         ...     db.barrier("release").wait(wait_s=0)
@@ -231,7 +233,7 @@ class Client(Core):
         return Queue(self, name)
 
     def counter(self, name: str) -> Counter:
-        """Return a counter, to which each addition is counted exactly once.
+        """Return a counter that applies each increment exactly once.
 
         >>> with db.counter("visits") as counter:
         ...     counter.incr(), counter.incr(5)

@@ -53,7 +53,7 @@ class Operations(Dictionary):
         at: str | None = None,
         repeat: bool = False,
     ) -> T:
-        """Send `request`, and `read` the reply. Raises BadFrame if that is not what the protocol promises."""
+        """Send `request`, and `read` the reply. Raises BadFrame if the reply violates the protocol."""
         try:
             reply = self.call(request, at=at, timeout_s=timeout_s, repeat=repeat)
         except BadRequest as error:
@@ -76,9 +76,9 @@ class Operations(Dictionary):
         """Set `key` to `value`, if all conditions of `if_` hold. The result is true if they did.
 
         `key` is a string of 1 to 4,096 bytes, and `value` any JSON value, or bytes. With a `lease` or its id, the key
-        is deleted when the lease ends. Without one, it stays, even if it had a lease before. Give `repeat=True` if it
-        does no harm to put it twice; then the client sends it again until it is answered. With `if_`, use a `session`
-        for that.
+        is deleted when the lease ends. Without one, the key is permanent, even if it had a lease before. Pass
+        `repeat=True` if applying the put twice is harmless. The client then retries it until it is answered. To retry a
+        put with `if_`, use a `session` instead.
 
         >>> db.put("city", "Oslo").version
         1
@@ -99,8 +99,8 @@ class Operations(Dictionary):
         """Return the item under `key`, or None. With a `default`, return its value instead, or `default` if there is no
         such key, as a dictionary does.
 
-        With `rev`, the answer is as of that revision; Compacted is raised if the cluster no longer has it. With
-        `read="stale"`, any node answers from its own state; `max_lag_s` limits how old that may be.
+        With `rev`, read the key as of that revision. Raises Compacted if the cluster no longer has it. With
+        `read="stale"`, any node answers from its own state, and `max_lag_s` limits how old that state may be.
 
         >>> first = db.put("city", "Oslo").rev
         >>> _ = db.put("city", "Rome")
@@ -117,7 +117,7 @@ class Operations(Dictionary):
     def delete(
         self, key: str, *, if_: Conditions | None = None, repeat: bool = False, timeout_s: float | None = None
     ) -> DeleteResult:
-        """Delete `key`, if all conditions of `if_` hold. The result is true if there was such a key. `repeat` is as in
+        """Delete `key`, if all conditions of `if_` hold. The result is true if a key was deleted. `repeat` works as in
         `put`.
 
         >>> _ = db.put("city", "Oslo")
@@ -140,7 +140,7 @@ class Operations(Dictionary):
         **how: Unpack[Reading],
     ) -> ScanResult:
         """Return a page of at most `limit` items, sorted by key: those with `prefix`, or from `start` up to but not
-        including `end`, or all. `rev`, `read` and `max_lag_s` are as in `get`.
+        including `end`, or all. `rev`, `read` and `max_lag_s` work as in `get`.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> [(item.key, item.value) for item in db.scan("a/", reverse=True)]
@@ -159,8 +159,8 @@ class Operations(Dictionary):
         keys_only: bool = False,
         rev: int | None = None,
     ) -> Iterator[Item]:
-        """Iterate over all items of a range. Each page of them shows one moment; others may write between two pages,
-        unless you give a `rev`.
+        """Iterate over all items in a range, page by page. Each page is a consistent snapshot. Pass `rev` to read all
+        pages at the same revision.
 
         >>> db.update({f"n/{n:04}": n for n in range(2000)})
         >>> sum([item.value for item in db.scan_all("n/")])
@@ -172,13 +172,15 @@ class Operations(Dictionary):
                 yield item
 
     def _pages(self, request: dict[str, Any], timeout_s: float | None = None) -> Iterator[ScanResult]:
-        """The pages of the scan `request`. A `timeout_s` is for all of them."""
-        more, left_s = True, countdown(timeout_s)
+        """The pages of the scan `request`. `timeout_s` covers all of them."""
+        more = True
+        left_s = countdown(timeout_s)
         while more:
             page = self._ask(request, results.scan_result, left_s())
             yield page
             more = page.more and bool(page.items)
-            request = requests.next_page(request, page.items[-1].key) if more else request
+            if more:
+                request = requests.next_page(request, page.items[-1].key)
 
     def _read(self, prefix: str, timeout_s: float | None) -> tuple[list[Item], int]:
         """All items with `prefix`, and the revision of the first page. Later changes may be missing in some pages."""
@@ -198,7 +200,7 @@ class Operations(Dictionary):
         timeout_s: float | None = None,
         **how: Unpack[Reading],
     ) -> int:
-        """Count the keys of a range, given as for `scan`.
+        """Count the keys in a range. The arguments work as in `scan`.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> db.count("a/"), db.count()
@@ -208,8 +210,8 @@ class Operations(Dictionary):
         return self._ask(request, lambda reply: int(reply["count"]), timeout_s)
 
     def incr(self, key: str, by: int = 1, *, timeout_s: float | None = None) -> IncrResult:
-        """Add `by` to the integer under `key`, which is 0 if there is no such key. Raises BadRequest if the value is no
-        integer.
+        """Add `by` to the integer under `key`, starting from 0 if there is no such key. Raises BadRequest if the value
+        is not an integer.
 
         >>> db.incr("visits"), db.incr("visits", 10)
         (1, 11)
@@ -217,7 +219,7 @@ class Operations(Dictionary):
         return self._ask(requests.incr(key, by), results.incr_result, timeout_s)
 
     def batch(self, ops: requests.Operations, *, timeout_s: float | None = None) -> int:
-        """Do all `ops` or none. They are puts and deletes like `{"op": "put", "key": "a", "value": 1}`. Returns their
+        """Apply `ops` atomically. They are puts and deletes like `{"op": "put", "key": "a", "value": 1}`. Returns their
         revision.
 
         >>> rev = db.batch([{"op": "put", "key": "a", "value": 1}, {"op": "delete", "key": "b"}])
@@ -234,8 +236,8 @@ class Operations(Dictionary):
         *,
         timeout_s: float | None = None,
     ) -> TxnResult:
-        """Do the operations `then` if all conditions of `if_` hold, and `else_` if not. Either all of them are done, or
-        none. The result is true if the conditions held.
+        """Atomically run the operations in `then` if all conditions of `if_` hold, and those in `else_` otherwise. The
+        result is true if the conditions held.
 
         >>> done = db.txn({"key": "a", "exists": False}, [{"op": "put", "key": "a", "value": 1}])
         >>> done.succeeded, done.results[0]["version"]
@@ -246,15 +248,17 @@ class Operations(Dictionary):
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
         """Delete all keys with `prefix`, and return how many there were.
 
-        It works in steps, from the first key to the last. If it fails, call it again for the rest. `timeout_s` is for
-        each step. If a step gets no reply, it is repeated, and the keys that it deleted at first are not counted.
+        It works in steps, from the first key to the last. If it fails, call it again to delete the rest. `timeout_s`
+        applies to each step. A step that gets no reply is retried, and the count misses any keys that its first attempt
+        deleted.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> db.delete_prefix("a/"), db.count()
         (2, 1)
         """
         request = {"op": "delete_range", "prefix": prefix}
-        removed, more = 0, True
+        removed = 0
+        more = True
         while more:
             deleted, more = self._ask(request, lambda reply: (reply["deleted"], reply["more"]), timeout_s)
             removed += deleted
@@ -272,11 +276,10 @@ class Operations(Dictionary):
         read: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> HistoryPage:
-        """Return a page of past changes of `key`, of all keys with `prefix`, or of all keys.
+        """Return a page of past changes to `key`, to all keys with `prefix`, or to all keys.
 
-        They are the changes from revision `from_rev` to `to_rev`, both included; with `reverse`, the newest comes
-        first. If the page has `more`, ask again from behind its last change. Raises Compacted if `from_rev` is no
-        longer kept.
+        It covers the revisions from `from_rev` to `to_rev`, inclusive. With `reverse`, the newest change comes first.
+        If the page's `more` is true, continue after its last change. Raises Compacted if `from_rev` is no longer kept.
 
         >>> _ = db.put("city", "Oslo"), db.put("city", "Rome"), db.delete("city")
         >>> [(change.kind, change.value) for change in db.history(key="city")][-3:]
@@ -289,7 +292,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------ as in a mapping
 
     def keys(self, prefix: str | None = None) -> Iterator[str]:
-        """Iterate over the keys, or those with `prefix`.
+        """Iterate over all keys, or over those with `prefix`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [key for key in db.keys()]
@@ -299,7 +302,7 @@ class Operations(Dictionary):
             yield item.key
 
     def values(self, prefix: str | None = None) -> Iterator[Any]:
-        """Iterate over the values, or those of keys with `prefix`.
+        """Iterate over the values of all keys, or of those with `prefix`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [value for value in db.values()]
@@ -309,7 +312,7 @@ class Operations(Dictionary):
             yield item.value
 
     def items(self, prefix: str | None = None) -> Iterator[tuple[str, Any]]:
-        """Iterate over keys and values, or those of keys with `prefix`.
+        """Iterate over (key, value) pairs for all keys, or for those with `prefix`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [item for item in db.items()]
@@ -319,15 +322,18 @@ class Operations(Dictionary):
             yield item.key, item.value
 
     def children(self, prefix: str = "") -> Iterator[str]:
-        """Iterate over the names one level below the directory `prefix`. A name that ends with `/` has others below it.
+        """Iterate over the names one level below the directory `prefix`. A name that ends with `/` has children of its
+        own.
 
         >>> db.update({"user/1/name": "Ada", "user/1/town": "Oslo", "user/2": "Bob"})
         >>> [name for name in db.children("user")]
         ['1/', '2']
         """
-        prefix += "/" if prefix and not prefix.endswith("/") else ""
+        if prefix and not prefix.endswith("/"):
+            prefix += "/"
         request = requests.ranged("scan", None, prefix, prefix_end(prefix), keys_only=True)
-        last, more = None, True
+        last = None
+        more = True
         while more:
             page = self._ask(request, results.scan_result, None)
             for item in page:
@@ -335,13 +341,13 @@ class Operations(Dictionary):
                 if name + slash != last:
                     last = name + slash
                     yield last
-                request["start"] = prefix + name + ("0" if slash else "\0")  # behind all below it: 0 follows /
+                request["start"] = prefix + name + ("0" if slash else "\0")  # skip its children: 0 follows /
             more = page.more
 
     def update(
         self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, timeout_s: float | None = None
     ) -> None:
-        """Put all keys of `mapping`, or none.
+        """Put all items of `mapping` atomically.
 
         >>> db.update({"a": 1, "b": 2})
         >>> db.count()
@@ -380,7 +386,8 @@ class Operations(Dictionary):
         True
         """
         found: list[LeaseInfo] = []
-        more, left_s = True, countdown(self._connections.timeout_s if timeout_s is None else timeout_s)
+        more = True
+        left_s = countdown(self._connections.timeout_s if timeout_s is None else timeout_s)
         while more:
             request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
             page, more = self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
@@ -388,22 +395,23 @@ class Operations(Dictionary):
         return tuple(found)
 
     def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
-        """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is none."""
+        """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such
+        lease."""
         request = {"op": "lease_keepalive", "lease": lease}
         return self._ask(request, lambda reply: float(reply["ttl"]), timeout_s)
 
     def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """End the lease with this id, and delete its keys. Raises BadRequest if there is none."""
+        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease."""
         self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
 
     # ---------------------------------------------------------- cluster
 
     def ping(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return `node` and `time` of the server at the address `at`, or of any."""
+        """Return the fields `node` and `time` from the server at the address `at`, or from any server."""
         return self.call({"op": "ping"}, at=at, timeout_s=timeout_s)
 
     def status(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return the status of the server at the address `at`, or of any. docs/protocol.md lists the fields.
+        """Return the status of the server at the address `at`, or of any server. docs/protocol.md lists the fields.
 
         >>> db.status()["role"]
         'leader'
@@ -419,7 +427,7 @@ class Operations(Dictionary):
         return self._ask({"op": "members"}, results.members, timeout_s)
 
     def member_remove(self, name: str, *, timeout_s: float | None = None) -> int:
-        """Remove the member with this `name` or id for good. Returns the revision of the new configuration.
+        """Permanently remove the member with this `name` or id. Returns the revision of the new configuration.
 
         >>> db.member_remove("nobody")
         Traceback (most recent call last):
@@ -428,7 +436,7 @@ class Operations(Dictionary):
         return self._ask({"op": "member_remove", "name": name}, results.rev, timeout_s)
 
     def member_promote(self, name: str, *, timeout_s: float | None = None) -> int:
-        """Make the learner called `name` a voter. Returns the revision of the new configuration.
+        """Promote the learner `name` to a voter. Returns the revision of the new configuration.
 
         >>> db.member_promote("nobody")
         Traceback (most recent call last):
@@ -437,11 +445,12 @@ class Operations(Dictionary):
         return self._ask({"op": "member_promote", "name": name}, results.rev, timeout_s)
 
     def transfer(self, to: str | None = None, *, timeout_s: float | None = None) -> str:
-        """Make the voter `to` the leader, or the most up-to-date one. Returns the new leader's name."""
+        """Transfer leadership to the voter `to`, or to the most up-to-date voter. Returns the new leader's name."""
         return self._ask(given(op="transfer", to=to), lambda reply: str(reply["name"]), timeout_s)
 
     def snapshot(self, *, at: str | None = None, timeout_s: float | None = None) -> int:
-        """Let the server at the address `at`, or any, write a snapshot to its disk. Returns the snapshot's revision.
+        """Tell the server at the address `at`, or any server, to write a snapshot to its disk. Returns the snapshot's
+        revision.
 
         >>> db.put("city", "Oslo").rev <= db.snapshot()
         True
@@ -456,8 +465,8 @@ class Operations(Dictionary):
         at: str | None = None,
         timeout_s: float | None = None,
     ) -> list[dict[str, Any]]:
-        """Return at most `limit` entries of the replicated log, from the index `from_` on, as the server at the address
-        `at`, or any, keeps them.
+        """Return at most `limit` entries of the replicated log, starting at the index `from_`. They come from the
+        server at the address `at`, or from any server.
 
         >>> rev = db.put("city", "Oslo").rev
         >>> db.log(rev, 1)[0]["command"]
@@ -468,6 +477,7 @@ class Operations(Dictionary):
 
 
 def _check_repeat(repeat: bool, if_: Conditions | None) -> None:
-    """Raise BadRequest if a write with conditions is to be repeated: the second one would find what the first did."""
+    """Raise BadRequest if a write with conditions asks to be retried. The retry would see the first attempt's
+    effect."""
     if repeat and if_ is not None:
         raise BadRequest("`repeat` can't be combined with `if_`; write in the block of a `session` instead.")

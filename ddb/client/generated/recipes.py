@@ -3,15 +3,15 @@
 # fmt: off
 """Locks, semaphores, elections and parties. docs/recipes.md shows how to use them.
 
-Who wants a lock joins a line: it puts a key with a lease, and holds the lock when the `limit` keys before it are gone.
+A contender joins a line by putting a key with a lease. It holds the lock when fewer than `limit` keys are ahead of it.
 
 Invariants:
 - The log alone decides who holds what. Tokens grow from holder to holder.
 - Nobody else ever creates the same key, so its put may be repeated.
-- Who waits for a lock watches only the key before its own. So one program wakes up when a holder leaves, not all.
-- Each thread that acquires a lock has a place of its own, also if threads share the object.
+- A waiter watches only the key before its own. So one program wakes up when a holder leaves, not all.
+- Each thread that acquires a lock has its own place in the line, even if threads share the object.
 - `release` ends the caller's own hold, or else that of another thread, but never that of another's running block.
-- An interrupt leaves nothing held: a thread of its own gives back what was taken.
+- An interrupt leaves nothing held: a background thread gives back what was taken.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Recipe:
         self._waiting: dict[Deadline, Watch | None] = {}  # what `cancel` ends
 
     def _line(self, timeout_s: float, below: str = "") -> tuple[list[Item], int]:
-        """Return the items of all who hold or wait, in order, and the revision of that state."""
+        """Return the items of all holders and waiters, in order, and the revision of that state."""
         prefix = self.prefix + below
         items, rev = self._db._read(prefix, timeout_s)  # a watch from `rev` on tells what changed meanwhile
         return line_of(items, prefix), rev
@@ -93,9 +93,9 @@ class Recipe:
         lease: Lease | None = None,
         key: str | None = None,
     ) -> bool:
-        """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or time is over, or the
-        `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut off
-        from the others tells no changes. Returns False if the changes since `rev` are no longer kept."""
+        """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or the deadline passes, or
+        the `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut
+        off from the others reports no changes. Returns False if the changes since `rev` are no longer kept."""
         end_s = now() + LOOK_AGAIN_S
         try:
             with self._db.watch(
@@ -106,7 +106,9 @@ class Recipe:
                 while not watch.closed:
                     left_s = min(deadline.wait_s, end_s - now(), SECONDS_MAX if lease is None else lease.remaining_s)
                     event = watch.wait(max(left_s, 0.0))
-                    if wanted(event) if event is not None else left_s <= 0:
+                    if event is None and left_s <= 0:
+                        break
+                    if event is not None and wanted(event):
                         break
             return True
         except Compacted:
@@ -119,7 +121,8 @@ class Recipe:
         left = set(keys)
 
         def enough(event: Event) -> bool:
-            left.difference_update([event.key] if event.kind == "delete" else [])
+            if event.kind == "delete":
+                left.discard(event.key)
             return len(left) <= count
 
         self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None)
@@ -152,11 +155,11 @@ class Shared(Recipe):
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
         self._holds: tuple[Hold, ...] = ()
-        self._blocks: list[object] = []  # who began the blocks that have not ended
+        self._blocks: list[object] = []  # the owners of the open blocks
         self._acts_for: dict[object, object] = {}  # threads that call `on_lost`, and the owners of what was lost
 
     def _owner(self) -> object:
-        """The thread for which the present one acts: mostly itself. Ask this when a method is called, because
+        """The thread for which the current one acts, usually itself. Ask this when a method is called, because
         `asyncio.wait_for` then lets another thread carry it out."""
         task = this_task()
         return self._acts_for.get(task, task)
@@ -238,8 +241,8 @@ class Shared(Recipe):
             return self._taken(owner) or self._take_over(owner, [hold for hold in self._holds if has_ended(hold.owner)])
 
     def release(self) -> None:
-        """Release it, so that the next one gets it. If no node can be reached, that happens when the lease ends. Any
-        thread may release what another one acquired through this object. Raises BadRequest if that one holds it in a
+        """Release it to the next waiter. If no node can be reached, it is released when its lease expires. Any thread may
+        release what another one acquired through this object. Raises BadRequest if the other thread holds it in a
         block."""
         return self._release(self._owner())
 
@@ -266,7 +269,7 @@ class Options(TypedDict, total=False):
 
 
 class Semaphore(Shared):
-    """A lock that `limit` programs hold at a time, in the order of asking. Made by `Client.semaphore`."""
+    """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
 
     kind = "semaphore"
     mark: ClassVar[str] = ""  # begins the names of its keys
@@ -290,7 +293,8 @@ class Semaphore(Shared):
         self._on_lost = on_lost
 
     def acquire(self, wait_s: float | None = None) -> bool:
-        """Wait for it, at most `wait_s` seconds (None: as the object was told). Returns whether this call got it."""
+        """Wait up to `wait_s` seconds to acquire it. None means the object's own `wait_s`. Returns whether this call
+        acquired it."""
         return self._acquire(wait_s, self._owner())
 
     def _acquire(self, wait_s: float | None, owner: object) -> bool:
@@ -345,7 +349,7 @@ class Semaphore(Shared):
             self._until_left(before[-1:] if self.limit == 1 else before, rev, deadline, self.limit - 1, lease)
 
     def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> None:
-        """Put `key`. A semaphore tells its limit in the same step, so that others notice a different one."""
+        """Put `key`. A semaphore writes its limit in the same step, so that others notice a different one."""
         value = whoami() if self.value is None else self.value
         if self.kind != Semaphore.kind:
             self._put_own(key, value, lease, timeout_s)
@@ -362,36 +366,36 @@ class Semaphore(Shared):
         return True
 
     def cancel(self) -> None:
-        """End all calls of `acquire` that wait through this object. They return False."""
+        """Cancel all calls to `acquire` that are waiting on this object. They return False."""
         for deadline, watch in list(self._waiting.items()):
             deadline.end()
             if watch is not None:
                 watch.close()
 
     def holders(self) -> list[Leader]:
-        """Return the values and tokens of those who hold it, the first one first."""
+        """Return the values and tokens of the holders, oldest first."""
         return self.contenders()[: self.limit]
 
     def contenders(self) -> list[Leader]:
-        """Return the values and tokens of all who hold it or wait for it, in the order of asking."""
+        """Return the values and tokens of all holders and waiters, in order of arrival."""
         line, _ = self._line(self._db.timeout_s)
         return [leader_of(item) for item in line]
 
     @property
     def held(self) -> bool:
-        """Whether it is surely held here now."""
+        """Whether it is certainly held through this object now."""
         hold = self._own()
         return hold is not None and not hold.lost
 
     @property
     def lost(self) -> bool:
-        """Whether it was held here, and somebody else may hold it now."""
+        """Whether it was acquired through this object, but another client may hold it now."""
         hold = self._own()
         return hold is not None and hold.lost
 
     @property
     def lease(self) -> Lease:
-        """The lease that keeps it. Raises BadRequest if it is not held."""
+        """The lease that backs it. Raises BadRequest if it is not held."""
         lease = self._hold.lease
         assert lease is not None, "only a barrier is held without one"
         return lease
@@ -403,11 +407,11 @@ class Semaphore(Shared):
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_`. A write with it is only done while this is held."""
+        """A condition for `if_`. A write with it is applied only while this is still held."""
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:
-        """Raise LockLost if it may be lost."""
+        """Raise LockLost if it may have been lost."""
         if self.lost:
             raise LockLost(f"The {self.kind} {self.name!r} may be held by somebody else by now.")
 
@@ -443,7 +447,7 @@ class Semaphore(Shared):
 
 
 class Lock(Semaphore):
-    """A lock that one program at a time holds, in the order of asking. Made by `Client.lock`."""
+    """A lock that one program at a time holds, first come, first served. Made by `Client.lock`."""
 
     kind = "lock"
 
@@ -454,13 +458,13 @@ class Lock(Semaphore):
 
 
 class WriteLock(Lock):
-    """A lock that excludes all others who hold it or the ReadLock of the same name. Made by `Client.write_lock`."""
+    """An exclusive lock, which also excludes the ReadLock of the same name. Made by `Client.write_lock`."""
 
     kind = "rwlock"
     mark = "w"
 
     def holders(self) -> list[Leader]:
-        """Return the values and tokens of all readers who hold it, or of the writer.
+        """Return the values and tokens of all readers that hold it, or of the writer.
 
         >>> with db.read_lock("ledger", value="Ada"), db.read_lock("ledger", value="Bob"):
         ...     [holder.value for holder in db.write_lock("ledger").holders()]
@@ -486,12 +490,14 @@ class Election(Lock):
     kind = "election"
 
     def campaign(self, value: Any = None, wait_s: float | None = None) -> bool:
-        """Wait until this candidate leads, at most `wait_s` seconds. Returns whether it does. Others see `value`."""
-        self.value = value if value is not None else self.value
+        """Wait up to `wait_s` seconds to become the leader. Returns whether this candidate leads. Other clients can
+        read `value`."""
+        if value is not None:
+            self.value = value
         return self._acquire(wait_s, self._owner())
 
     def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Wait until this candidate leads, call `function`, and resign. Returns what the function returned.
+        """Wait until this candidate leads, call `function`, and resign. Returns the function's result.
 
         >>> def govern(town):
         ...     return f"{town} is governed"
@@ -502,7 +508,7 @@ class Election(Lock):
             return function(*arguments)
 
     def proclaim(self, value: Any) -> None:
-        """Change the value that others see of this leader. Raises LockLost if it no longer leads.
+        """Change this leader's value, which other clients can read. Raises LockLost if it no longer leads.
 
         >>> with db.election("mayor", value="Ada") as election:
         ...     election.proclaim("Ada, for the people")
@@ -522,8 +528,7 @@ class Election(Lock):
         return next(iter(self.holders()), None)
 
     def observe(self) -> Iterator[Leader | None]:
-        """Iterate over the leaders, the present one and each later one, with None while there is none. Never ends;
-        break out of the loop.
+        """Yield the current leader and each later one, or None while there is none. Never ends; break out of the loop.
 
         >>> with db.election("mayor", value="Ada"):
         ...     for leader in db.election("mayor").observe():
@@ -540,7 +545,8 @@ class Election(Lock):
 
 
 class Party(Semaphore):
-    """Programs that know of each other. Made by `Client.party`. Its `with` block joins, and leaves at the end."""
+    """A group of programs that can list each other. Made by `Client.party`. Its `with` block joins, and leaves at
+    the end."""
 
     kind = "party"
 
@@ -549,7 +555,7 @@ class Party(Semaphore):
         return [member.value for member in self.holders()]
 
     def share(self, items: Iterable[str]) -> list[str]:
-        """Return those of `items` that are this member's. The members share them out among themselves."""
+        """Divide `items` among the members, and return this member's share."""
         return self._share(self.holders(), items)
 
     def shares(self, items: Iterable[str]) -> Iterator[list[str]]:
@@ -563,7 +569,8 @@ class Party(Semaphore):
         ...         break
         ['a', 'b']
         """
-        items, told = list(items), None
+        items = list(items)
+        told = None
         for members in _lines(self):
             mine = self._share(members, items)
             if mine != told:
@@ -577,18 +584,20 @@ class Party(Semaphore):
         def weight(item: str, token: int) -> bytes:
             return hashlib.sha256(f"{token}/{item}".encode(errors="surrogatepass")).digest()
 
-        items, token = list(items), self.token
+        items = list(items)
+        token = self.token
         left = {member.token: len(set(items)) // len(members) for member in members}
         owners: dict[str, int] = {}
         for item in sorted(set(items)) if members else ():
             free = [token for token in left if left[token] > 0] or [token for token in left if left[token] == 0]
-            owners[item] = owner = max(free, key=lambda token: weight(item, token))
+            owner = max(free, key=lambda token: weight(item, token))
+            owners[item] = owner
             left[owner] -= 1
         return [item for item in items if owners.get(item) == token]
 
 
 def _lines(recipe: Semaphore) -> Iterator[list[Leader]]:
-    """All who hold or wait, in order, now and after each change."""
+    """All holders and waiters, in order, now and after each change."""
     while True:
         line, rev = recipe._line(recipe._db.timeout_s)
         standing = {item.key: leader_of(item) for item in line}
