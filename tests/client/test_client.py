@@ -468,8 +468,14 @@ def test_threads_may_share_a_client(server: FakeServer) -> None:
             answers.append(item is not None and item.key == key)
 
     server.answer = lambda request: {
-        "ok": True, "found": True, "key": request["key"], "value": 1, "rev": 1, "created": 1, "version": 1,
-    }  # fmt: skip
+        "ok": True,
+        "found": True,
+        "key": request["key"],
+        "value": 1,
+        "rev": 1,
+        "created": 1,
+        "version": 1,
+    }
     with client_of(server) as db:
         threads = [threading.Thread(target=ask, args=(f"key{n}",)) for n in range(4)]
         for thread in threads:

@@ -376,10 +376,16 @@ def test_writes_of_a_block_are_numbered_and_others_are_not(server: FakeServer) -
         db.put("k", 4)
     sent = [(r["op"], r.get("value", r.get("by")), r.get("client"), r.get("seq")) for r in server.requests]
     assert sent == [
-        ("incr", 1, None, None), ("session_open", None, None, None), ("put", 1, 9, 1), ("put", 2, None, None),
-        ("get", None, None, None), ("put", 3, None, None), ("delete", None, 9, 2), ("session_close", None, 9, None),
+        ("incr", 1, None, None),
+        ("session_open", None, None, None),
+        ("put", 1, 9, 1),
+        ("put", 2, None, None),
+        ("get", None, None, None),
+        ("put", 3, None, None),
+        ("delete", None, 9, 2),
+        ("session_close", None, 9, None),
         ("put", 4, None, None),
-    ]  # fmt: skip
+    ]
 
 
 def test_a_write_of_a_session_is_repeated_with_its_number_until_it_is_answered(server: FakeServer) -> None:

@@ -652,9 +652,17 @@ def test_errors_are_also_those_that_python_programs_catch() -> None:
 # 8. Habits
 
 HOSTILE = [
-    *STRINGS, *SCALARS, b"", b"\x00\xff", {"$b64": "AA=="}, {"$$b64": "AA=="}, {"$b64": {"$b64": b"\xff"}}, {"$b64": 1},
-    {"$": {"$b64": ""}}, {"a": [b"x", {"": None}]},
-]  # fmt: skip
+    *STRINGS,
+    *SCALARS,
+    b"",
+    b"\x00\xff",
+    {"$b64": "AA=="},
+    {"$$b64": "AA=="},
+    {"$b64": {"$b64": b"\xff"}},
+    {"$b64": 1},
+    {"$": {"$b64": ""}},
+    {"a": [b"x", {"": None}]},
+]
 
 
 def test_every_value_comes_back_as_it_was_put(client: Client) -> None:
