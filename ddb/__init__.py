@@ -8,7 +8,7 @@
 To read how the database works, begin with election.py, raft.py, replication.py, reads.py and replica.py. The whole
 order is in docs/architecture.md.
 
-client/api.py lists what else is in `ddb`. It is loaded when it is first used, because every server and tool imports
+client/generated/api.py lists what else is in `ddb`. It is loaded on first use, because every server and tool imports
 this package.
 """
 
@@ -25,16 +25,16 @@ __version__ = "5.1.0"
 if TYPE_CHECKING:
     from ddb import aio as aio
     from ddb import errors as errors
-    from ddb.client.api import *  # noqa: F403
+    from ddb.client.generated.api import *  # noqa: F403
 else:
 
     def __getattr__(name: str) -> Any:
         if name in ("aio", "errors"):
             return importlib.import_module(f"ddb.{name}")
         if name == "__all__":
-            return [*importlib.import_module("ddb.client.api").__all__, "__version__", "aio"]
+            return [*importlib.import_module("ddb.client.generated.api").__all__, "__version__", "aio"]
         if name == "connect" or name[0].isupper():  # any other one is a module that is being imported
-            return getattr(importlib.import_module("ddb.client.api"), name)
+            return getattr(importlib.import_module("ddb.client.generated.api"), name)
         raise AttributeError(f"module 'ddb' has no attribute {name!r}")
 
     def __dir__() -> set[str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.net.server import raise_descriptor_limit
 from tests.support import proving
 from tests.support.alone import emptied

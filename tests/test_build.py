@@ -42,6 +42,13 @@ def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
     assert {name for name in files if "__pycache__" not in name} == {*ZipFile(one).namelist()} - {"__main__.py"}
 
 
+def test_a_program_imports_the_client_from_the_file_by_either_path(tmp_path: Path) -> None:
+    code = "import ddb; from ddb.client.client import Client; assert Client is ddb.Client; print(ddb.__file__)"
+    environment = {"PYTHONPATH": str(build(tmp_path))}
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.stdout.startswith(environment["PYTHONPATH"]), done.stderr
+
+
 def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
     """Its servers come from the same file, and import nothing from the current directory."""
     plant_modules(tmp_path)

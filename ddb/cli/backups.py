@@ -23,7 +23,7 @@ from typing import Any, Final
 from ddb.cli.arguments import Argument, command
 from ddb.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, say, say_json
 from ddb.cli.progress import Progress, Show, insist
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, write_all

@@ -27,7 +27,7 @@ from ddb.cli.arguments import Argument, command
 from ddb.cli.console import INTERRUPTED, OK, say, say_json, show_table
 from ddb.cli.progress import Progress
 from ddb.client.aio_connections import dial
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.client.servers import know
 from ddb.config import seconds, whole
 from ddb.errors import DdbError, NoLeader, Timeout, Unreachable

@@ -32,7 +32,7 @@ from ddb.cli.console import (
     show_table,
 )
 from ddb.cli.formats import ALL_FORMATS, sheet_for
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.client.results import Event, to_wire
 from ddb.errors import Compacted, DdbError
 

@@ -14,7 +14,8 @@ from ddb import wire
 from ddb.cli.arguments import Argument, command, positive, some
 from ddb.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
 from ddb.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
+from ddb.client.servers import OF_REGISTRY
 from ddb.config import seconds, whole
 from ddb.errors import DdbError, Unreachable
 from ddb.operations import cluster_status
@@ -53,7 +54,8 @@ def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     """Ask all members for their status. Raises UsageError if the user has named a registry."""
     timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
     views = cluster_status.ask_all_of(client, timeout_s, args.discover)
-    if client._known.registry and not any(view.status or view.lacks_leader for view in views):
+    has_registry = any(address.startswith(OF_REGISTRY) for address in client.given)
+    if has_registry and not any(view.status or view.lacks_leader for view in views):
         with contextlib.suppress(DdbError):  # the nodes may have moved, and the client asks the registry
             client.status(timeout_s=max(args.timeout - 2 * timeout_s, timeout_s))
             views = cluster_status.ask_all_of(client, timeout_s, args.discover)

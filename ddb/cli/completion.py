@@ -30,7 +30,7 @@ from ddb.cli.arguments import (
     split,
 )
 from ddb.cli.console import OK, say
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.config import seconds
 from ddb.errors import DdbError
 from ddb.state.commands import prefix_end

@@ -12,7 +12,7 @@ from ddb.cli.arguments import END, PREFIX, START, Argument, command, integer, ke
 from ddb.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
 from ddb.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
 from ddb.cli.progress import Progress
-from ddb.client.client import Client, next_page
+from ddb.client.generated.client import Client, next_page
 from ddb.client.results import from_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, TooLarge

@@ -7,7 +7,7 @@ import argparse
 from ddb.cli.arguments import command
 from ddb.cli.cluster import ask_members
 from ddb.cli.console import ERROR, OK, say, say_json
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.operations import cluster_status
 
 

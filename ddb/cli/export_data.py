@@ -26,7 +26,7 @@ from ddb.cli.arguments import END, QUIET, START, TIMEOUT_S, Argument, command, k
 from ddb.cli.changes import ask_about_the_past, history_pages
 from ddb.cli.console import OK, UsageError, complain, new_file
 from ddb.cli.progress import Progress, Show, insist
-from ddb.client.client import Client, next_page
+from ddb.client.generated.client import Client, next_page
 from ddb.client.recipe_keys import is_held
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.state.commands import KEY_BYTES_MAX

@@ -26,7 +26,7 @@ from ddb.cli.console import ERROR, OK, UsageError, complain, one_key, one_line, 
 from ddb.cli.import_formats.recognition import FORMATS
 from ddb.cli.import_source import Place, Source
 from ddb.cli.progress import Progress, Show, insist, weight
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.errors import BadRequest, DdbError, TooLarge
 
 BATCH_OPS: Final = 1000

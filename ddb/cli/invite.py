@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ddb.cli.arguments import Argument, command
 from ddb.cli.console import UsageError, show
-from ddb.client.client import connect
+from ddb.client.generated.client import connect
 from ddb.config import REGISTRY_DATA_DIR, whole
 from ddb.security.credentials import USES_MAX
 

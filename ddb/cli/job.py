@@ -22,7 +22,7 @@ from typing import Final
 
 from ddb.cli.console import complain
 from ddb.cli.job_guard import MARK, kill_job
-from ddb.client.recipes import Lock
+from ddb.client.generated.recipes import Lock
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # as POSIX shells have it
 KILLED: Final = OF_SIGNAL + signal.SIGKILL

@@ -31,8 +31,8 @@ from ddb.cli.console import (
     show_table,
 )
 from ddb.cli.formats import ALL_FORMATS, sheet_for, show_row
-from ddb.client.client import Client
-from ddb.client.recipes import Election, Lock
+from ddb.client.generated.client import Client
+from ddb.client.generated.recipes import Election, Lock
 from ddb.client.results import to_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, DdbError

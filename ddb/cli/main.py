@@ -45,7 +45,7 @@ from ddb.cli.console import (
     speak_utf8,
     stand_in,
 )
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.client.servers import using
 from ddb.config import USAGE
 from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable

@@ -30,7 +30,7 @@ from ddb.cli.arguments import PREFIX, QUIET, Argument, command, utf8
 from ddb.cli.changes import history_pages
 from ddb.cli.console import OK, UsageError, complain
 from ddb.cli.progress import Progress, Show, weight
-from ddb.client.client import Client, connect, next_page
+from ddb.client.generated.client import Client, connect, next_page
 from ddb.client.recipe_keys import is_held
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.state.commands import prefix_end

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TextIO
 
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.errors import DdbError
 
 LINES_S: Final = 10.0  # between two lines where they stay

@@ -25,7 +25,7 @@ from ddb.cli.completion import last_word, offers
 from ddb.cli.console import INTERRUPTED, OK, UsageError, complain, say
 from ddb.cli.formats import ALL_FORMATS
 from ddb.cli.shell_words import Unfinished, words_of
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.config import USAGE, seconds
 from ddb.errors import DdbError
 from ddb.operations.cluster_status import dimmed, wants_colour

@@ -11,7 +11,7 @@ from pathlib import Path
 from ddb.cli.arguments import Argument, command, revision, switched_on
 from ddb.cli.console import ERROR, OK, UsageError, complain, say, say_json
 from ddb.cli.progress import Progress
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.config import seconds, whole
 from ddb.operations import cluster_status
 from ddb.verify.workload import MIX, Fault, mix_shown, parse_faults, parse_mix

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from ddb.cli.arguments import Argument, command, servers_in, utf8
 from ddb.cli.console import OK, UsageError, is_utf8, one_key, say, say_json, show, show_table
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.client.servers import OF_REGISTRY, VARIABLE
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials, hash_token, new_token

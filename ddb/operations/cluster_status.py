@@ -12,7 +12,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TextIO
 
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
+from ddb.client.generated.core import known_ids
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 
 TIMEOUT_S: Final = 1.0
@@ -78,7 +79,7 @@ def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float
 
 def ask_all_of(client: Client, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
     """`ask_all` for the cluster of `client`, at the addresses that it was given and at those that it has learnt."""
-    learnt = {address: client._known.ids for address in client.servers if address not in client.given}
+    learnt = {address: known_ids(client) for address in client.servers if address not in client.given}
     return ask_all(client.servers, timeout_s, discover, learnt)
 
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ddb.client.client import connect
+from ddb.client.generated.client import connect
 from ddb.errors import DdbError, Forbidden, WrongCluster
 from ddb.operations import cluster_status
 from ddb.operations.cluster_status import View

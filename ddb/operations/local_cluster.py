@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from ddb import wire
-from ddb.client.client import connect
+from ddb.client.generated.client import connect
 from ddb.client.servers import using
 from ddb.errors import BadRequest, StartupError
 from ddb.net.server import SOCKET

@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.errors import DdbError, Timeout, Unreachable, WrongCluster
 from ddb.operations import cluster_status, local_cluster
 from ddb.operations.interrupts import Interrupts

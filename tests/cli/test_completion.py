@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ddb.cli import completion, main
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from tests.cli.closed_ports import NOBODY
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, environment

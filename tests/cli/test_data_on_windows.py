@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from ddb.cli import main
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support.processes import environment
 
 WINDOWS = """

@@ -20,7 +20,7 @@ from ddb import wire
 from ddb.cli import export_data
 from ddb.cli.arguments import find, parse
 from ddb.cli.import_data import Importer, Source
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.errors import BadRequest, Compacted, SessionExpired
 from tests.support import processes
 from tests.support.harness import Cluster, wait

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ddb.cli.formats import Sheet
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support import processes
 
 VALUES: dict[str, Any] = {

@@ -16,7 +16,7 @@ import pytest
 from ddb.cli import import_data, import_source, main
 from ddb.cli.console import UsageError
 from ddb.cli.import_source import Source
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.cli.closed_ports import NOBODY
 
 Run = Callable[..., tuple[int, str, str]]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ddb.cli import job_guard
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support.harness import wait
 from tests.support.processes import environment
 from tests.support.terminal import Terminal

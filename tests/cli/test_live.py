@@ -20,7 +20,7 @@ from typing import Any, cast
 import pytest
 
 from ddb.cli import changes, job
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait

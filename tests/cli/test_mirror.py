@@ -18,7 +18,7 @@ from ddb import wire
 from ddb.cli import mirror
 from ddb.cli.export_data import Exporter
 from ddb.cli.mirror import NOTES, Mirror, Overtaken
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.errors import NoLeader
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, environment

@@ -11,7 +11,7 @@ import pytest
 
 from ddb.cli import main
 from ddb.cli.arguments import COMMANDS, find, parse, split
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support import processes
 from tests.support.harness import Cluster
 

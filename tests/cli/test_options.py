@@ -8,7 +8,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.sim.faults import Fault, strike
 from ddb.sim.run import Options, Simulation, run
 from tests.cli.closed_ports import NOBODY

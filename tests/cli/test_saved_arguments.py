@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ddb.cli import console
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support.processes import ddb
 
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from ddb.cli import main, shell
 from ddb.cli.completion import last_word
 from ddb.cli.shell_words import words_of
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.cli.closed_ports import NOBODY
 from tests.support.processes import ddb, environment
 from tests.support.proving import size

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb.cli import main, txn_fields
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.state.commands import OPERATION_FIELDS
 
 PUT = '{"op":"put","key":"owner","value":"bob"}'

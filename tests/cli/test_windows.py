@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ddb.cli.arguments import COMMANDS, UNIX_ONLY
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from tests.support.processes import environment
 
 LIKE_WINDOWS = """

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import ddb
-from ddb.client.client import Client
+from ddb.client.generated.client import Client
 from ddb.client.results import Change
 from tests.support.harness import Cluster, wait
 from tests.support.processes import environment

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from ddb.client.client import connect
+from ddb.client.generated.client import connect
 from ddb.errors import DdbError
 from tests.support.harness import ask, wait
 from tests.support.netns import Namespace, Unavailable

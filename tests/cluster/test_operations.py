@@ -23,7 +23,7 @@ from urllib.parse import quote
 import pytest
 
 from ddb.cli import main
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from ddb.client.results import IncrResult
 from ddb.errors import DdbError
 from ddb.protocol import OPERATIONS

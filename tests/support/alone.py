@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb.client.client import Client, connect
+from ddb.client.generated.client import Client, connect
 from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, wait
 
 

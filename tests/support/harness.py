@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from tests.support.processes import Fork, environment
 
 if TYPE_CHECKING:
-    from ddb.client.client import Client
+    from ddb.client.generated.client import Client
 
 T = TypeVar("T")
 
@@ -494,7 +494,7 @@ class Cluster:
 
     def client(self, position: int | None = None, **options: Any) -> Client:
         """A client of node number `position` (from 0), or of all; closed with the cluster."""
-        from ddb.client.client import connect
+        from ddb.client.generated.client import connect
 
         servers = self.addresses if position is None else self.nodes[position].address
         if self.registry and self.registry.is_secured:
