@@ -143,6 +143,6 @@ _UNKNOWN: Final = Operation(Action.ADMINISTER, Who.ADMINISTRATORS, Retry.NEVER)
 
 def properties(op: object) -> Operation:
     """The properties of `op` for a client, which may also ask the registry, or a node of a later version."""
-    if type(op) is not str:
+    if not isinstance(op, str):
         return _UNKNOWN
     return OPERATIONS.get(op) or _OF_THE_REGISTRY.get(op, _UNKNOWN)

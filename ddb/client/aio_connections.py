@@ -7,7 +7,7 @@ Invariants:
 - The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
 - A request counts as sent, unless the server surely did not receive the whole of it.
 - A connection on which a reply did not come in time takes no new requests.
-- At most UNDER_WAY_MAX calls are under way, and the URGENT ones. The others wait for their turn.
+- At most UNDER_WAY_MAX calls are under way, and the urgent ones (protocol.py). The others wait for their turn.
 - Connections belong to one event loop. When that has ended, the client opens new ones in another loop.
 - A forked process does not touch its parent's connections. Even closing one would take it from the parent's loop.
 """
@@ -41,12 +41,12 @@ from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
 from ddb.client.retry import CONNECT_TIMEOUT_S, LATE, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import BadRequest, DdbError, Overloaded
+from ddb.protocol import properties
 from ddb.security.credentials import Credentials
 
 T = TypeVar("T")
 LINKS_MAX: Final = 8  # to one server
 UNDER_WAY_MAX: Final = 512
-URGENT: Final = frozenset({"lease_keepalive", "lease_revoke"})  # they don't wait for other calls: locks depend on them
 
 
 @dataclass(slots=True, eq=False)
@@ -386,7 +386,8 @@ class Connections:
             self._loop = loop
             self._close_all()
         left_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        turns = asyncio.Semaphore() if all(request.get("op") in URGENT for request in requests) else self._turns
+        are_urgent = all(properties(request.get("op")).urgent for request in requests)
+        turns = asyncio.Semaphore() if are_urgent else self._turns
         if not turns.locked():
             await turns.acquire()
             return turns, left_s

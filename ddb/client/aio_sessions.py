@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from ddb.client.aio_operations import Operations
 from ddb.client.aio_runtime import Monitor
-from ddb.client.retry import NUMBERED
 from ddb.errors import BadRequest, DdbError, Overloaded
+from ddb.protocol import Retry, properties
 
 _log = logging.getLogger("ddb.client")
 WINDOW: Final = 64
@@ -193,7 +193,7 @@ def _leave(session: Session) -> None:
 
 def is_numbered(request: Mapping[str, Any]) -> bool:
     """Whether a session gives `request` a number."""
-    return request.get("op") in NUMBERED and "client" not in request
+    return properties(request.get("op")).retry is Retry.IN_SESSION and "client" not in request
 
 
 def _may_reply_much(request: Mapping[str, Any]) -> bool:

@@ -42,6 +42,7 @@ from ddb.errors import (
     Unauthorized,
     Unreachable,
 )
+from ddb.protocol import Retry, properties
 
 T = TypeVar("T")
 
@@ -58,21 +59,6 @@ LATE: Final = "no answer in time"
 ANSWER_S: Final = 0.1  # that a server's answer gets to arrive, at least
 LAST_S: Final = 0.5  # before its deadline, a write that was refused is not sent again
 SERVERS_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
-
-LOCAL: Final = frozenset({"ping", "status", "log", "snapshot", "backup", "nodes"})
-"""Operations about the node that is asked: these don't follow the leader."""
-
-HARMLESS: Final = LOCAL | {
-    "members", "get", "scan", "count", "history", "session_open", "session_close", "lease_grant", "lease_keepalive",
-    "lease_list", "authority", "user_list",
-}  # fmt: skip
-"""Operations that change nothing. A lease or a session that nobody was told of runs out by itself."""
-
-REPEATABLE: Final = frozenset({"delete_range", "lease_revoke", "user_add", "user_allow"})
-"""Writes that may be done twice."""
-
-NUMBERED: Final = frozenset({"put", "delete", "incr", "txn", "batch"})
-"""Writes that are done once if they carry a session's number."""
 
 
 class Exchange(NamedTuple):
@@ -153,13 +139,13 @@ class Call:
         self.rng = rng
         self.began_s = now()
         self.deadline_s = self.began_s + timeout_s
-        op = str(self.request.get("op"))
-        self.harmless = op in HARMLESS
-        self.repeatable = (
-            repeat or op in REPEATABLE or (op in NUMBERED and "client" in self.request and "seq" in self.request)
-        )
+        operation = properties(self.request.get("op"))
+        self._is_idempotent = operation.retry is Retry.IDEMPOTENT
+        is_in_session = operation.retry is Retry.IN_SESSION and "client" in self.request and "seq" in self.request
+        self.harmless = operation.retry is Retry.HARMLESS
+        self.repeatable = repeat or self._is_idempotent or is_in_session
         self.again = self.harmless or self.repeatable  # whether it may be sent again after an unknown outcome
-        self.local = op in LOCAL or self.request.get("read") == "stale"
+        self.local = operation.local or self.request.get("read") == "stale"
         self.tried: set[str] = set()  # in this round
         self.failures: dict[str, DdbError] = {}  # the last one of each server
         self.registry_failure: DdbError | None = None
@@ -312,7 +298,7 @@ class Call:
                 return SessionLost(f"{error.message} An earlier attempt at this write may have been done before that.")
             if isinstance(error, BadRequest | TooLarge):  # the write was answered so at first, or would have been
                 # Else the lease, of which the answer speaks, may have ended since the first attempt.
-                error.definite = "seq" in self.request and self.request["op"] not in REPEATABLE
+                error.definite = "seq" in self.request and not self._is_idempotent
                 return error
         elif not error.retry:
             if isinstance(error, OutcomeUnknown) and self.tells_state:

@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from ddb.client.generated.operations import Operations
 from ddb.client.runtime import Monitor
-from ddb.client.retry import NUMBERED
 from ddb.errors import BadRequest, DdbError, Overloaded
+from ddb.protocol import Retry, properties
 
 _log = logging.getLogger("ddb.client")
 WINDOW: Final = 64
@@ -196,7 +196,7 @@ def _leave(session: Session) -> None:
 
 def is_numbered(request: Mapping[str, Any]) -> bool:
     """Whether a session gives `request` a number."""
-    return request.get("op") in NUMBERED and "client" not in request
+    return properties(request.get("op")).retry is Retry.IN_SESSION and "client" not in request
 
 
 def _may_reply_much(request: Mapping[str, Any]) -> bool:
