@@ -51,6 +51,9 @@ WHOLE_MAX: Final = 1 << 62
 LARGE_BYTES: Final = 64 << 10
 
 _BOOLS: Final = {False: b"false", True: b"true"}
+_APPEND_REPLY: Final = (
+    b'{"m":"append_reply","term":%d,"ok":%b,"match":%d,"round":%d,"rejected":%d,"hint_index":%d,"hint_term":%d%b}'
+)
 
 
 # --- batches ------------------------------------------------------------------------------------------------------
@@ -75,16 +78,21 @@ def encode_config(index: int, term: int, at_ms: int, config: Configuration, last
 
 
 def begins_cluster(batch: Batch) -> bool:
-    """Whether another cluster goes on with the data from here. This one entry takes many indexes, so that no revision
-    that the old cluster may have told is used twice."""
+    """Whether a new cluster takes over the data at this batch.
+
+    Its single entry spans many indexes, so that no revision that the old cluster may have issued is used twice.
+    """
     return batch.config is not None and batch.last > batch.first
 
 
 def decode_batch(data: bytes) -> Batch:
-    """The batch that `data` encodes, with its commands. Raises BadRequest if it is none."""
+    """The batch that `data` encodes, with its commands. Raises BadRequest if it is malformed."""
     value = wire.decode_trusted(data)
     try:
-        first, last, term, at_ms = value["first"], value["last"], value["term"], value["at"]
+        first = value["first"]
+        last = value["last"]
+        term = value["term"]
+        at_ms = value["at"]
         config: Configuration | None = None
         commands: list[Command] | None = None
         if "config" in value:
@@ -97,7 +105,7 @@ def decode_batch(data: bytes) -> Batch:
                 commands = [with_text(commands[0], data[data.index(b'"entries":[') + 11 : -2])]
         if not (type(first) is type(last) is type(term) is type(at_ms) is int and count and last - first + 1 == count):
             raise ValueError("its numbers don't fit together")
-        if not (first > 0 and 0 <= term < WHOLE_MAX > last and 0 <= at_ms < WHOLE_MAX):
+        if not (first > 0 and last < WHOLE_MAX and 0 <= term < WHOLE_MAX and 0 <= at_ms < WHOLE_MAX):
             raise ValueError("its numbers are out of bounds")
     except (KeyError, TypeError, ValueError) as error:
         raise BadRequest(f"this is not a batch of log entries: {_short(error)}") from None
@@ -106,7 +114,7 @@ def decode_batch(data: bytes) -> Batch:
 
 def with_text(command: Command, entry: bytes) -> Command:
     """`command`, decoded from `entry`. If it puts a large value, that stays encoded: the state machine keeps values in
-    this form, and to encode this one again could take half a second."""
+    this form, and encoding this one again could take half a second."""
     if len(entry) > LARGE_BYTES and command[0] == "put" and len(command) == 3:
         head = b'["put",%b,' % wire.encode_string(command[1])
         if entry.startswith(head):
@@ -122,29 +130,34 @@ def encode_message(message: Message) -> bytes:
     if type(message) is Append:
         return _encode_append(message)
     if type(message) is AppendReply:  # as frequent as Append, and `_encode_fields` would take five times as long
-        m = message
-        return (
-            b'{"m":"append_reply","term":%d,"ok":%b,"match":%d,"round":%d,'
-            b'"rejected":%d,"hint_index":%d,"hint_term":%d%b}'
-        ) % (
-            m.term, _BOOLS[m.ok], m.match, m.round, m.rejected, m.hint_index, m.hint_term,
-            b"" if m.digest is None else b"," + _encode_digest(m.digest),
-        )  # fmt: skip
+        return _APPEND_REPLY % (
+            message.term,
+            _BOOLS[message.ok],
+            message.match,
+            message.round,
+            message.rejected,
+            message.hint_index,
+            message.hint_term,
+            b"" if message.digest is None else b"," + _encode_digest(message.digest),
+        )
     if type(message) is InstallSnapshot:
         # The data come last, so that the reader finds them without decoding them as JSON. Hexadecimal is longer than
         # base64, but Python decodes it five times as fast.
         return b'%b,"data":"%b"}' % (_encode_fields(message)[:-1], binascii.hexlify(message.data))
     if type(message) is Forward:
         return b'{"m":"forward","term":%d,"ticket":%d,"deadlines":%b,%b}' % (
-            message.term, message.ticket, wire.encode(message.deadlines_ms), _sized(b"entries", message.entries)
-        )  # fmt: skip
+            message.term,
+            message.ticket,
+            wire.encode(message.deadlines_ms),
+            _sized(b"entries", message.entries),
+        )
     if type(message) is ForwardReply:
         return b'{"m":"forwarded","ticket":%d,%b}' % (message.ticket, _sized(b"replies", message.replies))
     return _encode_fields(message)
 
 
 def decode_message(payload: bytes, src: str, dst: str) -> Message:
-    """The message that member `src` sent to `dst` as `payload`. Raises BadRequest if it is none."""
+    """The message that member `src` sent to `dst` as `payload`. Raises BadRequest if it is malformed."""
     try:
         if payload.startswith(b'{"m":"append",'):
             return _decode_append(payload, src, dst)
@@ -178,8 +191,15 @@ def _encode_append(m: Append) -> bytes:
     sizes = b",".join([b"%d" % len(text) for text in texts])
     # `_sized` would copy the batches once more, and they may be large.
     return b'{"m":"append","term":%d,"prev":[%d,%d],"commit":%d,"round":%d,%b"sizes":[%b],"batches":[%b]}' % (
-        m.term, m.prev_index, m.prev_term, m.commit, m.round, extra, sizes, b",".join(texts)
-    )  # fmt: skip
+        m.term,
+        m.prev_index,
+        m.prev_term,
+        m.commit,
+        m.round,
+        extra,
+        sizes,
+        b",".join(texts),
+    )
 
 
 def _decode_append(payload: bytes, src: str, dst: str) -> Append:
@@ -188,9 +208,12 @@ def _decode_append(payload: bytes, src: str, dst: str) -> Append:
     value, texts = _cut(payload, b"batches")
     prev_index, prev_term = value["prev"]
     prev = (_whole(prev_index), _whole(prev_term))
-    term, commit, round_ = _whole(value["term"]), _whole(value["commit"]), _whole(value["round"])
+    term = _whole(value["term"])
+    commit = _whole(value["commit"])
+    round_ = _whole(value["round"])
     batches = tuple(map(decode_batch, texts))
-    acknowledged, spare = _whole(value.get("acknowledged", 0)), value.get("spare") is True
+    acknowledged = _whole(value.get("acknowledged", 0))
+    spare = value.get("spare") is True
     digest = _digest(value.get("digest"))
     prev_at_ms = _whole(value["prev_at"]) if "prev_at" in value else None
     return Append(src, dst, term, *prev, commit, round_, batches, digest, acknowledged, spare, prev_at_ms)

@@ -1,10 +1,10 @@
 """Host names and their addresses: where a server listens, and how it connects to another one.
 
-A name may stand for several addresses, IPv4 and IPv6, and each machine may try them in another order.
+A name may resolve to several addresses, IPv4 and IPv6, and each machine may try them in another order.
 
 Invariants:
-- A server listens on every address of its name that this machine has, with one port. It names those that it leaves out.
-- A connection is tried at every address of a name. If none works, the error says what happened at each.
+- A server listens on one port at every address of its name that this machine has. It warns about the others.
+- `dial` tries every address of a name. If none works, the error says what happened at each.
 """
 
 from __future__ import annotations
@@ -14,27 +14,28 @@ import errno
 import logging
 import os
 import socket
+from collections.abc import Callable
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb.errors import StartupError
 from ddb.wire import format_address
-
-if TYPE_CHECKING:
-    from ddb.net.connection import Encrypt
 
 log = logging.getLogger(__name__)
 
 ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")
 BACKLOG: Final = 1024
-PORTS_TRIED: Final = 10  # for port 0: one that is free at the first address may be taken at the next
-NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+PORTS_TRIED: Final = 10  # for port 0: a port that is free at the first address may be taken at the next
+NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine doesn't have the address
 
-Place = tuple[socket.AddressFamily, Any]
-"""A family of sockets, and an address as those take it."""
+SocketAddress = tuple[socket.AddressFamily, Any]
+"""An address family, and an address in the form that its sockets take."""
+
+Encrypt = Callable[[socket.socket], socket.socket]
+"""Wraps a connected socket in TLS. The socket must have a timeout. Raises OSError."""
 
 
-def _look_up(host: str, port: int) -> list[Place]:
+def _look_up(host: str, port: int) -> list[SocketAddress]:
     """The addresses of `host`, each once. Raises OSError."""
     try:
         found = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)
@@ -43,12 +44,12 @@ def _look_up(host: str, port: int) -> list[Place]:
     return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
 
 
-def _is_loopback(place: Place) -> bool:
+def _is_loopback(place: SocketAddress) -> bool:
     return ip_address(place[1][0]).is_loopback
 
 
 def why(error: Exception) -> str:
-    """The cause of `error` in a few words, without its number."""
+    """The cause of `error` in a few words, without its errno."""
     if isinstance(error, TimeoutError):
         return "no answer in time"
     return str(getattr(error, "strerror", None) or error).partition(" (while")[0]  # Python repeats the address there
@@ -58,19 +59,23 @@ def why(error: Exception) -> str:
 
 
 def listen_at(host: str, port: int) -> list[socket.socket]:
-    """A listening socket for each address of `host`, first those that other machines reach. Raises StartupError."""
+    """A listening socket for each address of `host`, loopback addresses last. Raises StartupError."""
     listeners, left_out = _listeners(host, port)
     own = [listener.getsockname()[0] for listener in listeners]
     if left_out:
         log.warning(
             "%s also stands for %s, which this machine does not have. This server can only be reached at %s.",
-            host, ", ".join(left_out), ", ".join(own),
-        )  # fmt: skip
-    elif ip_address(own[0]).is_loopback and not _is_number(host) and "localhost" not in host.lower():
+            host,
+            ", ".join(left_out),
+            ", ".join(own),
+        )
+    elif ip_address(own[0]).is_loopback and not _is_numeric(host) and "localhost" not in host.lower():
         log.warning(
             "On this machine, %s stands for %s, so other machines can't reach this server. If they should, correct "
-            "/etc/hosts, or give --host an address that they reach.", host, ", ".join(own),
-        )  # fmt: skip
+            "/etc/hosts, or give --host an address that they reach.",
+            host,
+            ", ".join(own),
+        )
     return listeners
 
 
@@ -98,9 +103,9 @@ def _listeners(host: str, port: int) -> tuple[list[socket.socket], list[str]]:
         raise StartupError(f"Nothing can listen at {format_address(host, port)}: {why(error)}. {advice}") from None
 
 
-def _bind(places: list[Place], port: int) -> tuple[list[socket.socket], list[str]]:
+def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], list[str]]:
     listeners: list[socket.socket] = []
-    left_out: list[Place] = []
+    left_out: list[SocketAddress] = []
     with contextlib.ExitStack() as undo:
         for family, address in places:
             is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # [::] takes IPv4, too
@@ -120,7 +125,7 @@ def _bind(places: list[Place], port: int) -> tuple[list[socket.socket], list[str
     return listeners, [place[1][0] for place in left_out if not _is_loopback(place)]  # many containers lack ::1
 
 
-def _is_number(host: str) -> bool:
+def _is_numeric(host: str) -> bool:
     """Whether `host` is an address and not a name."""
     return ":" in host or host.replace(".", "").isdigit()
 
@@ -129,10 +134,10 @@ def _is_number(host: str) -> bool:
 
 
 def dial(address: tuple[str, int], timeout_s: float, source: str | None, encrypt: Encrypt | None) -> socket.socket:
-    """A connection to the first address of a host that answers within `timeout_s`, and that `encrypt` accepts.
+    """Connect to the first address of a host that answers within `timeout_s`, and that `encrypt` accepts.
 
-    It comes from the address `source`, if that can reach the other one. Raises OSError: ConnectionAbortedError if all
-    addresses have answered, but TLS has failed.
+    Binds to the address `source`, if that can reach the target. Raises OSError, which is a ConnectionAbortedError if
+    every address answered but TLS failed.
     """
     failures: dict[str, OSError] = {}
     for place in _look_up(*address):
@@ -145,13 +150,14 @@ def dial(address: tuple[str, int], timeout_s: float, source: str | None, encrypt
     raise (ConnectionAbortedError if is_tls else ConnectionError)("; ".join(reasons))
 
 
-def _connect(place: Place, timeout_s: float, source: str | None, encrypt: Encrypt | None) -> socket.socket:
+def _connect(place: SocketAddress, timeout_s: float, source: str | None, encrypt: Encrypt | None) -> socket.socket:
     family, address = place
     sock = socket.socket(family)
     try:
         sock.settimeout(timeout_s)
         for own in _look_up(source, 0) if source else ():
-            if own[0] == family and _is_loopback(own) <= _is_loopback(place):
+            can_reach = _is_loopback(place) or not _is_loopback(own)
+            if own[0] == family and can_reach:
                 sock.bind(own[1])
                 break
         sock.connect(address)

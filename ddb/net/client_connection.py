@@ -1,91 +1,238 @@
 """A client's connection: requests come in as frames, lines or HTTP, and replies leave in the order of the requests.
 
-The first byte chooses the dialect (docs/protocol.md). A dialect is a parser, which cuts the stream into messages, and a
-kind of responder, which turns replies into bytes (net/replies.py). If the first byte begins a TLS handshake, the socket
-is replaced by one that encrypts, and the first byte inside chooses.
+The first byte chooses the dialect (docs/protocol.md). A dialect has a parser, which cuts the input into messages, and a
+kind of *responder*, which turns a reply into bytes. If the first byte starts a TLS handshake, the socket is wrapped in
+TLS and the first decrypted byte chooses.
 
-Each request has its responder in the queue `pending`. Replies at the head of the queue leave together at the end of the
-turn. If the queue is full, or the client does not read its replies, the connection is not read, and TCP makes the
-client wait. A request that waits for its reply, for example because there is no leader, counts among what the server
-holds for all connections. If that is too much, the connection takes no more requests.
+Each request gets a responder in the queue `pending`, and the service gives it the reply, now or later. The finished
+replies at the head of the queue are sent together at the end of the turn. Instead of replying, the service may turn
+the connection into a stream (`Responder.open`), or take it over because a member has connected (`hand_over`).
 
-Another member introduces itself like a client. The node then takes the connection over (`hand_over`).
+Invariants:
+- Only the first reply to a request counts. If the client has gone, the reply takes no memory.
+- A connection is paused while its queue is full or its client doesn't read. TCP then slows the client (backpressure).
+- A request that waits for its reply, for example while there is no leader, counts towards the server's memory limit.
 """
 
 from __future__ import annotations
 
 import socket
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
+from weakref import WeakSet
 
-from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, InvariantError, Overloaded, Unauthorized
-from ddb.net.connection import LARGE_BYTES, PEER_FRAME_BYTES_MAX, RECV_BYTES, Connection, prepare_for_peer
+from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, Internal, InvariantError, Overloaded, Unauthorized
+from ddb.net import http, http_api
+from ddb.net.access import Access, HttpHosts
+from ddb.net.connection import (
+    LARGE_BYTES,
+    PEER_FRAME_BYTES_MAX,
+    RECV_BYTES,
+    Connection,
+    log_exception,
+    prepare_for_peer,
+)
 from ddb.net.http import HttpParser
-from ddb.net.replies import HttpResponder, LineResponder, Responder, Stream, internal
-from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, encode
-
-if TYPE_CHECKING:
-    from ddb.net.server import Server
-
-Parser = FrameBuffer | LineBuffer | HttpParser
+from ddb.net.limits import Limiter
+from ddb.net.loop import Loop
+from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
+from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
 DIALECTS: Final = b"This port speaks frames (LENGTH LF JSON LF), lines (one JSON object, LF) and HTTP/1.1.\n"
-TLS_HANDSHAKE: Final = 0x16
-GREETING_BYTES_MAX: Final = 1 << 14
 PLAIN_REFUSED: Final = (
     "This server takes only encrypted connections, from clients that have credentials: give ddb `--credentials FILE`, "
     "and curl an https:// address, `--cacert FILE` and a token."
 )
-STRANGER_BYTES_MAX: Final = 64 << 10  # that a closed server holds for a client before it knows who that is
+MEMBER: Final = b'{"op":"peer",'  # starts the first request of another member, which even a full server admits
+TRUE: Final = ord("t")  # the seventh byte of `{"ok":true`, which starts every successful reply
+
+TLS_HANDSHAKE: Final = 0x16  # the first byte that a TLS client sends
+HELLO_HEAD_BYTES: Final = 9  # the head of a TLS record, and the type and length of the ClientHello in it
+HELLO_BYTES_MAX: Final = 1 << 14
+UNAUTHENTICATED_BYTES_MAX: Final = 64 << 10  # the memory that a client may hold before it authenticates
 ID_BYTES_MAX: Final = 8192  # of a request's `id`, which stays in memory until the reply
-PIECE_BYTES: Final = 1 << 13  # are parsed at once: if they are full of tiny messages, that takes some milliseconds
+
+PIECE_BYTES: Final = 1 << 13  # parsed in one step, which takes a few milliseconds if the messages are tiny
 HTTP_PIECE_BYTES: Final = 1 << 10  # the same for HTTP
-REQUEST_BYTES: Final = 500  # about what a request takes in memory besides its message
-VALUE_BYTES: Final = 100  # the same for each JSON value in it, while it is kept decoded
-UNCOUNTED_BYTES: Final = 16 << 10  # of requests that wait, before the server is told
-MEMBER: Final = b'{"op":"peer",'  # the first word of another member, which clients can't lock out
+REQUEST_BYTES: Final = 500  # roughly the memory of a request, not counting its message
+VALUE_BYTES: Final = 100  # the same for each decoded JSON value in it
+UNCOUNTED_BYTES: Final = 16 << 10  # waiting requests may grow by this much before the limiter is told
+
+Parser = FrameBuffer | LineBuffer | HttpParser
+
+Tally = Counter[str]
+"""Counts the replies to one operation: failures by error code, and successes under ""."""
+
+_IGNORED: Final = Tally()
+"""Counts the replies to requests that named no operation. Nobody reads it."""
+
+
+class Service(Protocol):
+    """What a server serves."""
+
+    @property
+    def routes(self) -> http_api.Routes:
+        """The HTTP paths of this service."""
+
+    def request(self, request: dict[str, Any], responder: Responder) -> None:
+        """Handle `request`, and give `responder` the reply, now or later. A DdbError raised here becomes the reply."""
 
 
 class ClientConnection(Connection):
-    """An accepted connection. `state` belongs to the service. One that `is_local` came through the Unix socket. `user`
-    is the id of who uses it; None while that is not known."""
+    """An accepted connection."""
 
     __slots__ = (
-        "_awaited", "_finishing", "_interrupted", "_make_responder", "_member", "_output_bytes_max", "_recv_flags",
-        "_unread", "_waiting_bytes",
-        "accepted_at", "arrived_at", "held_bytes", "idle_sweeps", "is_encrypted", "is_local", "pending", "server",
-        "state", "stream", "user",
-    )  # fmt: skip
+        "_awaited",
+        "_finishing",
+        "_interrupted",
+        "_make_responder",
+        "_member",
+        "_output_bytes_max",
+        "_plain_members",
+        "_recv_flags",
+        "_unread",
+        "_waiting_bytes",
+        "accepted_at",
+        "access",
+        "arrived_at",
+        "held_bytes",
+        "hosts",
+        "idle_sweeps",
+        "is_encrypted",
+        "is_local",
+        "limiter",
+        "limits",
+        "pending",
+        "service",
+        "state",
+        "stream",
+        "user",
+    )
 
+    loop: Loop
     _recv_bytes = RECV_BYTES
 
-    def __init__(self, server: Server, sock: socket.socket, peer: str) -> None:
-        super().__init__(server.loop, sock, peer, server.limits.frame_bytes_max)
-        self.server = server
-        self.parser: Parser | None = None  # the first byte chooses it
-        self.pending: deque[Responder] = deque()
-        self.state: Any = None
-        self.is_local = self.is_encrypted = sock.family == socket.AF_UNIX
-        may_encrypt = server.access.encrypt is not None and not self.is_local
-        self._recv_flags = socket.MSG_PEEK if may_encrypt else 0  # at first, because TLS reads the socket itself
-        self.user: int | None = None
-        self.stream: Stream | None = None  # what the connection serves alone, once a responder was opened
-        self.idle_sweeps = 0  # since anything came or left
-        self.accepted_at = server.loop.now()
-        self.arrived_at = server.loop.arrived_at  # when the present requests arrived, at the earliest
-        self._make_responder: type[Responder] = Responder
-        self._unread: Iterator[Any] = iter(())  # messages that wait for room in `pending`, all from one recv
-        self._awaited: Responder | None = None  # later requests must wait for this reply
-        self._interrupted = False  # `_handle` must stop and call `_look_again`
-        self._finishing = False  # no more requests are taken, and the connection ends after the last reply
-        self._member: Connection | None = None  # what has taken the place of this connection
-        self.held_bytes = 0  # this connection's part of server.held_bytes
-        self._waiting_bytes = 0  # of the requests in `pending`
-        self._output_bytes_max = server.limits.output_bytes_max
+    def __init__(
+        self,
+        loop: Loop,
+        sock: socket.socket,
+        peer: str,
+        *,
+        service: Service,
+        access: Access,
+        hosts: HttpHosts,
+        limiter: Limiter[ClientConnection],
+        plain_members: WeakSet[Connection],
+    ) -> None:
+        super().__init__(loop, sock, peer, limiter.limits.frame_bytes_max)
+        self.service = service
+        self.access = access
+        self.hosts = hosts
+        self.limiter = limiter
+        self.limits = limiter.limits
 
-    # -- input
+        # The client
+        self.is_local = sock.family == socket.AF_UNIX
+        self.is_encrypted = self.is_local  # nobody can eavesdrop on the Unix socket
+        self.user: int | None = None  # the id of the authenticated user
+        self.state: Any = None  # for the service's own use
+        self.accepted_at = loop.now()
+        self._member: Connection | None = None  # the connection that has replaced this one, after `hand_over`
+        self._plain_members = plain_members  # `_member` is added here if it doesn't use TLS
+
+        # Input. TLS reads the socket itself, so only peek until it is clear that the client doesn't use TLS.
+        may_encrypt = access.encrypt is not None and not self.is_local
+        self._recv_flags = socket.MSG_PEEK if may_encrypt else 0
+        self.parser: Parser | None = None  # the first byte chooses it
+        self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
+        self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
+        self._awaited: Responder | None = None  # later requests must wait for this reply
+        self._interrupted = False  # `_handle` must stop after the current message
+        self._finishing = False  # the connection takes no more requests, and closes after the last reply
+
+        # Output
+        self._make_responder: type[Responder] = Responder
+        self.pending: deque[Responder] = deque()
+        self.stream: Stream | None = None  # set by `Responder.open`
+        self._output_bytes_max = self.limits.output_bytes_max
+
+        # Accounting
+        self.held_bytes = 0  # this connection's part of `limiter.held_bytes`
+        self._waiting_bytes = 0  # the memory of the requests in `pending`
+        self.idle_sweeps = 0  # the number of sweeps since any input or output
+
+    # -- the first bytes
+
+    def _open(self, data: bytes) -> Parser | None:
+        """Look at the first bytes. Returns their parser, or None if they are not to be parsed."""
+        if self._recv_flags:  # `data` was only peeked at, so it will be read again
+            if data[0] == TLS_HANDSHAKE:
+                self._check_hello(data)
+            else:
+                self._recv_flags = 0
+            return None
+        parser = self._choose_dialect(data[0])
+        if parser is None:
+            return None
+        if not self.is_encrypted and self.access.is_closed():
+            self._refuse(Unauthorized(PLAIN_REFUSED))
+            return None
+        if MEMBER not in data[:32] and not self.limiter.admit(self, self.is_local):
+            self._refuse(Overloaded("Too many connections are open here; try again later, or another node."))
+            return None
+        return parser
+
+    def _check_hello(self, data: bytes) -> None:
+        """Start TLS, unless the ClientHello is too long. OpenSSL would allocate any length that it announces."""
+        assert self.sock is not None
+        if len(data) >= HELLO_HEAD_BYTES:
+            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+            record_bytes = int.from_bytes(data[3:5], "big")
+            hello_bytes = int.from_bytes(data[6:9], "big")  # valid only if the first record includes it
+            if record_bytes >= 4 and hello_bytes <= HELLO_BYTES_MAX:
+                self._start_tls()
+            else:
+                self.end("sent too long a ClientHello")
+        elif self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1:
+            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, HELLO_HEAD_BYTES)  # wait for the whole head
+        else:  # the kernel reports less than the whole head only at the end of the input
+            self.end("closed by the other side")
+
+    def _start_tls(self) -> None:
+        """Replace the plain socket with one that encrypts."""
+        assert self.sock is not None and self.access.encrypt is not None
+        self._recv_flags = 0
+        plain = self.sock
+        self.loop.watch(plain, self._interest, 0, self)
+        self._interest = 0
+        self.sock = None
+        try:
+            self.sock = self.access.encrypt(plain)
+        except OSError:
+            self.end("closed by the other side")
+            return
+        self.is_encrypted = True
+        self.watch()
+
+    def _choose_dialect(self, first: int) -> Parser | None:
+        limit = self.limits.frame_bytes_max
+        if ord("1") <= first <= ord("9"):
+            self.parser = FrameBuffer(limit)
+        elif first == ord("{"):
+            self.parser = LineBuffer(limit)
+            self._make_responder = LineResponder
+        elif ord("A") <= first <= ord("Z"):
+            self.parser = HttpParser(limit, self.hosts.names)
+            self._make_responder = HttpResponder
+        else:
+            self.send(DIALECTS)
+            self.close_when_flushed()
+        return self.parser
+
+    # -- requests
 
     def receive(self, data: bytes) -> None:
         self.idle_sweeps = 0
@@ -93,56 +240,14 @@ class ClientConnection(Connection):
             return
         parser = self.parser
         if parser is None:
-            if self._recv_flags:  # `data` is still to be read
-                if data[0] == TLS_HANDSHAKE:
-                    self._await_greeting(data)
-                else:
-                    self._recv_flags = 0
-                return
-            parser = self._choose_dialect(data[0])
+            parser = self._open(data)
             if parser is None:
-                return
-            if not self.is_encrypted and self.server.access.is_closed():
-                self._refuse(Unauthorized(PLAIN_REFUSED))
-                return
-            if MEMBER not in data[:32] and self.server.refuses(self):
-                self._refuse(Overloaded("Too many connections are open here; try again later, or another node."))
                 return
         self.arrived_at = self.loop.arrived_at
         self._handle(_messages(parser, data))
 
-    def _await_greeting(self, data: bytes) -> None:
-        """A TLS client has begun with `data`. Its first 9 bytes say how long its greeting will be, and OpenSSL takes
-        memory for all of that."""
-        assert self.sock is not None
-        if len(data) >= 9:
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-            if int.from_bytes(data[3:5], "big") >= 4 and int.from_bytes(data[6:9], "big") <= GREETING_BYTES_MAX:
-                self._speak_tls()
-            else:
-                self.end("sent too long a greeting")
-        elif self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1:
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 9)
-        else:
-            self.end("closed by the other side")
-
-    def _speak_tls(self) -> None:
-        """Let a socket that encrypts take the place of the plain one."""
-        self._recv_flags = 0
-        sock, encrypt = self.sock, self.server.access.encrypt
-        assert sock is not None and encrypt is not None
-        self.loop.watch(sock, self._interest, 0, self)
-        self.sock, self._interest = None, 0
-        try:
-            self.sock = encrypt(sock)
-        except OSError:
-            self.end("closed by the other side")
-            return
-        self.is_encrypted = True
-        self.watch()
-
     def receive_end(self) -> None:
-        """The client sends no more. Its requests are still answered, and a stream goes on."""
+        """The client has finished sending. It still gets its replies, and a stream stays open."""
         if self.stream is not None:
             return
         if self.parser is None:
@@ -151,25 +256,13 @@ class ClientConnection(Connection):
         self._handle(iter(self.parser.finish()))
         self.finish()
 
-    def _choose_dialect(self, first: int) -> Parser | None:
-        limit = self.server.limits.frame_bytes_max
-        if 0x31 <= first <= 0x39:  # a digit
-            self.parser = FrameBuffer(limit)
-        elif first == 0x7B:  # an opening brace
-            self.parser = LineBuffer(limit)
-            self._make_responder = LineResponder
-        elif 0x41 <= first <= 0x5A:  # a capital letter
-            self.parser = HttpParser(limit, self.server.host_names)
-            self._make_responder = HttpResponder
-        else:
-            self.send(DIALECTS)
-            self.close_when_flushed()
-        return self.parser
-
     def _handle(self, messages: Iterator[Any]) -> None:
         """Pass `messages` to the service, as far as the limits allow."""
-        pending, request, make_responder = self.pending, self.server.service.request, self._make_responder
-        in_flight_max = self.server.limits.in_flight_max
+        # Every request runs through this loop, so these attributes are looked up only once.
+        pending = self.pending
+        request = self.service.request
+        make_responder = self._make_responder
+        in_flight_max = self.limits.in_flight_max
         for message in messages:
             if message is not None:
                 responder = make_responder(self)
@@ -178,7 +271,8 @@ class ClientConnection(Connection):
                     content = responder.translate(message) if type(responder) is HttpResponder else decode(message)
                     if content is not None:
                         if "id" in content:
-                            if len(id := encode(content["id"])) > ID_BYTES_MAX:
+                            id = encode(content["id"])
+                            if len(id) > ID_BYTES_MAX:
                                 raise BadRequest(f"`id` has over {ID_BYTES_MAX} bytes; use a shorter one.")
                             responder.id = id
                         request(content, responder)
@@ -191,7 +285,7 @@ class ClientConnection(Connection):
                 if responder.out is None:
                     self._hold(responder, message)
             if self._interrupted or len(pending) >= in_flight_max or self.loop.slice_is_over:
-                self._look_again(messages)
+                self._pause(messages)
                 return
         assert self.parser is not None
         if self.parser.error is not None:
@@ -199,105 +293,10 @@ class ClientConnection(Connection):
         elif self.held_bytes or len(self.parser):
             self._account()
 
-    def _hold(self, responder: Responder, message: Any) -> None:
-        """The request in `message` has to wait for its reply. Count the memory that it takes."""
-        size = REQUEST_BYTES
-        if type(responder) is HttpResponder:
-            size += 2 * len(message.target) + sum([VALUE_BYTES + len(k) + len(v) for k, v in message.headers.items()])
-            message = message.body
-        size += len(message)
-        if self._awaited is responder:  # it has not begun
-            size += VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)
-        responder.request_bytes = size
-        self._waiting_bytes += size
-        if self._waiting_bytes > self.held_bytes + UNCOUNTED_BYTES:
-            self._account()
-
-    def _look_again(self, later: Iterator[Any]) -> None:
-        """`_handle` has stopped before the messages `later`. Find out why, and go on accordingly."""
-        self._interrupted = False
-        if self._member is not None:
-            for payload in filter(None, later):
-                if self._member.on_payload is not None:
-                    self._member.on_payload(payload)
-            self._member.receive(b"")
-        if self.sock is None or self._finishing:
-            return
-        self._unread = later
-        self._paused = True
-        self.watch()
-        self.mark_dirty()
-
-    def _go_on(self) -> None:
-        """There is room and time again: handle the messages that wait, then read on. If this is a stream, let it send
-        more at once, so that the slice counts that, too, and no output piles up."""
-        if self._has_room() and self._paused and not self._finishing and self.sock is not None:
-            self._paused = False
-            if self.stream is None:
-                self._handle(self._unread)
-            self.watch()
-        if self.stream is not None:
-            self.stream.resume()
-            self.flush()
-
-    def _has_room(self) -> bool:
-        return (
-            not self._awaits_reply
-            and len(self.pending) <= self.server.limits.in_flight_max // 2
-            and self.output_bytes <= self._output_bytes_max // 2
-        )
-
-    # -- members
-
-    @property
-    def machine(self) -> str:
-        """The name in the certificate that the other side has shown, or an empty text."""
-        return getattr(self.sock, "machine", "")
-
-    def hand_over(self) -> Connection:
-        """Another member has introduced itself in a frame. Returns the connection that takes the place of this one, and
-        may bring longer frames."""
-        sock, parser, self.sock = self.sock, self.parser, None
-        assert sock is not None and isinstance(parser, FrameBuffer)
-        if self._interest:
-            self.loop.watch(sock, self._interest, 0, self)
-        self.end("handed over")
-        self._member = member = Connection(self.loop, sock, self.peer, PEER_FRAME_BYTES_MAX)
-        member.parser = parser
-        member.parser.raise_limit(PEER_FRAME_BYTES_MAX)
-        prepare_for_peer(sock)
-        if not self.is_encrypted:
-            self.server.plain_members.add(member)
-        return member
-
-    # -- users
-
-    @property
-    def is_stranger(self) -> bool:
-        """Whether it is not known who is on the other side. It is never known on a plain connection."""
-        head = self.parser.head if isinstance(self.parser, HttpParser) else None  # it may already tell who it is
-        if self.is_local or (head is not None and head.token is not None and self.server.access.is_known(head.token)):
-            return False
-        return not self.is_encrypted or not (self.user is not None or self.server.access.admits(self.machine))
-
-    @property
-    def _takes_too_much(self) -> bool:
-        """Whether a stranger makes a closed server hold too much."""
-        is_much = self.held_bytes > STRANGER_BYTES_MAX and not self._awaits_reply
-        return is_much and self.server.access.is_closed() and self.is_stranger
-
-    def belong_to(self, user: int | None) -> None:
-        """`user` uses this connection now. Raises Overloaded if they have too many."""
-        if user != self.user:
-            self.user = user
-            if not self.is_local and self.server.has_too_many(user):
-                self.finish()
-                raise Overloaded("You have more connections here than are left for all others; close some.")
-
-    # -- what responders need
+    # -- backpressure
 
     def await_reply(self, responder: Responder) -> None:
-        """Handle no other request before `responder` has its reply, because it may open a stream."""
+        """Handle no other request until `responder` has its reply."""
         self._awaited = responder
         self._interrupted = True
 
@@ -307,28 +306,63 @@ class ClientConnection(Connection):
 
     @property
     def takes_more(self) -> bool:
-        """Whether there is room for a reply of any size."""
+        """Whether the output is below its limit, so that a reply of any size may be added."""
         return self.output_bytes <= self._output_bytes_max
 
+    def _pause(self, unread: Iterator[Any]) -> None:
+        """Stop reading, and keep the `unread` messages for `_resume`."""
+        self._interrupted = False
+        if self._member is not None:  # the messages behind the introduction belong to the new connection
+            for payload in filter(None, unread):
+                if self._member.on_payload is not None:
+                    self._member.on_payload(payload)
+            self._member.receive(b"")
+        if self.sock is None or self._finishing:
+            return
+        self._unread = unread
+        self._paused = True
+        self.watch()
+        self.mark_dirty()  # `flush` decides when to resume
+
+    def _can_resume(self) -> bool:
+        """Whether the queue and the output are at most half full, and no request holds up the others."""
+        return (
+            not self._awaits_reply
+            and len(self.pending) <= self.limits.in_flight_max // 2
+            and self.output_bytes <= self._output_bytes_max // 2
+        )
+
+    def _resume(self) -> None:
+        """Handle the messages that have waited, and start reading again."""
+        if self._can_resume() and self._paused and not self._finishing and self.sock is not None:
+            self._paused = False
+            if self.stream is None:
+                self._handle(self._unread)
+            self.watch()
+        if self.stream is not None:
+            self.stream.resume()
+            self.flush()  # at once, so that sending counts towards the time slice and no output piles up
+
+    # -- replies
+
     def replied(self, out_bytes: int) -> None:
-        """A responder of this connection has its reply, of `out_bytes`."""
+        """A responder of this connection has its reply, which is `out_bytes` long."""
         if self.sock is None:
             return
         self.output_bytes += out_bytes
-        if not self._dirty:
+        if not self._dirty:  # `mark_dirty`, inlined
             self._dirty = True
             self.loop.dirty.append(self)
         if self.output_bytes > self._output_bytes_max or (out_bytes > LARGE_BYTES and self.loop.slice_is_over):
             self._interrupted = True
 
-    # -- output
-
     def send(self, data: bytes) -> None:
-        """Send `data`, which is no reply, after the replies to all earlier requests."""
+        """Send `data`, which is not a reply, after the replies to all earlier requests."""
         self._collect()
         if self.pending:
-            self.pending.append(Responder(self))
-            self.pending[-1].out = data
+            placeholder = Responder(self)
+            placeholder.out = data
+            self.pending.append(placeholder)
             self.replied(len(data))
         else:
             super().send(data)
@@ -337,16 +371,17 @@ class ClientConnection(Connection):
         self._collect()
         if self._finishing and not self.pending and self.stream is None:
             self.closed = True
-        waiting = self.output_bytes
+        before = self.output_bytes
         super().flush()
-        if self.output_bytes < waiting or not waiting:
+        if self.output_bytes < before or not before:
             self.idle_sweeps = 0
-        if (self._paused and not self._finishing and self._has_room()) or (self.stream and self.stream.is_ready):
-            self.loop.put_off(self, self._go_on)
+        if (self._paused and not self._finishing and self._can_resume()) or (self.stream and self.stream.is_ready):
+            self.loop.defer(self, self._resume)
         if self._blocked or self.held_bytes or self.output_bytes > LARGE_BYTES:
             self._account()
 
     def _collect(self) -> None:
+        """Move the finished replies at the head of the queue to the output."""
         pending = self.pending
         while pending:
             out = pending[0].out
@@ -358,48 +393,115 @@ class ClientConnection(Connection):
                 self._awaited = None
             self._out.append(out)
 
-    # -- limits
+    # -- users and members
+
+    @property
+    def machine(self) -> str:
+        """The name in the client's certificate, or an empty string."""
+        return getattr(self.sock, "machine", "")
+
+    @property
+    def is_unauthenticated(self) -> bool:
+        """Whether the client has yet to prove who it is."""
+        if self.is_local:
+            return False
+        head = self.parser.head if isinstance(self.parser, HttpParser) else None
+        if head is not None and head.token is not None and self.access.is_known(head.token):
+            return False  # an HTTP request with a valid token, whose body is still arriving
+        if not self.is_encrypted:
+            return True
+        return self.user is None and not self.access.admits(self.machine)
+
+    def belong_to(self, user: int | None) -> None:
+        """Record that `user` has authenticated here. Raises Overloaded if that user has too many connections."""
+        if user != self.user:
+            self.user = user
+            if not self.is_local and self.limiter.has_too_many(user):
+                self.finish()
+                raise Overloaded("You have more connections here than are left for all others; close some.")
+
+    def hand_over(self) -> Connection:
+        """The client has introduced itself as a member. Returns the connection that replaces this one."""
+        sock = self.sock
+        parser = self.parser
+        assert sock is not None and isinstance(parser, FrameBuffer)
+        self.sock = None  # so that `end` doesn't close it
+        if self._interest:
+            self.loop.watch(sock, self._interest, 0, self)
+        self.end("handed over")
+
+        member = Connection(self.loop, sock, self.peer, PEER_FRAME_BYTES_MAX)
+        self._member = member
+        parser.raise_limit(PEER_FRAME_BYTES_MAX)
+        member.parser = parser
+        prepare_for_peer(sock)
+        if not self.is_encrypted:
+            self._plain_members.add(member)
+        return member
+
+    # -- memory and timeouts
+
+    def _hold(self, responder: Responder, message: Any) -> None:
+        """Count the memory of the request in `message`, which has to wait for its reply."""
+        size = REQUEST_BYTES
+        if type(responder) is HttpResponder:
+            size += 2 * len(message.target)
+            size += sum([VALUE_BYTES + len(name) + len(value) for name, value in message.headers.items()])
+            message = message.body
+        size += len(message)
+        if self._awaited is responder:  # the request has not begun, so it is kept in decoded form
+            size += VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)
+        responder.request_bytes = size
+        self._waiting_bytes += size
+        if self._waiting_bytes > self.held_bytes + UNCOUNTED_BYTES:
+            self._account()
 
     def _account(self) -> None:
-        """Update what the server holds for all connections, and make room if that is too much."""
+        """Report this connection's memory to the limiter. Above the limit, evict others or refuse this client."""
         if self.sock is None:
             return
-        server, limits = self.server, self.server.limits
+        limiter = self.limiter
+        limits = self.limits
         held = (0 if self.parser is None else len(self.parser)) + self._waiting_bytes + self.stuck_bytes
-        server.held_bytes += held - self.held_bytes
+        limiter.held_bytes += held - self.held_bytes
         self.held_bytes = held
-        if self._takes_too_much:
+        if self._exceeds_unauthenticated_limit:
             self._refuse(Unauthorized("Say first who you are, and then send so much."))
-        share = limits.held_bytes_max // limits.connections_max  # all connections together may hold so much each
-        if held > share and server.held_bytes > limits.held_bytes_max and not server.make_room(self):
+        fair_share = limits.held_bytes_max // limits.connections_max
+        if held > fair_share and limiter.held_bytes > limits.held_bytes_max and not limiter.evict_for(self):
             self._refuse(Overloaded("Too much input waits here; send it again later, or to another node."))
 
     @property
+    def _exceeds_unauthenticated_limit(self) -> bool:
+        if self.held_bytes <= UNAUTHENTICATED_BYTES_MAX or self._awaits_reply:  # the awaited request may be `auth`
+            return False
+        return self.access.is_closed() and self.is_unauthenticated
+
+    @property
     def stuck_bytes(self) -> int:
-        """How much output can't leave, because the kernel does not take it, or an earlier request has no reply yet."""
+        """How much output can't be sent, because the socket is full or an earlier request has no reply yet."""
         is_stuck = self._blocked or (bool(self.pending) and self.pending[0].out is None)
         return self.output_bytes if is_stuck else 0
 
     @property
     def is_idle(self) -> bool:
-        """Whether this client has neither sent anything nor waited for anything since the last sweep."""
+        """Whether the client has sent nothing since the last sweep, and waits for nothing."""
         return self.idle_sweeps > 0 and not self.pending and self.stream is None
 
-    def sweep(self, patience: int) -> None:
-        """The server calls this regularly. If a message or a reply has not moved for `patience` calls, end the
-        connection."""
+    def sweep(self, timeout_sweeps: int) -> None:
+        """Close the connection if a message or a reply has stalled for more than `timeout_sweeps` calls."""
         self.idle_sweeps += 1
-        if self.idle_sweeps <= patience:
+        if self.idle_sweeps <= timeout_sweeps:
             return
         if self.closed or (self._blocked and self.stuck_bytes):
             self.end("does not read its replies")
         elif self.parser is not None and len(self.parser) and not self._paused:
             self._refuse(BadFrame("The rest of the message did not come in time."))
 
-    # -- the end
+    # -- closing
 
     def _refuse(self, error: DdbError) -> None:
-        """Answer `error` after all other replies, and close."""
+        """Send `error` after all other replies, and then close."""
         if not self._finishing and self.stream is None and self.sock is not None:
             responder = self._make_responder(self)
             self.pending.append(responder)
@@ -407,33 +509,195 @@ class ClientConnection(Connection):
             self.finish()
 
     def finish(self) -> None:
-        """Take no more requests, and end the connection after the last reply."""
-        self._finishing = self._interrupted = self._paused = True
+        """Take no more requests, and close after the last reply."""
+        self._finishing = True
+        self._interrupted = True
+        self._paused = True
         self.watch()
         self.mark_dirty()
 
+    def end_stream(self) -> None:
+        """Close after the last event."""
+        self.stream = None
+        self.finish()
+
     def end(self, reason: str) -> None:
         if not self.reason:
-            self.server.connections.discard(self)
-            self.server.held_bytes -= self.held_bytes
+            self.limiter.remove(self)
             self.held_bytes = 0
             self._interrupted = True
             for responder in self.pending:
-                responder.out = responder.out or b""  # nobody needs to prepare a reply any more
+                responder.out = responder.out or b""  # mark it as done, so that nobody prepares a reply
+            # A connection, its responders and its stream refer to each other. Free their data now, because the garbage
+            # collector counts objects and not bytes.
             self.pending.clear()
-            # A connection, its responders and its stream refer to each other. Their data must not wait for the garbage
-            # collector, which counts objects and not bytes.
-            self._unread, self._awaited, self.parser = iter(()), None, None
-        elif self._member is not None:  # it could not take what came right behind the introduction
+            self._unread = iter(())
+            self._awaited = None
+            self.parser = None
+        elif self._member is not None:  # the new connection failed on a message right behind the introduction
             self._member.end(reason)
         super().end(reason)
 
 
 def _messages(parser: Parser, data: bytes) -> Iterator[Any]:
-    """The messages that `data` completes. Each piece is parsed when its turn comes, so that the connection can pause
-    before the next. None stands for a piece that completes no message."""
+    """The messages that `data` completes.
+
+    Long input is parsed lazily, piece by piece, so that the connection can pause between pieces. A piece that completes
+    no message yields None.
+    """
     size = HTTP_PIECE_BYTES if type(parser) is HttpParser else PIECE_BYTES
     if len(data) <= size:
         return iter(parser.feed(data))
     pieces = (data[start : start + size] for start in range(0, len(data), size))
     return chain.from_iterable(parser.feed(piece) or [None] for piece in pieces)
+
+
+# --- responders ---------------------------------------------------------------------------------------------------
+
+
+class Responder:
+    """Answers one request with a frame."""
+
+    __slots__ = ("connection", "deadline", "id", "out", "request_bytes", "tally")
+    encoding = staticmethod(as_frame)
+
+    def __init__(self, connection: ClientConnection) -> None:
+        self.connection = connection
+        self.id: bytes | None = None  # the request's "id", encoded
+        self.out: bytes | None = None  # the reply as it is sent
+        self.deadline = connection.arrived_at  # the service adds the timeout of the request
+        self.request_bytes = 0  # the memory of the request while it waits for its reply
+        self.tally = _IGNORED  # the service sets the tally of the operation
+
+    @property
+    def done(self) -> bool:
+        return self.out is not None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a reply of any size may be given now. If not, a read waits for the client to catch up."""
+        return self.connection.takes_more
+
+    def reply(self, body: bytes) -> None:
+        """Answer with the encoded JSON object `body`."""
+        if self.out is None:
+            # `_counted` and `_finish` are inlined for the common case.
+            if body[6] == TRUE and self.id is None:
+                self.tally[""] += 1
+            else:
+                body = self._counted(body)
+            out = b"%d\n%b\n" % (len(body), body)
+            self.out = out
+            self.connection.replied(len(out))
+
+    def _counted(self, body: bytes) -> bytes:
+        """Count the reply `body`, and return it with the `id` of the request."""
+        self.tally["" if body[6] == TRUE else decode_trusted(body)["error"]] += 1
+        return body if self.id is None else splice(body, b'"id":%b' % self.id)
+
+    def _finish(self, out: bytes) -> None:
+        self.out = out
+        self.connection.replied(len(out))
+
+    def fail(self, error: DdbError) -> None:
+        self.reply(failure(error))
+
+    def open(self, body: bytes, rev: int | None, kind: bytes = b"watch") -> Stream:
+        """Answer with `body`, and turn the connection into a stream. A watch continues after the revision `rev`."""
+        stream = Stream(self.connection, self.encoding)
+        self.connection.stream = stream
+        self.reply(body)
+        return stream
+
+
+class LineResponder(Responder):
+    """Answers one request with a line."""
+
+    __slots__ = ()
+    encoding = staticmethod(as_line)
+
+    def reply(self, body: bytes) -> None:
+        if self.out is None:
+            self._finish(self._counted(body) + b"\n")
+
+
+class HttpResponder(Responder):
+    """Answers one HTTP request."""
+
+    __slots__ = ("message", "show")
+
+    def __init__(self, connection: ClientConnection) -> None:
+        super().__init__(connection)
+        self.message: http.Request | None = None
+        self.show: Callable[[bytes], http.Response] | None = None  # turns the reply into the response
+
+    @property
+    def token(self) -> str | None:
+        return None if self.message is None else self.message.token
+
+    def translate(self, message: http.Request | bytes) -> dict[str, Any] | None:
+        """The native request for `message`. None if it needs none, and has been answered here."""
+        if isinstance(message, bytes):  # 100 Continue
+            self._finish(message)
+            return None
+        self.message = message
+        if not message.keep_alive:
+            self.connection.finish()
+        hosts = self.connection.hosts
+        answer = http_api.translate(self.connection.service.routes, message, (*hosts.writers, *hosts.pages))
+        if isinstance(answer, http.Response):
+            self._respond(answer)
+            return None
+        self.show = answer.show
+        return answer.request
+
+    def reply(self, body: bytes) -> None:
+        if self.out is None:
+            body = self._counted(body)
+            assert self.show is not None
+            try:
+                response = self.show(body)
+            except Exception:
+                response = http_api.refusal(internal())
+            self._respond(response)
+
+    def fail(self, error: DdbError) -> None:
+        if self.show is None:  # the request could not be translated
+            self._respond(http_api.refusal(error))
+        else:
+            self.reply(failure(error))
+
+    def open(self, body: bytes, rev: int | None, kind: bytes = b"watch") -> Stream:
+        stream = Stream(self.connection, as_sse)
+        self.connection.stream = stream
+        if self.out is None:
+            self.tally[""] += 1
+            headers = (("Cache-Control", "no-store"), ("X-Accel-Buffering", "no"))  # or nginx would buffer the events
+            head = http.Response(200, None, http.EVENTS_TYPE, headers)
+            self._respond(head, Event(kind, body, rev).encoded(as_sse, last=True))
+        return stream
+
+    def _respond(self, response: http.Response, more: bytes = b"") -> None:
+        if self.out is None:
+            origin = "" if self.message is None else self.message.headers.get("origin", "")
+            if http_api.host_of(origin) in self.connection.hosts.pages:  # let that page read the response (CORS)
+                response = replace(response, headers=(*response.headers, *http_api.readable_by(origin)))
+            self._finish(http.render(response, self.message) + more)
+
+
+def attempt(work: Callable[[], object], waiter: Responder) -> None:
+    """Do `work`, and pass its error on to `waiter`. Errors that must end the process are raised instead."""
+    try:
+        work()
+    except DdbError as error:
+        waiter.fail(error)
+    except (InvariantError, Fatal):
+        raise
+    except Exception:
+        waiter.fail(internal())
+
+
+def internal() -> Internal:
+    """Log the exception that is being handled. Returns the error for the client."""
+    reference = log_exception("a request failed")
+    return Internal(f"A bug was met; the server's log tells more under the reference {reference}.")

@@ -1,10 +1,11 @@
-"""TCP connections: what is sent goes out at the end of the turn, and what comes is cut into frames.
+"""Non-blocking TCP connections that buffer their output and cut their input into frames.
 
-Output is only appended during a turn, and sent at its end. If the kernel does not take all of it, the loop waits until
-it does. Each turn reads a limited number of bytes from each socket. The selector reports a socket again if more has
-come, so no connection starves the others.
+Output is buffered during a turn of the loop and sent at its end. If the kernel does not take all of it, the rest is
+sent when the socket is writable again.
 
-`on_close` is posted, so nobody is called back in the middle of a call of their own.
+Invariants:
+- A turn reads a limited number of bytes from each socket, so no connection starves the others.
+- `on_close` is posted to the loop, so it never runs in the middle of the call that closed the connection.
 """
 
 from __future__ import annotations
@@ -17,33 +18,27 @@ import sys
 import threading
 from collections.abc import Callable
 from selectors import EVENT_READ, EVENT_WRITE
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
-from ddb.net.addresses import dial, why
+from ddb.net.addresses import Encrypt, dial, why
+from ddb.net.streams import Stream
 from ddb.wire import FrameBuffer
-
-if TYPE_CHECKING:
-    from ddb.net.loop import Loop
-    from ddb.net.replies import Stream
 
 log = logging.getLogger(__name__)
 
-RECV_BYTES: Final = 1 << 16  # that a client's connection may bring in one turn
+RECV_BYTES: Final = 1 << 16  # read from a client's connection in one turn
 RECV_BULK_BYTES: Final = 1 << 18  # the same for a member's connection
-SEND_BYTES: Final = 1 << 20  # to about this size, small pieces of output are joined before they are sent
-LARGE_BYTES: Final = 1 << 16  # a longer piece is sent alone: to copy it would cost more than another system call
-LINGER_S: Final = 1.0  # for so long we read a connection that we have ended
-PEER_FRAME_BYTES_MAX: Final = 80 << 20  # several of the largest requests fit into it
-PEER_TIMEOUT_S: Final = 10.0  # without an acknowledgement, until the kernel ends a connection between members
+SEND_BYTES: Final = 1 << 20  # small pieces of output are joined up to about this size
+LARGE_BYTES: Final = 1 << 16  # a longer piece is sent alone: copying it would cost more than another system call
+LINGER_S: Final = 1.0  # how long to keep reading after our side has shut down
+PEER_FRAME_BYTES_MAX: Final = 80 << 20  # holds several of the largest requests
+PEER_TIMEOUT_S: Final = 10.0  # the kernel closes a member's connection after this long without an acknowledgement
 _PEER_OPTIONS: Final = {
     "TCP_USER_TIMEOUT": int(PEER_TIMEOUT_S * 1000),
     "TCP_KEEPIDLE": int(PEER_TIMEOUT_S / 2),  # two hours by default
     "TCP_KEEPINTVL": 1,
     "TCP_KEEPCNT": int(PEER_TIMEOUT_S / 2),
 }
-
-Encrypt = Callable[[socket.socket], socket.socket]
-"""Makes a socket that speaks TLS of one that is connected and has a timeout. Raises OSError."""
 
 
 class Watched(Protocol):
@@ -53,50 +48,78 @@ class Watched(Protocol):
         """The socket is readable or writable, as `mask` says."""
 
     def close(self) -> None:
-        """The loop ends: close the socket."""
+        """Close the socket, because the loop is closing."""
+
+
+class Scheduler(Protocol):
+    """The part of the event loop (loop.py) that a connection calls."""
+
+    dirty: list[Connection]
+    """The connections to flush at the end of this turn."""
+
+    def watch(self, sock: socket.socket, before: int, after: int, who: Watched) -> None:
+        """Change the events of `sock` that are reported to `who`."""
+
+    def post(self, fn: Callable[..., None], *args: Any) -> None:
+        """Call `fn(*args)` soon."""
+
+    def call_later(self, delay_s: float, fn: Callable[[], None]) -> object:
+        """Call `fn` after `delay_s` seconds."""
 
 
 def log_exception(message: str, *args: object) -> str:
-    """Log the exception that is being handled, with its traceback. Returns the reference under which it can be
-    found."""
+    """Log the exception that is being handled, with its traceback. Returns a reference to search the log for."""
     reference = secrets.token_hex(4)
     log.exception("reference %s: " + message, reference, *args)
     return reference
 
 
 class Connection:
-    """A TCP connection that speaks frames. After its end, `reason` says why in a few words.
-
-    Connections of clients build on it.
-    """
+    """A TCP connection that carries frames. Members use it as it is, and `ClientConnection` extends it."""
 
     __slots__ = (
-        "__weakref__", "_blocked", "_dirty", "_interest", "_lingering", "_out", "_paused", "closed",
-        "ended", "loop", "on_close", "on_open", "on_payload", "output_bytes", "parser", "peer", "reason", "sock",
-    )  # fmt: skip
+        "__weakref__",
+        "_blocked",
+        "_dirty",
+        "_interest",
+        "_lingering",
+        "_out",
+        "_paused",
+        "closed",
+        "ended",
+        "loop",
+        "on_close",
+        "on_open",
+        "on_payload",
+        "output_bytes",
+        "parser",
+        "peer",
+        "reason",
+        "sock",
+    )
 
     _recv_bytes = RECV_BULK_BYTES
     _recv_flags = 0
-    stream: Stream | None = None  # of events, which may leave in a later turn
+    stream: Stream | None = None  # a connection that streams events may be flushed in a later turn
 
-    def __init__(self, loop: Loop, sock: socket.socket | None, peer: str, frame_bytes_max: int) -> None:
+    def __init__(self, loop: Scheduler, sock: socket.socket | None, peer: str, frame_bytes_max: int) -> None:
         self.loop = loop
-        self.sock = sock  # None before it is dialled, and after the end
+        self.sock = sock  # None while it is being dialled, and after it has ended
         self.peer = peer
         self.parser: Any = FrameBuffer(frame_bytes_max)
         self.on_open: Callable[[], None] | None = None
         self.on_close: Callable[[], None] | None = None
+        self.on_payload: Callable[[bytes], None] | None = None  # called for each frame
         self.output_bytes = 0  # waiting to be sent
-        self.reason = ""
-        self.ended = False  # the other side will send no more
-        self.on_payload: Callable[[bytes], None] | None = None  # is called with the payload of each frame
+        self.closed = False  # it is closing, or has ended
+        self.reason = ""  # why it has ended
+        self.ended = False  # the other side has finished sending
         self._out: list[bytes | memoryview] = []
-        self._blocked = sock is None  # the kernel takes no more now
-        self.closed = False  # asked to close, or over
-        self._lingering = False
-        self._dirty = False
-        self._paused = False
-        self._interest = 0
+        self._blocked = sock is None  # the socket is not writable
+        self._lingering = False  # see `_linger`
+        self._dirty = False  # it is in `loop.dirty`
+        self._paused = False  # it is not being read
+        self._interest = 0  # the events for which the loop watches the socket
         if sock is not None:
             prepare(sock)
             self.watch()
@@ -106,11 +129,11 @@ class Connection:
 
     @property
     def partial_bytes(self) -> int:
-        """How many bytes of an unfinished frame have come."""
+        """How many bytes of an unfinished frame have arrived."""
         return len(self.parser)
 
     def dial(self, address: tuple[str, int], timeout_s: float, bind_host: str | None, encrypt: Encrypt | None) -> None:
-        """Open this connection. A thread does that, because to look up a host name can take any time."""
+        """Open this connection. That happens in a thread, because resolving a host name can block for long."""
         post = self.loop.post
 
         def connect() -> None:
@@ -131,7 +154,7 @@ class Connection:
             self.sock = sock
             self._blocked = False
             self.watch()
-            self.mark_dirty()  # output that was sent before goes out now
+            self.mark_dirty()  # send the output that was buffered in the meantime
             if self.on_open is not None:
                 self.on_open()
 
@@ -140,7 +163,7 @@ class Connection:
     # -- output
 
     def send(self, data: bytes) -> None:
-        """Send `data` at the end of this turn. Ignored after the end."""
+        """Send `data` at the end of this turn. Does nothing once the connection is closed."""
         if not self.closed:
             self._out.append(data)
             self.output_bytes += len(data)
@@ -153,7 +176,7 @@ class Connection:
             self.loop.dirty.append(self)
 
     def flush(self) -> None:
-        """Send the output, as far as the kernel takes it. The loop calls this."""
+        """Send as much output as the kernel takes. The loop calls this."""
         self._dirty = False
         if self._blocked or self.sock is None:
             return
@@ -173,7 +196,7 @@ class Connection:
                 self.watch()
                 return
         if self.closed:
-            self._end_politely()
+            self._linger()
 
     def _next_piece(self) -> bytes | memoryview:
         """Take the output for one system call."""
@@ -182,7 +205,8 @@ class Connection:
             joined = b"".join(out)
             out.clear()
             return joined
-        size = count = 0
+        size = 0
+        count = 0
         while count < len(out) and len(out[count]) <= LARGE_BYTES and size < SEND_BYTES:
             size += len(out[count])
             count += 1
@@ -193,6 +217,7 @@ class Connection:
     # -- input
 
     def watch(self) -> None:
+        """Tell the loop which events this connection is waiting for now."""
         reading = EVENT_READ if not self._paused and not self.ended else 0
         interest = reading | (EVENT_WRITE if self._blocked else 0)
         if interest != self._interest and self.sock is not None:
@@ -200,7 +225,7 @@ class Connection:
             self._interest = interest
 
     def on_events(self, mask: int) -> None:
-        mask &= self._interest  # which may have changed since the event was put off
+        mask &= self._interest  # the interest may have changed while the event was deferred
         if mask & EVENT_READ and self.sock is not None:
             try:
                 data = self.sock.recv(self._recv_bytes, self._recv_flags)
@@ -238,10 +263,10 @@ class Connection:
             self.end(f"sent something that is no frame: {self.parser.error.message}")
 
     def receive_end(self) -> None:
-        """The other side sends no more. Between members that is the end."""
+        """The other side has finished sending. Between members, that ends the connection."""
         self.end("closed by the other side")
 
-    # -- the end
+    # -- closing
 
     def close(self) -> None:
         self.end("closed here")
@@ -252,9 +277,11 @@ class Connection:
             self.closed = True
             self.mark_dirty()
 
-    def _end_politely(self) -> None:
-        """All output is sent. To close with unread input would reset the connection, and the client would lose our last
-        reply (RFC 9112 §9.6). So input is read and ignored for a moment."""
+    def _linger(self) -> None:
+        """Shut down the sending side, and discard input for a moment before closing.
+
+        Closing with unread input would reset the connection, and the client would lose its last reply (RFC 9112 §9.6).
+        """
         if self.sock is None or self._lingering:
             return
         with contextlib.suppress(OSError):
@@ -268,12 +295,13 @@ class Connection:
         self.loop.call_later(LINGER_S, self.close)
 
     def end(self, reason: str) -> None:
-        """End the connection now, for `reason`. Output that waits is lost. Only the first call counts."""
+        """End the connection now, for `reason`. Unsent output is lost. Only the first call counts."""
         if self.reason:
             return
         self.reason = reason
         self.closed = True
-        sock, self.sock = self.sock, None
+        sock = self.sock
+        self.sock = None
         if sock is not None:
             if self._interest:
                 self.loop.watch(sock, self._interest, 0, self)
@@ -282,15 +310,15 @@ class Connection:
         self._out.clear()
         self.output_bytes = 0
         self.on_payload = None
-        on_close, self.on_close = self.on_close, None
-        if on_close is not None:
-            self.loop.post(on_close)
+        if self.on_close is not None:
+            self.loop.post(self.on_close)
+            self.on_close = None
 
 
 def prepare(sock: socket.socket) -> None:
     """Set the options of every TCP connection."""
     sock.setblocking(False)
-    with contextlib.suppress(AttributeError, OSError):  # not every family of sockets knows these, nor every system
+    with contextlib.suppress(AttributeError, OSError):  # not every address family or system has these options
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if sys.platform != "darwin":  # macOS has no such option
@@ -299,8 +327,10 @@ def prepare(sock: socket.socket) -> None:
 
 
 def prepare_for_peer(sock: socket.socket) -> None:
-    """Make the kernel give up on a member that has vanished, for example behind a dropped route. Keepalives notice that
-    even if we only listen, and so have nothing on the way that could stay unacknowledged."""
+    """Make the kernel give up on a member that has vanished, for example behind a dropped route.
+
+    A side that only receives has no unacknowledged data that could time out, so it needs keepalives to notice.
+    """
     for name, value in _PEER_OPTIONS.items():
         with contextlib.suppress(AttributeError, OSError):  # not every system has them all
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

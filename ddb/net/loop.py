@@ -1,16 +1,16 @@
-"""The event loop: one thread that does all the work of a process, except for disks and checks.
+"""The event loop: one thread that does all the work of a process, except for disk I/O and long checks.
 
-The simulator puts a loop on virtual time in its place (sim/host.py).
+The simulator replaces it with a loop that runs on virtual time (sim/host.py).
 
-A *turn* handles what the sockets brought, then posted calls and due timers, then `on_turn`. Last, each connection
-with output sends it. So everything that happened in one turn shares one fsync, one message and one system call.
+A *turn* handles the input from the sockets, then posted calls and due timers, then `on_turn`. Finally, it flushes each
+connection that has output. So all work of one turn shares one fsync, one message and one system call.
 
 Invariants:
 - One thread owns all state. Other threads may only call `post` and `stop`.
-- Requests of clients get a limited time in each turn, and the rest waits for the next one. Members and timers never
-  wait, so heartbeats go on whatever clients send.
-- A failure in the handler of a connection ends that connection and is logged. A failure in a timer, a posted call or
-  `on_turn` comes out of `run`, and so do `InvariantError` and `Fatal` from anywhere: the state may be half changed.
+- Clients get a limited time slice in each turn, and their remaining work is deferred. Members and timers never wait,
+  so heartbeats continue whatever clients send.
+- An exception in the handler of a connection is logged and ends that connection. One in a timer, a posted call or
+  `on_turn` propagates from `run`, as do `InvariantError` and `Fatal` from anywhere: the state may be half changed.
 """
 
 from __future__ import annotations
@@ -29,19 +29,20 @@ from typing import Any, Final
 
 from ddb.clock import now
 from ddb.errors import Fatal, InvariantError
-from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Encrypt, Watched, log_exception
+from ddb.net.addresses import Encrypt
+from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
-"""A turn that begins so long after the one before follows a pause of the process. A node's timers are quicker."""
+"""A longer gap between two turns means that the process was paused, because a node's timers fire more often."""
 
 SETTLE_S: Final = 1.0
-"""Requests that are read so soon after a pause count as old as the pause, because they may have waited in a socket, and
-a write must not begin after its deadline. In this time a node reads several megabytes, more than a socket holds."""
+"""For this long after a pause, requests are dated to the start of the pause. They may have waited in a socket, and a
+write must not begin after its deadline. In this time a node reads several megabytes, more than a socket holds."""
 
-SLICE_S: Final = 0.005  # of a turn for what clients have sent, and as much for what earlier turns have put off
-SHARE_S: Final = 0.001  # of a slice for one client, so that a newcomer does not wait for the long work of all others
-TURN_KEPT_S: Final = 3600.0  # for so long the longest turn is remembered
+SLICE_S: Final = 0.005  # the time in each turn for new input from clients, and again for deferred work
+SHARE_S: Final = 0.001  # one client's share of a slice, so that a new client doesn't wait long for busy ones
+TURN_KEPT_S: Final = 3600.0  # how long the longest turn is remembered
 
 
 class Timer:
@@ -53,10 +54,10 @@ class Timer:
         self.due_s = due_s
         self.fn: Callable[[], None] | None = fn
         self.interval_s = interval_s
-        self.posted = False  # to the loop, which has not run it yet
+        self.posted = False  # the call is waiting in the loop's queue
 
     def cancel(self) -> None:
-        """Forget the call. May be called at any time, more than once."""
+        """Cancel the call. May be called at any time, more than once."""
         self.fn = None
 
     def run(self) -> None:
@@ -103,7 +104,7 @@ class TimerThread:
     def _fire(self, timer: Timer) -> None:
         if timer.fn is None:
             return
-        if not timer.posted:  # otherwise the loop stands still, and one call is enough
+        if not timer.posted:  # if the loop is stalled, one waiting call is enough
             timer.posted = True
             self._post(timer.run)
         if timer.interval_s is not None:
@@ -118,16 +119,16 @@ class Loop:
         self.now = now
         self.on_turn: list[Callable[[], None]] = []
         self.turned_at = now()  # when this turn began
-        self.arrived_at = self.turned_at  # when the input of this turn arrived, at the earliest
-        self.dirty: list[Connection] = []  # have output for the end of this turn
+        self.arrived_at = self.turned_at  # the earliest time at which this turn's input may have arrived
+        self.dirty: list[Connection] = []  # to be flushed at the end of this turn
         self.longest_turn_s = 0.0  # in the last TURN_KEPT_S
         self._longest_until_s = 0.0
         self._selector = selectors.DefaultSelector()
         self._timers = TimerThread(self.post)
         self._posted: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
-        self._put_off: dict[Connection, Callable[[], None]] = {}  # work of clients, the oldest first
+        self._deferred: dict[Connection, Callable[[], None]] = {}  # work for clients, oldest first
         self._slice_ends_s = 0.0
-        self._settled_at = 0.0  # when the input that has waited during the last pause should be read
+        self._settled_at = 0.0  # by then, all input from the last pause should have been read
         self._stopped = False
         self._closed = False
         self._awake = True  # the loop will see posted calls without being woken
@@ -136,7 +137,7 @@ class Loop:
         self._wake_out.setblocking(False)
         self._selector.register(self._wake_in, EVENT_READ, self)
 
-    # -- for every thread
+    # -- for any thread
 
     def post(self, fn: Callable[..., None], *args: Any) -> None:
         """Call `fn(*args)` soon, in the order of posting."""
@@ -152,7 +153,7 @@ class Loop:
 
     def _wake(self) -> None:
         self._awake = True
-        with contextlib.suppress(OSError):  # full: the loop will wake up anyway; closed: it has ended
+        with contextlib.suppress(OSError):  # if full, the loop will wake anyway; if closed, it has ended
             self._wake_out.send(b"\0")
 
     # -- for the loop's thread
@@ -162,11 +163,11 @@ class Loop:
         return self._timers.add(Timer(now() + delay_s, fn, None))
 
     def every(self, interval_s: float, fn: Callable[[], None]) -> Timer:
-        """Call `fn` every `interval_s` seconds. After a pause it is called once, not as often as was missed."""
+        """Call `fn` every `interval_s` seconds. After a pause it is called once, however many calls were missed."""
         return self._timers.add(Timer(now() + interval_s, fn, interval_s))
 
     def watch(self, sock: socket.socket, before: int, after: int, who: Watched) -> None:
-        """Change what is awaited of `sock` from the event mask `before` to `after`; 0 means nothing."""
+        """Change the events of `sock` that are reported to `who` from the mask `before` to `after`. 0 means none."""
         if not before:
             self._selector.register(sock, after, who)
         elif not after:
@@ -181,7 +182,7 @@ class Loop:
         bind_host: str | None = None,
         encrypt: Encrypt | None = None,
     ) -> Connection:
-        """Open a connection to `address`, from `bind_host` if given. `encrypt` makes it speak TLS. Returns at once.
+        """Open a connection to `address`, from `bind_host` if given. `encrypt` wraps it in TLS. Returns at once.
 
         If it opens, its `on_open` is called, then `on_payload` for each frame, and `on_close` at the end. If it does
         not open within `timeout_s`, only `on_close` is called, and `reason` says why.
@@ -196,43 +197,46 @@ class Loop:
             self.turn()
 
     def turn(self, timeout_s: float | None = None) -> None:
-        """Do one turn. Wait at most `timeout_s` seconds for something to do (None: however long it takes)."""
+        """Do one turn. Wait at most `timeout_s` seconds for something to do (None: no limit)."""
         self._awake = False
         posted = self._posted
-        if posted or self._put_off or self.dirty or self._stopped:
+        if posted or self._deferred or self.dirty or self._stopped:
             timeout_s = 0
         events = self._selector.select(timeout_s)
         self._awake = True
         began_s = now()
-        before_s, self.turned_at = self.turned_at, began_s
+        before_s = self.turned_at
+        self.turned_at = began_s
         if began_s - before_s > PAUSE_S:
             self._settled_at = began_s + SETTLE_S
             self.arrived_at = before_s
         elif began_s > self._settled_at:
             self.arrived_at = began_s
         if events:
-            self._take(events)
+            self._dispatch(events)
         for _ in range(len(posted)):
             fn, args = posted.popleft()
             fn(*args)
-        if self._put_off:
-            self._catch_up()
+        if self._deferred:
+            self._run_deferred()
         for fn in self.on_turn:
             fn()
         if self.dirty:
             self.flush()
         turn_s = now() - began_s
         if turn_s > self.longest_turn_s or began_s > self._longest_until_s:
-            self.longest_turn_s, self._longest_until_s = turn_s, began_s + TURN_KEPT_S
+            self.longest_turn_s = turn_s
+            self._longest_until_s = began_s + TURN_KEPT_S
 
-    def _take(self, events: list[tuple[selectors.SelectorKey, int]]) -> None:
+    def _dispatch(self, events: list[tuple[selectors.SelectorKey, int]]) -> None:
         """Handle the events of all members, and of as many clients as the slice has time for."""
         now_s = time.monotonic()
-        ends_s, share_s = now_s + SLICE_S, SLICE_S if len(events) == 1 else SHARE_S
+        ends_s = now_s + SLICE_S
+        share_s = SLICE_S if len(events) == 1 else SHARE_S
         for key, mask in events:
             who: Watched = key.data
-            if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:
-                self._put_off.setdefault(who, partial(who.on_events, mask))  # the selector reports it again, too
+            if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:  # not a member
+                self._deferred.setdefault(who, partial(who.on_events, mask))  # the selector reports it again, too
                 continue
             self._slice_ends_s = now_s + share_s
             try:
@@ -241,23 +245,24 @@ class Loop:
                 self._failed(who, error)
             now_s = time.monotonic()
 
-    def put_off(self, connection: Connection, fn: Callable[[], None]) -> None:
-        """Call `fn()` when there is time for it. It goes on with the requests of `connection`."""
-        self._put_off[connection] = fn
+    def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
+        """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""
+        self._deferred[connection] = fn
 
     @property
     def slice_is_over(self) -> bool:
-        """Whether the work of clients should go on in a later turn."""
+        """Whether the current client has used up its time in this turn."""
         return time.monotonic() > self._slice_ends_s
 
-    def _catch_up(self) -> None:
-        """Do what was put off, the oldest first, for one more slice of time."""
+    def _run_deferred(self) -> None:
+        """Do deferred work, oldest first, for one more time slice."""
         now_s = time.monotonic()
-        ends_s, share_s = now_s + SLICE_S, SLICE_S if len(self._put_off) == 1 else SHARE_S
-        for connection in list(self._put_off):
+        ends_s = now_s + SLICE_S
+        share_s = SLICE_S if len(self._deferred) == 1 else SHARE_S
+        for connection in list(self._deferred):
             self._slice_ends_s = now_s + share_s
             try:
-                self._put_off.pop(connection)()
+                self._deferred.pop(connection)()
             except Exception as error:
                 self._failed(connection, error)
             now_s = time.monotonic()
@@ -265,8 +270,9 @@ class Loop:
                 return
 
     def flush(self) -> None:
-        """Send the output of all connections now, not at the end of the turn. If that takes long, watchers wait."""
-        connections, self.dirty = self.dirty, []
+        """Send the output of all connections now, not at the end of the turn. If time runs out, streams wait."""
+        connections = self.dirty
+        self.dirty = []
         slice_ends_s = time.monotonic() + SLICE_S
         for connection in connections:
             if connection.stream is not None and time.monotonic() > slice_ends_s:
@@ -294,7 +300,8 @@ class Loop:
         """Close all connections and listeners. May be called twice."""
         if self._closed:
             return
-        self._closed = self._stopped = True
+        self._closed = True
+        self._stopped = True
         self._timers.close()
         for key in list(self._selector.get_map().values()):
             if key.data is not self:

@@ -7,15 +7,20 @@ orders. A request of another kind waits until all before it have their replies. 
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ddb.net.replies import Responder, attempt
-from ddb.protocol import Ordering
+from ddb.net.client_connection import ClientConnection, Responder, attempt
 
-if TYPE_CHECKING:
-    from ddb.net.client_connection import ClientConnection
+
+class Kind(enum.Enum):
+    """What may run beside each other."""
+
+    READ = enum.auto()
+    WRITE = enum.auto()
+    RANGE_DELETE = enum.auto()  # takes many steps, and later writes must not come between them
 
 
 Begin = Callable[..., None]
@@ -30,9 +35,9 @@ class RequestOrder:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[ClientConnection, tuple[Ordering, Begin, dict[str, Any], Responder]] = {}
+        self._waiting: dict[ClientConnection, tuple[Kind, Begin, dict[str, Any], Responder]] = {}
 
-    def add(self, kind: Ordering, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
+    def add(self, kind: Kind, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
         """Call `begin(request, responder)` when its turn comes, which may be now."""
         connection = responder.connection
         if connection.state is kind or _is_next(responder):

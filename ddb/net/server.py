@@ -1,37 +1,35 @@
-"""The server: it listens on one port, accepts connections, and keeps what they hold within limits.
+"""The server: it listens on one port, accepts connections, and closes those that time out.
 
 It also listens on a Unix socket in its data directory, for programs of the same user on the same machine.
 
 Invariants:
-- Everything has a limit (`Limits`): a message, the requests and the output of a connection, the number of connections,
-  and what they hold together. A connection at its limit is not read until it has room, or is closed with an error.
-- Clients on the network can't lock out those at the Unix socket: RESERVED_MAX connections are kept for them.
-- Whatever a client sends, it gets an error message, and the other connections get their replies.
+- Everything has a limit (limits.py): a message, the requests and the output of a connection, the number of connections,
+  and the memory that they hold together. A connection at its limit is paused, or closed with an error.
+- A client that sends bad input gets an error message, and the other clients still get their replies.
+- If the server requires TLS, a client must authenticate within AUTHENTICATION_TIMEOUT_S.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import os
-import resource
 import socket
-from collections import Counter
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from collections.abc import Collection
 from pathlib import Path
 from selectors import EVENT_READ
-from typing import Any, Final, Protocol
+from typing import Final
 from weakref import WeakSet
 
+from ddb.net.access import Access, HttpHosts
 from ddb.net.addresses import BACKLOG, listen_at
-from ddb.net.client_connection import ClientConnection
-from ddb.net.connection import RECV_BYTES, Connection
-from ddb.net.http_api import Routes
+from ddb.net.client_connection import ClientConnection, Service
+from ddb.net.connection import Connection
+from ddb.net.limits import Limiter, Limits, ThrottledWarning
 from ddb.net.loop import Loop
-from ddb.net.replies import Responder
 from ddb.wire import format_address
+
+__all__ = ["SOCKET", "Access", "Limits", "Server", "Service"]
 
 log = logging.getLogger(__name__)
 
@@ -39,56 +37,17 @@ SOCKET: Final = "ddb.sock"
 """The name of the Unix socket in a server's data directory."""
 ACCEPTS_A_TURN: Final = 64
 ACCEPT_PAUSE_S: Final = 0.25
-SWEEP_S: Final = 10.0
-STRANGER_S: Final = 10.0  # for so long a client of a closed server may keep back who it is
-SURPLUS_MAX: Final = 16  # connections above the maximum, which are accepted to be told so in their dialect
-RESERVED_MAX: Final = 8  # connections at the Unix socket that are served above the maximum
-DESCRIPTORS_KEPT: Final = 128  # for the log, the snapshot, the reserve, and the connections that we open
-WARNING_EVERY_S: Final = 60.0
-FULL: Final = (
-    "all %d connections are taken, so new clients wait or are refused (%d refused since the start); "
-    "look for a program that does not close its connections, or raise `ulimit -n`"
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """The limits of one server. docs/protocol.md names those that a client may meet."""
-
-    frame_bytes_max: int = 16 << 20  # a payload, a line, an HTTP body
-    in_flight_max: int = 1024  # requests of one connection; above that, it is not read
-    output_bytes_max: int = 16 << 20  # unsent output of one connection; above that, it is not read
-    held_bytes_max: int = 256 << 20  # unfinished messages and stuck output of all connections together
-    connections_max: int = 16_384  # if there are so many, those that have been idle for SWEEP_S are ended
-    host_names: tuple[str, ...] = ()  # that HTTP requests may be sent to, besides the server's own
-    allow_hosts: tuple[str, ...] = ()  # the same, and their web pages may write
-    idle_message_s: float = 30.0  # an unfinished message may stand still for so long, and up to SWEEP_S more
-
-
-@dataclass(frozen=True, slots=True)
-class Access:
-    """How clients reach a server besides plain TCP, and whether they may use that."""
-
-    socket_path: Path | None = None  # of the Unix socket
-    encrypt: Callable[[socket.socket], socket.socket] | None = None  # makes a socket that speaks TLS
-    is_closed: Callable[[], bool] = lambda: False  # whether plain TCP is refused
-    is_known: Callable[[str], bool] = lambda token: False  # whether somebody has this token
-    admits: Callable[[str], bool] = lambda machine: False  # whether its certificate is enough to stay connected
-
-
-class Service(Protocol):
-    """What a server serves."""
-
-    @property
-    def routes(self) -> Routes:
-        """The HTTP paths of this service."""
-
-    def request(self, request: dict[str, Any], responder: Responder) -> None:
-        """Work on `request`, and give `responder` the reply, now or later. A DdbError raised here becomes the reply."""
+SWEEP_S: Final = 10.0  # how often the server looks for idle and stalled connections
+AUTHENTICATION_TIMEOUT_S: Final = 10.0
+CANNOT_ACCEPT: Final = "no connection can be accepted for now: %s; raise `ulimit -n`"
+OUT_OF_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Server:
-    """The listening sockets, and the connections that they have accepted."""
+    """The listening sockets, and the connections that they have accepted.
+
+    A connection keeps the `service` and the `access` that the server had when it accepted the connection.
+    """
 
     def __init__(
         self,
@@ -99,40 +58,46 @@ class Server:
         limits: Limits | None = None,
         access: Access | None = None,
     ) -> None:
-        """Listen on `host` and `port`. Port 0 means any free one, which is then in `address`. Raises StartupError."""
+        """Listen on `host` and `port`. Port 0 means any free port, and `address` says which. Raises StartupError."""
         self.loop = loop
         self.service = service
         self.limits = limits or Limits()
         self.access = access or Access()
-        names = ("localhost", host, socket.gethostname(), *self.limits.host_names, *self.limits.allow_hosts)
-        self.host_names = frozenset(name.lower().removesuffix(".") for name in names)
-        self.pages: Collection[str] = ()  # HOST:PORT of other servers whose pages may read and write here
-        self.connections: set[ClientConnection] = set()
-        self.plain_members: WeakSet[Connection] = WeakSet()  # other members that speak to this one without TLS
-        self.held_bytes = 0
+        self.limiter: Limiter[ClientConnection] = Limiter(self.limits, loop.now)
+        self._hosts = HttpHosts(_names_of(host, self.limits), self.limits.allow_hosts)
+        self._plain_members: WeakSet[Connection] = WeakSet()  # connections from other members that don't use TLS
         self._accepted = 0
-        self._reserved: WeakSet[ClientConnection] = WeakSet()  # local connections that came when the server was full
-        self._refused = 0
-        self._warned_at: dict[str, float] = {}
-        self._listening: set[socket.socket] = set()  # the listeners that don't pause
+        self._accept_warning = ThrottledWarning(CANNOT_ACCEPT, loop.now)
         self._closed = False
+
         self._listeners = listen_at(host, port)
+        self._listening: set[socket.socket] = set()  # the listeners that are not paused
         self.addresses: list[str] = [sock.getsockname()[0] for sock in self._listeners]
         self.address: tuple[str, int] = self._listeners[0].getsockname()[:2]
-        if self.access.socket_path is not None and (local := _unix_listener(self.access.socket_path)):
-            self._listeners.append(local)
+        if self.access.socket_path is not None:
+            local = _unix_listener(self.access.socket_path)
+            if local is not None:
+                self._listeners.append(local)
         for listener in self._listeners:
             self._listen(listener)
         loop.every(SWEEP_S, self._sweep)
-        loop.every(1.0, self._end_strangers)
+        loop.every(1.0, self._end_unauthenticated)
 
-    def serve(self, service: Service, access: Access | None = None) -> None:
-        from dataclasses import replace
+    @property
+    def connections(self) -> Collection[ClientConnection]:
+        """The open connections of clients."""
+        return self.limiter.connections
 
-        self.service = service
-        self.access = replace(access or Access(), socket_path=self.access.socket_path)
+    @property
+    def pages(self) -> Collection[str]:
+        """HOST:PORT of the other servers whose web pages may read and write here."""
+        return self._hosts.pages
 
-    # -- accept
+    @pages.setter
+    def pages(self, pages: Collection[str]) -> None:
+        self._hosts.pages = pages
+
+    # -- accepting
 
     def _listen(self, listener: socket.socket) -> None:
         if not self._closed:
@@ -143,137 +108,99 @@ class Server:
         self._listening.remove(listener)
         self.loop.watch(listener, EVENT_READ, 0, self)
 
+    def _pause_briefly(self, listener: socket.socket) -> None:
+        """Ignore `listener` for a moment. Otherwise the selector would report its waiting client in every turn."""
+        self._pause(listener)
+        self.loop.call_later(ACCEPT_PAUSE_S, lambda: self._listen(listener))
+
     def on_events(self, mask: int) -> None:
         for listener in self._listeners:
             if listener in self._listening:
                 self._accept(listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        surplus_max = SURPLUS_MAX + (RESERVED_MAX + 1 if listener.family == socket.AF_UNIX else 0)
+        is_local = listener.family == socket.AF_UNIX
         for _ in range(ACCEPTS_A_TURN):
-            if len(self.connections) >= self._connections_max + surplus_max:
-                self._warn(FULL, self._connections_max, self._refused)
-                self._pause_for_a_moment(listener)
+            if not self.limiter.may_accept(is_local):
+                self._pause_briefly(listener)
                 return
             try:
                 sock, address = listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:
-                if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                    self._warn("no connection can be accepted for now: %s; raise `ulimit -n`", error.strerror)
-                    self._pause_for_a_moment(listener)  # the selector would report the waiting client again and again
+                if error.errno in OUT_OF_RESOURCES:
+                    self._accept_warning.log(error.strerror)
+                    self._pause_briefly(listener)
                     return
-                continue  # the client has gone already
+                continue  # the client is already gone
             self._accepted += 1
-            most = self._connections_max
-            if self._accepted % (most // 8 + 1) == 0 and len(self.connections) > most // 2:
-                self._end_strangers(are_many=True)
-            peer = "this machine" if sock.family == socket.AF_UNIX else format_address(*address[:2])
-            try:
-                self.connections.add(ClientConnection(self, sock, peer))
-            except OSError as error:
-                log.info("the connection with %s could not be served: %s", peer, error)
-                sock.close()
+            # A flood of unauthenticated clients could fill the server before the first of them times out.
+            connections_max = self.limiter.connections_max
+            if self._accepted % (connections_max // 8 + 1) == 0 and len(self.connections) > connections_max // 2:
+                self._end_unauthenticated(is_crowded=True)
+            self._serve(sock, "this machine" if is_local else format_address(*address[:2]))
 
-    def _pause_for_a_moment(self, listener: socket.socket) -> None:
-        self._pause(listener)
-        self.loop.call_later(ACCEPT_PAUSE_S, lambda: self._listen(listener))
+    def _serve(self, sock: socket.socket, peer: str) -> None:
+        try:
+            connection = ClientConnection(
+                self.loop,
+                sock,
+                peer,
+                service=self.service,
+                access=self.access,
+                hosts=self._hosts,
+                limiter=self.limiter,
+                plain_members=self._plain_members,
+            )
+        except OSError as error:
+            log.info("the connection with %s could not be served: %s", peer, error)
+            sock.close()
+        else:
+            self.limiter.add(connection)
 
-    def _warn(self, message: str, *values: object) -> None:
-        """Log `message`, unless it was logged within the last WARNING_EVERY_S."""
-        now = self.loop.now()
-        if message not in self._warned_at or now >= self._warned_at[message] + WARNING_EVERY_S:
-            self._warned_at[message] = now
-            log.warning(message, *values)
+    # -- timeouts
 
-    # -- what connections need
+    def _end_unauthenticated(self, is_crowded: bool = False) -> None:
+        """Close the connections of clients that have not authenticated in time, if the server requires TLS.
 
-    @property
-    def _connections_max(self) -> int:
-        """How many connections there may be now. The limit of the process may change while it runs."""
-        descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if descriptors_max == resource.RLIM_INFINITY:
-            return self.limits.connections_max
-        # A log that can't open its next segment would end the process, so it keeps some descriptors.
-        left = max(descriptors_max - DESCRIPTORS_KEPT, descriptors_max // 2)
-        return min(self.limits.connections_max, max(left - SURPLUS_MAX, 1))
+        If the server `is_crowded`, close the older half of them without waiting for the timeout.
+        """
+        if not self.access.is_closed():
+            return
+        unauthenticated = [connection for connection in self.connections if connection.is_unauthenticated]
+        unauthenticated.sort(key=lambda connection: connection.accepted_at)
+        cutoff = self.loop.now() - AUTHENTICATION_TIMEOUT_S
+        for number, connection in enumerate(unauthenticated):
+            is_in_older_half = 2 * number < len(unauthenticated)
+            if connection.accepted_at < cutoff or (is_crowded and is_in_older_half):
+                connection.end("did not authenticate")
 
-    @property
-    def is_full(self) -> bool:
-        """Whether a connection that says its first word now is one too many."""
-        return len(self.connections) > self._connections_max
+    def _sweep(self) -> None:
+        timeout_sweeps = int(self.limits.idle_message_s / SWEEP_S)
+        is_full = len(self.connections) >= self.limiter.connections_max
+        for connection in list(self.connections):
+            if is_full and connection.is_idle:  # a program that leaks connections must not lock out everybody else
+                connection.end("evicted")
+            else:
+                connection.sweep(timeout_sweeps)
 
-    def refuses(self, connection: ClientConnection) -> bool:
-        """Whether `connection`, which says its first word now, must be turned away. The log tells of that."""
-        if not self.is_full:
-            return False
-        if connection.is_local and sum(one in self.connections for one in self._reserved) < RESERVED_MAX:
-            self._reserved.add(connection)
-            return False
-        self._refused += 1
-        self._warn(FULL, self._connections_max, self._refused)
-        return True
-
-    def has_too_many(self, user: int | None) -> bool:
-        """Whether `user` has more connections than are left for all others."""
-        left = self._connections_max - len(self.connections)
-        if user is None or len(self.connections) <= left:
-            return False
-        return sum(connection.user == user for connection in self.connections) > left + 1
-
-    def make_room(self, newest: ClientConnection) -> bool:
-        """The connections hold too much: end some of the user who holds most, first those that don't read their
-        replies. Returns False if that is the user of `newest`, which should take no more then."""
-        held_bytes = Counter[int | None]()  # by the connections of each user
-        for connection in self.connections:
-            held_bytes[connection.user] += connection.held_bytes
-        for connection in sorted(
-            self.connections, key=lambda c: (held_bytes[c.user], c.stuck_bytes, c.held_bytes), reverse=True
-        ):
-            is_slow = connection.stuck_bytes > RECV_BYTES
-            if connection.user == newest.user and not is_slow:
-                return False
-            connection.end("does not read its replies" if is_slow else "made room for others")
-            if self.held_bytes <= self.limits.held_bytes_max * 7 // 8:
-                break
-        return True
-
-    def _end_strangers(self, are_many: bool = False) -> None:
-        """On a closed server, end the connections of clients that have not said in time who they are. If there
-        `are_many`, end the older half of them now."""
-        if self.access.is_closed():
-            strangers = sorted((c for c in self.connections if c.is_stranger), key=lambda c: c.accepted_at)
-            latest = self.loop.now() - STRANGER_S
-            for number, connection in enumerate(strangers):
-                if connection.accepted_at < latest or (are_many and 2 * number < len(strangers)):
-                    connection.end("did not say who it is")
+    # -- closing
 
     def end_plain(self) -> None:
-        """Plain access is closed now: end all plain connections. Replies that are under way still leave."""
-        for member in list(self.plain_members):
+        """Close all connections without TLS, which is required from now on. Pending replies are still sent."""
+        for member in list(self._plain_members):
             member.end("is not encrypted")
         for connection in list(self.connections):
             if connection.is_encrypted:
                 continue
             if connection.stream is not None:
                 connection.end("is not encrypted")
-            elif connection.parser is not None:  # else it may still begin with TLS
+            elif connection.parser is not None:  # a client that has sent nothing yet may still start TLS
                 connection.finish()
 
-    def _sweep(self) -> None:
-        patience = int(self.limits.idle_message_s / SWEEP_S)
-        is_full = len(self.connections) >= self._connections_max
-        for connection in list(self.connections):
-            if is_full and connection.is_idle:  # a program that forgets its connections must not lock out everybody
-                connection.end("made room for others")
-            else:
-                connection.sweep(patience)
-
-    # -- the end
-
     def stop_accepting(self) -> None:
-        """Close the listening sockets. Open connections go on."""
+        """Close the listening sockets. Open connections stay open."""
         if not self._closed:
             self._closed = True
             for listener in self._listeners:
@@ -288,20 +215,18 @@ class Server:
             connection.close()
 
 
-def raise_descriptor_limit() -> None:
-    """Let this process open as many connections as the system allows."""
-    with contextlib.suppress(OSError, ValueError):
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+def _names_of(host: str, limits: Limits) -> frozenset[str]:
+    """The names by which HTTP clients may address a server that listens on `host`."""
+    names = ("localhost", host, socket.gethostname(), *limits.host_names, *limits.allow_hosts)
+    return frozenset(name.lower().removesuffix(".") for name in names)
 
 
 def _unix_listener(path: Path) -> socket.socket | None:
-    """A listening socket in the file system, for this user alone. The path of a socket has some 100 bytes at most, but
-    it may be relative to the present directory."""
-    shortest = min(str(path), os.path.relpath(path), key=len)
+    """A listening socket in the file system that only this user can connect to. None if that fails."""
+    shortest = min(str(path), os.path.relpath(path), key=len)  # the path of a socket is limited to about 100 bytes
     sock = socket.socket(socket.AF_UNIX)
     try:
-        path.unlink(missing_ok=True)  # of a process that was killed
+        path.unlink(missing_ok=True)  # left behind by a process that was killed
         sock.setblocking(False)
         sock.bind(shortest)
         path.chmod(0o600)  # nobody can connect before `listen`

@@ -232,6 +232,10 @@ def _key_id(public: bytes) -> bytes:
 
 
 def _issue(key: Key, issuer: bytes, subject: bytes, public: bytes, extensions: Iterable[bytes]) -> str:
+    key_ids = (
+        _extension("551d0e", _der(4, _key_id(public))),  # subjectKeyIdentifier
+        _extension("551d23", _sequence(_der(0x80, _key_id(key.public)))),  # authorityKeyIdentifier
+    )
     body = _sequence(
         _der(0xA0, _integer(2)),  # version 3
         _integer(1 + secrets.randbits(126)),
@@ -240,10 +244,6 @@ def _issue(key: Key, issuer: bytes, subject: bytes, public: bytes, extensions: I
         _ALWAYS,
         subject,
         _sequence(_PUBLIC_KEY, _bits(public)),
-        _der(0xA3, _sequence(
-            *extensions,
-            _extension("551d0e", _der(4, _key_id(public))),  # subjectKeyIdentifier
-            _extension("551d23", _sequence(_der(0x80, _key_id(key.public)))),  # authorityKeyIdentifier
-        )),
-    )  # fmt: skip
+        _der(0xA3, _sequence(*extensions, *key_ids)),
+    )
     return _pem("CERTIFICATE", _sequence(body, _SIGNATURE, _bits(key.sign(body))))

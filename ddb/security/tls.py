@@ -5,8 +5,9 @@ pay nothing.
 
 Invariants:
 - `recv` returns all records that have come. So nothing waits inside OpenSSL while the selector sleeps.
-- In one call, OpenSSL handles any number of messages that serve only TLS itself, like KeyUpdate. A stranger could keep
-  the loop busy with them. So a `ServedSocket` gives OpenSSL one record at a time, and counts those without data.
+- In one call, OpenSSL handles any number of messages that serve only TLS itself, like KeyUpdate. An unauthenticated
+  client could keep the loop busy with them. So a `ServedSocket` gives OpenSSL one record at a time, and counts the
+  records without data.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class TlsSocket(ssl.SSLSocket):
             return data
         except ssl.SSLError as error:
             with contextlib.suppress(OSError):
-                socket.socket.recv(self, 1 << 18)  # to end with unread input is a reset, and the alert would be lost
+                socket.socket.recv(self, 1 << 18)  # closing with unread input sends a reset, which would lose the alert
             raise _plain(error) from None
         if not record:
             with contextlib.suppress(OSError):
@@ -65,7 +66,8 @@ class TlsSocket(ssl.SSLSocket):
 
     def send(self, data: Any, flags: int = 0) -> int:
         """Encrypt `data` and send it. Returns how much of it has left. The next call must begin with the rest."""
-        view, sent = memoryview(data), 0
+        view = memoryview(data)
+        sent = 0
         try:
             while sent < len(view):
                 sent += super().send(view[sent : sent + RECORD_BYTES])
@@ -94,7 +96,8 @@ class ServedSocket(socket.socket):
     def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._received = b""  # the beginning of a record
         self._encrypted = b""  # is still to be sent
@@ -122,7 +125,7 @@ class ServedSocket(socket.socket):
         except ssl.SSLError as error:
             with contextlib.suppress(OSError):
                 self._flush()
-                super().recv(1 << 18)  # to end with unread input is a reset, and the alert would be lost
+                super().recv(1 << 18)  # closing with unread input sends a reset, which would lose the alert
             raise _plain(error) from None
         self._received = received[start:]
         if self._outgoing.pending:
@@ -137,7 +140,8 @@ class ServedSocket(socket.socket):
     def send(self, data: Any, flags: int = 0) -> int:
         """Encrypt `data` and send it. Returns how much of it has left. The next call must begin with the rest."""
         assert self._tls is not None
-        view, sent = memoryview(data), 0
+        view = memoryview(data)
+        sent = 0
         while sent < len(view):
             while not self._encrypted and (part := view[sent + self._under_way :][:RECORD_BYTES]):
                 self._under_way += self._tls.write(part)
@@ -283,6 +287,6 @@ def _for_openssl(path: Path, pem: str) -> Iterator[Path]:
 def machine_of(node: str) -> str:
     """The name in the certificate of the node with this id.
 
-    A node that has set its data aside is a new member with a new id, on the same machine: what is before the "+" stays.
+    A node that has quarantined its data rejoins with a new id on the same machine. The part before the "+" stays.
     """
     return f"node {node.partition('+')[0]}"

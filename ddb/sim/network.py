@@ -22,21 +22,31 @@ from typing import Any, Final, Protocol
 
 from ddb import wire
 from ddb.errors import DdbError
+from ddb.net.client_connection import Responder, Service
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, PEER_TIMEOUT_S
-from ddb.net.replies import Responder, Stream
-from ddb.net.server import Service
+from ddb.net.streams import Stream
 from ddb.sim.clock import Actor, Clock
 
 LATENCY_S: Final = 0.0004
-RETRANSMISSION_S: Final = 0.4  # at most, until TCP tries again on a link that was mended
+RETRANSMISSION_S: Final = 0.4  # the longest time until TCP retries on a link that was unblocked
 OUTPUT_BYTES_MAX: Final = 1 << 20
 _RAFT_MESSAGES: Final = tuple(
     b'{"m":"%b"' % kind
     for kind in (
-        b"append", b"append_reply", b"vote", b"vote_reply", b"election", b"election_reply",
-        b"timeout_now", b"read", b"read_reply", b"install", b"install_reply", b"install_request",
+        b"append",
+        b"append_reply",
+        b"vote",
+        b"vote_reply",
+        b"election",
+        b"election_reply",
+        b"timeout_now",
+        b"read",
+        b"read_reply",
+        b"install",
+        b"install_reply",
+        b"install_request",
     )
-)  # fmt: skip
+)
 
 
 class Endpoint(Actor, Protocol):
@@ -50,7 +60,7 @@ class Endpoint(Actor, Protocol):
 
     @property
     def arrived_at(self) -> float:
-        """When the bytes arrived that the program reads now, by its steady clock."""
+        """When the bytes arrived that the program reads now, by its monotonic clock."""
 
     def effect(self, what: str) -> None:
         """The program is about to send something."""
@@ -146,7 +156,8 @@ class Network:
             self.clock.after(delay_s, near.host, near.end, "Connection refused")
             return
         far = target.listener.open(self)
-        near.far, far.far = far, near
+        near.far = far
+        far.far = near
         near.host.ends[near.number] = near
         target.ends[far.number] = far
         self.clock.after(delay_s, near.host, near.opened)
@@ -155,7 +166,8 @@ class Network:
         """Send `pieces` to the other side, and with `fin` the end of the connection."""
         if end.lost:
             return
-        src, far = end.host.name, end.far
+        far = end.far
+        src = end.host.name
         dst = far.host.name
         if self._blocked:
             if (src, dst) in self._blocked:
@@ -177,7 +189,8 @@ class Network:
         self._carry(end, pieces, fin, self.latency_s(src, dst))
 
     def _carry(self, end: Connection, pieces: list[bytes], fin: bool, delay_s: float) -> None:
-        due = end.due = max(self.clock.now + delay_s, end.due)
+        due = max(self.clock.now + delay_s, end.due)
+        end.due = due
         if self.chances.loss or self.chances.repeat or self.chances.reorder:
             pieces = self._by_chance(end, pieces)
         if pieces:
@@ -189,7 +202,8 @@ class Network:
         """Lose, repeat or delay Raft messages. Returns the others. No message arrives before those sent earlier,
         because the first one introduces the sender."""
         kept: list[bytes] = []
-        chances, rng = self.chances, self._rng
+        chances = self.chances
+        rng = self._rng
         for piece in pieces:
             if not piece[piece.find(b"\n") + 1 :].startswith(_RAFT_MESSAGES):
                 kept.append(piece)
@@ -212,11 +226,13 @@ class Network:
         self.clock.after(self._rng.random() * RETRANSMISSION_S, None, self._release, end)
 
     def _release(self, end: Connection) -> None:
-        src, far = end.host.name, end.far
+        far = end.far
+        src = end.host.name
         dst = far.host.name
         if not self.passes(src, dst) or (far.lost and far.host.down):
             return
-        held, end.held = end.held, []
+        held = end.held
+        end.held = []
         if far.lost:
             end.host.post(end.end, "Connection reset by peer")
             return
@@ -252,12 +268,29 @@ class Network:
 
 
 class Connection:
-    """One side of a connection: it stands in the place of a `net.connection.Connection`."""
+    """One side of a connection: it stands in for a `net.connection.Connection`."""
 
     __slots__ = (
-        "_out", "closed", "dialled", "due", "established", "far", "held", "host", "lost", "network",
-        "number", "on_close", "on_open", "on_payload", "output_bytes", "parser", "reason", "sock", "waiting_since",
-    )  # fmt: skip
+        "_out",
+        "closed",
+        "dialled",
+        "due",
+        "established",
+        "far",
+        "held",
+        "host",
+        "lost",
+        "network",
+        "number",
+        "on_close",
+        "on_open",
+        "on_payload",
+        "output_bytes",
+        "parser",
+        "reason",
+        "sock",
+        "waiting_since",
+    )
 
     def __init__(self, network: Network, host: Endpoint, dialled: bool) -> None:
         self.network = network
@@ -271,8 +304,8 @@ class Connection:
         self.on_close: Callable[[], None] | None = None
         self.output_bytes = 0
         self.reason = ""
-        self.sock: object | None = network  # None after the end: `replies.Responder` looks at that
-        self.closed = False  # asked to close, or over
+        self.sock: object | None = network  # None once it has ended; the service checks that
+        self.closed = False  # it is closing, or has ended
         self.lost = False  # this side lost its power or timed out: it sends nothing, not even a reset
         self.held: list[tuple[list[bytes], bool]] = []
         self.waiting_since: float | None = None  # for an acknowledgement
@@ -311,7 +344,8 @@ class Connection:
         if not self.established or (not self._out and not self.closed) or self.reason:
             return
         self.host.effect("send")
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         self.output_bytes = 0
         self.network.transmit(self, out, self.closed)
         if self.closed:
@@ -377,9 +411,9 @@ class Connection:
         self.on_payload = None
         self.host.ends.pop(self.number, None)
         self.network.orphan(self)
-        on_close, self.on_close = self.on_close, None
-        if on_close is not None:
-            self.host.post(on_close)
+        if self.on_close is not None:
+            self.host.post(self.on_close)
+            self.on_close = None
 
 
 class ServedConnection(Connection):
@@ -446,8 +480,8 @@ class ServedConnection(Connection):
     def mark_dirty(self) -> None:
         self.host.dirty.append(self)
 
-    def finish(self) -> None:
-        """End a stream."""
+    def end_stream(self) -> None:
+        self.stream = None
         self.close_when_flushed()
 
     def hand_over(self) -> Connection:

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ddb.net.server import RESERVED_MAX, SURPLUS_MAX, Access, Limits
+from ddb.net.limits import RESERVED_MAX, SURPLUS_MAX
+from ddb.net.server import Access, Limits
 from tests.support.harness import ask, exchange, wait
 from tests.support.serving import TIMEOUT_S, frames, running, talk
 

@@ -29,9 +29,9 @@ from ddb.errors import (
     WrongCluster,
 )
 from ddb.net import http as ddb_http
+from ddb.net.client_connection import Responder
 from ddb.net.http import CONTINUE, HttpError, HttpParser, Request, Response
 from ddb.net.http_api import STATUS, NativeRequest, Routes, node_routes, refusal, registry_routes, translate
-from ddb.net.replies import Responder
 from ddb.net.server import Limits
 from tests.support.proving import examples
 from tests.support.serving import Echo, read_all, running, talk
@@ -108,9 +108,25 @@ def test_a_host_that_is_an_address_or_the_servers_own_name_is_served(host: str) 
 
 @pytest.mark.parametrize(
     "host",
-    ["evil.example", "EVIL.example:8050", "here.evil.example", "127.0.0.1.evil.example", "evil.example:", "", ":80",
-     "evil@here", "here@evil.example", "here, evil.example", "1.2.3", "::1", "[here]:x", "[evil.example]", "here..", "\xe9"],
-)  # fmt: skip
+    [
+        "evil.example",
+        "EVIL.example:8050",
+        "here.evil.example",
+        "127.0.0.1.evil.example",
+        "evil.example:",
+        "",
+        ":80",
+        "evil@here",
+        "here@evil.example",
+        "here, evil.example",
+        "1.2.3",
+        "::1",
+        "[here]:x",
+        "[evil.example]",
+        "here..",
+        "\xe9",
+    ],
+)
 def test_another_host_is_refused_so_that_no_web_page_can_rebind_its_name_to_this_server(host: str) -> None:
     origin = f"Origin: http://{host}\r\n"
     for method in ("GET", "PUT", "OPTIONS", "NONSENSE"):

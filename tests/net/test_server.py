@@ -22,9 +22,11 @@ from ddb import wire
 from ddb.errors import Fatal, InvariantError, StartupError
 from ddb.net import loop as loop_module
 from ddb.net import server as server_module
+from ddb.net.client_connection import Responder
+from ddb.net.limits import SURPLUS_MAX
 from ddb.net.loop import Loop
-from ddb.net.replies import Event, Responder
 from ddb.net.server import Limits, Server
+from ddb.net.streams import Event
 from tests.support.harness import wait
 from tests.support.serving import TIMEOUT_S, Echo, Running, frames, read_all, read_frames, running, talk, turn_until
 
@@ -61,8 +63,11 @@ def test_events_leave_after_the_replies_to_earlier_requests(is_http: bool) -> No
         wait(lambda: service.held)
         assert b'"ok":true' in talk(server, frames({"op": "release"}))
         assert re.findall(rb'"(value|begins|event)":(\w+)', read_all(client)) == [
-            (b"value", b"null"), (b"begins", b"true"), (b"event", b"1"), (b"event", b"2")
-        ]  # fmt: skip
+            (b"value", b"null"),
+            (b"begins", b"true"),
+            (b"event", b"1"),
+            (b"event", b"2"),
+        ]
 
 
 def test_the_first_reply_counts() -> None:
@@ -280,7 +285,7 @@ def test_a_connection_with_too_many_requests_in_flight_is_not_read() -> None:
 
 
 @pytest.mark.parametrize("end", ["garbage", "end of stream"])
-def test_requests_that_wait_for_room_are_answered_before_the_end(end: str) -> None:
+def test_requests_held_back_by_backpressure_are_answered_before_the_end(end: str) -> None:
     with running(limits=Limits(in_flight_max=10)) as server, server.connect() as client:
         client.sendall(frames(*({"op": "echo", "value": n} for n in range(1000))) + (b"x" if end == "garbage" else b""))
         client.shutdown(socket.SHUT_WR)
@@ -342,17 +347,17 @@ def test_a_connection_over_the_maximum_is_told_to_come_later_in_its_own_dialect(
 
 def test_connections_far_over_the_maximum_wait_to_be_accepted() -> None:
     with running(limits=Limits(connections_max=1)) as server, contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(server.connect()) for _ in range(2 * server_module.SURPLUS_MAX)]
-        wait(lambda: len(server.server.connections) == 1 + server_module.SURPLUS_MAX)
+        clients = [stack.enter_context(server.connect()) for _ in range(2 * SURPLUS_MAX)]
+        wait(lambda: len(server.server.connections) == 1 + SURPLUS_MAX)
         for number, client in enumerate(clients):
             client.sendall(frames(ECHO))
             (reply,) = read_frames(client, 1)
             assert reply["ok"] or reply["error"] == "overloaded"
-            assert not reply["ok"] or number >= server_module.SURPLUS_MAX
+            assert not reply["ok"] or number >= SURPLUS_MAX
             client.close()
 
 
-def test_a_silent_connection_makes_room_for_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_connection_is_evicted_for_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "SWEEP_S", 0.02)
     service = Echo()
     with running(service, Limits(connections_max=2)) as server, server.connect() as busy, server.connect() as silent:
@@ -370,14 +375,14 @@ def test_unfinished_messages_of_all_connections_share_one_limit(size: int) -> No
         clients = [stack.enter_context(server.connect()) for _ in range(3)]
         for count, client in enumerate(clients[:2], 1):
             client.sendall(b"1000000\n" + b"x" * size)
-            wait(lambda count=count: server.server.held_bytes >= count * size)  # type: ignore[misc]
+            wait(lambda count=count: server.server.limiter.held_bytes >= count * size)  # type: ignore[misc]
         with contextlib.suppress(ConnectionError):
             clients[2].sendall(b"1000000\n" + b"x" * size)
         assert b'"overloaded"' in read_all(clients[2])
         assert b'"value":1' in talk(server, frames(ECHO))
         for client in clients:
             client.close()
-        wait(lambda: server.server.held_bytes == 0)
+        wait(lambda: server.server.limiter.held_bytes == 0)
 
 
 @pytest.mark.parametrize("part", [b"100\n{", b"PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\n"])
@@ -603,7 +608,7 @@ def test_requests_that_could_not_be_sent_during_a_pause_are_as_old_as_the_pause(
         assert paused.ages_of_next(50) == [4] * 50
 
 
-def test_a_request_that_waits_for_room_on_its_connection_grows_older(paused: PausedServer) -> None:
+def test_a_request_held_back_by_backpressure_grows_older(paused: PausedServer) -> None:
     with paused.connect() as client:
         client.sendall(frames({"op": "hold"}) * 6)
         assert paused.ages_of_next(4) == [0] * 4

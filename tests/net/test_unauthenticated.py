@@ -1,4 +1,4 @@
-"""On a closed server, a client that has not said who it is costs 64 KB and ten seconds at most."""
+"""On a server that requires TLS, an unauthenticated client costs 64 KB and ten seconds at most."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ import pytest
 
 from ddb import wire
 from ddb.net import server as server_module
-from ddb.net.client_connection import STRANGER_BYTES_MAX
-from ddb.net.replies import Responder
+from ddb.net.client_connection import UNAUTHENTICATED_BYTES_MAX, Responder
 from ddb.net.server import Access, Limits
 from ddb.security.certificates import Authority, Key
 from ddb.security.joining import Issuer
 from tests.support.serving import Echo, Running, frames, read_all, read_frames, running
 
-LARGE = {"op": "echo", "value": '"' * STRANGER_BYTES_MAX}
+LARGE = {"op": "echo", "value": '"' * UNAUTHENTICATED_BYTES_MAX}
 
 
 def authenticate(request: dict[str, Any], responder: Responder) -> None:
@@ -40,9 +39,12 @@ def server(issuer: Issuer, tmp_path: Path) -> Iterator[Running]:
     echo = Echo()
     echo.other = authenticate
     closed = Access(
-        tmp_path / "ddb.sock", issuer.certificate.accept, lambda: True, lambda token: token == "known",
+        tmp_path / "ddb.sock",
+        issuer.certificate.accept,
+        lambda: True,
+        lambda token: token == "known",
         lambda machine: machine == "node 1",
-    )  # fmt: skip
+    )
     with running(echo, Limits(connections_max=40), access=closed) as one:
         yield one
 
@@ -58,9 +60,9 @@ def test_a_client_may_send_much_once_it_has_said_who_it_is(server: Running, issu
     with connect(server, issuer) as client:
         client.sendall(frames({"op": "auth", "token": 7}, LARGE))
         assert read_frames(client, 2)[1]["value"] == LARGE["value"]
-    with connect(server, issuer) as stranger:
-        stranger.sendall(frames(LARGE)[: STRANGER_BYTES_MAX + 100])
-        assert read_frames(stranger, 1)[0]["error"] == "unauthorized"
+    with connect(server, issuer) as anonymous:
+        anonymous.sendall(frames(LARGE)[: UNAUTHENTICATED_BYTES_MAX + 100])
+        assert read_frames(anonymous, 1)[0]["error"] == "unauthorized"
 
 
 @pytest.mark.parametrize(("token", "status"), [("known", b"200"), ("unknown", b"401")])
@@ -70,28 +72,28 @@ def test_over_http_the_head_says_who_asks(server: Running, issuer: Issuer, token
         f"POST /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: {len(body)}\r\n\r\n"
     )
     with connect(server, issuer) as client:
-        client.sendall(head.encode() + body[: STRANGER_BYTES_MAX + 100])
+        client.sendall(head.encode() + body[: UNAUTHENTICATED_BYTES_MAX + 100])
         if token == "known":
-            client.sendall(body[STRANGER_BYTES_MAX + 100 :])
+            client.sendall(body[UNAUTHENTICATED_BYTES_MAX + 100 :])
         answer = client.recv(1 << 16)
         assert answer.split()[1] == status
         assert (b"WWW-Authenticate: Bearer" in answer) is (status == b"401")
 
 
-def test_who_does_not_say_it_in_time_is_hung_up_on(
+def test_a_client_that_does_not_authenticate_in_time_is_disconnected(
     server: Running, issuer: Issuer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    with connect(server, issuer) as user, connect(server, issuer) as stranger, server.connect() as silent:
+    with connect(server, issuer) as user, connect(server, issuer) as anonymous, server.connect() as silent:
         local = socket.socket(socket.AF_UNIX)
         local.connect(str(tmp_path / "ddb.sock"))
-        stranger.sendall(frames({"op": "echo"}))  # the service decides what strangers may ask
+        anonymous.sendall(frames({"op": "echo"}))  # the service decides what unauthenticated clients may ask
         user.sendall(frames({"op": "auth", "token": 7}))
-        assert read_frames(user, 1) == [{"ok": True}] and read_frames(stranger, 1)
-        server.call(server.server._end_strangers)
+        assert read_frames(user, 1) == [{"ok": True}] and read_frames(anonymous, 1)
+        server.call(server.server._end_unauthenticated)
         assert server.call(lambda: len(server.server.connections)) == 4
-        monkeypatch.setattr(server_module, "STRANGER_S", 0.0)
-        server.call(server.server._end_strangers)
-        assert read_all(silent) == b"" == stranger.recv(1)
+        monkeypatch.setattr(server_module, "AUTHENTICATION_TIMEOUT_S", 0.0)
+        server.call(server.server._end_unauthenticated)
+        assert read_all(silent) == b"" == anonymous.recv(1)
         for known in (user, local):
             known.sendall(frames({"op": "echo", "value": 1}))
             assert read_frames(known, 1) == [{"ok": True, "value": 1}]
@@ -100,7 +102,7 @@ def test_who_does_not_say_it_in_time_is_hung_up_on(
 
 @pytest.mark.parametrize("announced", [131_000, 16_385])
 @pytest.mark.parametrize("first", [1, 2, 16_000])
-def test_openssl_does_not_wait_for_a_long_greeting(server: Running, announced: int, first: int) -> None:
+def test_openssl_does_not_wait_for_a_long_client_hello(server: Running, announced: int, first: int) -> None:
     """It would take memory for all that is announced."""
     message = b"\x01" + announced.to_bytes(3, "big") + b"\x03\x03" + bytes(20_000)
     records = (message[:first], message[first:16_000])
@@ -110,7 +112,7 @@ def test_openssl_does_not_wait_for_a_long_greeting(server: Running, announced: i
             assert read_all(client) == b""
 
 
-def test_a_crowd_of_strangers_gives_way_to_those_who_say_who_they_are(
+def test_a_flood_of_unauthenticated_clients_does_not_lock_out_users(
     server: Running, issuer: Issuer, tmp_path: Path
 ) -> None:
     with contextlib.ExitStack() as stack:
@@ -135,17 +137,17 @@ def test_a_certificate_says_who_asks_unless_its_machine_was_removed(
         return client
 
     with certified("node 1") as node, certified("node 2") as removed:
-        monkeypatch.setattr(server_module, "STRANGER_S", 0.0)
-        server.call(server.server._end_strangers)
+        monkeypatch.setattr(server_module, "AUTHENTICATION_TIMEOUT_S", 0.0)
+        server.call(server.server._end_unauthenticated)
         assert removed.recv(1) == b""
         node.sendall(frames({"op": "echo", "value": 2}))
         assert read_frames(node, 1) == [{"ok": True, "value": 2}]
 
 
-def test_a_slow_upload_with_a_known_token_is_no_stranger(
+def test_a_slow_upload_with_a_known_token_counts_as_authenticated(
     server: Running, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "STRANGER_S", 0.5)
+    monkeypatch.setattr(server_module, "AUTHENTICATION_TIMEOUT_S", 0.5)
     body = wire.encode(LARGE)
     for token, is_known in (("known", True), ("other", False)):
         with connect(server, issuer) as client:

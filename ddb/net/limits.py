@@ -1,0 +1,167 @@
+"""The limits of a server, and the accounting that enforces those that all its connections share.
+
+A connection enforces its own limits (client_connection.py). The `Limiter` counts the connections and the memory that
+they hold together, and decides which client is refused or evicted.
+
+Invariants:
+- Clients on the network can't lock out those at the Unix socket: RESERVED_MAX connections are kept for them.
+- Clients can't take the file descriptors that the log needs.
+- One user can't lock out the others. The user who holds the most memory is evicted first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import resource
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Generic, Protocol, TypeVar
+from weakref import WeakSet
+
+from ddb.net.connection import RECV_BYTES
+
+log = logging.getLogger(__name__)
+
+SURPLUS_MAX: Final = 16  # connections above the maximum that are accepted only to get an error in their dialect
+RESERVED_MAX: Final = 8  # connections at the Unix socket that are served above the maximum
+DESCRIPTORS_KEPT: Final = 128  # for the log, the snapshot, the reserved connections, and outgoing ones
+WARNING_EVERY_S: Final = 60.0
+FULL: Final = (
+    "all %d connections are taken, so new clients wait or are refused (%d refused since the start); "
+    "look for a program that does not close its connections, or raise `ulimit -n`"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits of one server. docs/protocol.md lists those that a client may run into."""
+
+    frame_bytes_max: int = 16 << 20  # of a payload, a line or an HTTP body
+    in_flight_max: int = 1024  # a connection with so many unanswered requests is paused
+    output_bytes_max: int = 16 << 20  # a connection with more unsent output is paused
+    held_bytes_max: int = 256 << 20  # unfinished messages, waiting requests and stuck output of all connections
+    connections_max: int = 16_384  # at this number, the server closes idle connections
+    host_names: tuple[str, ...] = ()  # valid in the `Host` of an HTTP request, besides the server's own names
+    allow_hosts: tuple[str, ...] = ()  # likewise, and web pages from these hosts may write
+    idle_message_s: float = 30.0  # how long an unfinished message may stall, rounded up to the server's next sweep
+
+
+class ThrottledWarning:
+    """A warning that is logged at most once in WARNING_EVERY_S."""
+
+    def __init__(self, message: str, now: Callable[[], float]) -> None:
+        self._message = message
+        self._now = now
+        self._logged_at: float | None = None
+
+    def log(self, *values: object) -> None:
+        now = self._now()
+        if self._logged_at is None or now >= self._logged_at + WARNING_EVERY_S:
+            self._logged_at = now
+            log.warning(self._message, *values)
+
+
+class Accounted(Protocol):
+    """A connection as the limiter sees it: whose it is, and how much memory it holds."""
+
+    user: int | None
+    held_bytes: int
+
+    @property
+    def stuck_bytes(self) -> int:
+        """The part of `held_bytes` that is output."""
+
+    def end(self, reason: str) -> None:
+        """Close the connection now. It must then call `Limiter.remove`."""
+
+
+C = TypeVar("C", bound=Accounted)
+
+
+class Limiter(Generic[C]):
+    """The open connections of one server, and the memory that they hold together."""
+
+    def __init__(self, limits: Limits, now: Callable[[], float]) -> None:
+        self.limits = limits
+        self.connections: set[C] = set()
+        self.held_bytes = 0  # the sum over all connections, which keep it up to date
+        self._reserved: WeakSet[C] = WeakSet()  # local connections that were admitted while the server was full
+        self._refused = 0
+        self._full_warning = ThrottledWarning(FULL, now)
+
+    def add(self, connection: C) -> None:
+        self.connections.add(connection)
+
+    def remove(self, connection: C) -> None:
+        self.connections.discard(connection)
+        self.held_bytes -= connection.held_bytes
+
+    # -- the number of connections
+
+    @property
+    def connections_max(self) -> int:
+        """How many connections are allowed now. The descriptor limit may change while the process runs."""
+        descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if descriptors_max == resource.RLIM_INFINITY:
+            return self.limits.connections_max
+        # The process would end if the log could not open its next segment, so clients don't get all descriptors.
+        left = max(descriptors_max - DESCRIPTORS_KEPT, descriptors_max // 2)
+        return min(self.limits.connections_max, max(left - SURPLUS_MAX, 1))
+
+    def may_accept(self, is_local: bool) -> bool:
+        """Whether the server may accept another connection, if only to refuse it. Logs a warning if not."""
+        surplus_max = SURPLUS_MAX + (RESERVED_MAX + 1 if is_local else 0)
+        if len(self.connections) < self.connections_max + surplus_max:
+            return True
+        self._full_warning.log(self.connections_max, self._refused)
+        return False
+
+    def admit(self, connection: C, is_local: bool) -> bool:
+        """Decide whether to serve `connection`, which has just sent its first bytes. Logs a warning if not."""
+        if len(self.connections) <= self.connections_max:
+            return True
+        if is_local and sum(one in self.connections for one in self._reserved) < RESERVED_MAX:
+            self._reserved.add(connection)
+            return True
+        self._refused += 1
+        self._full_warning.log(self.connections_max, self._refused)
+        return False
+
+    def has_too_many(self, user: int | None) -> bool:
+        """Whether `user` has more connections than are left for all others."""
+        left = self.connections_max - len(self.connections)
+        if user is None or len(self.connections) <= left:
+            return False
+        return sum(connection.user == user for connection in self.connections) > left + 1
+
+    # -- memory
+
+    def evict_for(self, newest: C) -> bool:
+        """Free memory for `newest` by closing connections of the user who holds the most, slow readers first.
+
+        Returns False if the next victim would belong to the same user. The caller must then refuse `newest`.
+        """
+        held_by_user = Counter[int | None]()
+        for connection in self.connections:
+            held_by_user[connection.user] += connection.held_bytes
+
+        def weight(connection: C) -> tuple[int, int, int]:
+            return held_by_user[connection.user], connection.stuck_bytes, connection.held_bytes
+
+        for connection in sorted(self.connections, key=weight, reverse=True):
+            is_slow = connection.stuck_bytes > RECV_BYTES
+            if connection.user == newest.user and not is_slow:
+                return False
+            connection.end("does not read its replies" if is_slow else "evicted")
+            if self.held_bytes <= self.limits.held_bytes_max * 7 // 8:
+                break
+        return True
+
+
+def raise_descriptor_limit() -> None:
+    """Let this process open as many connections as the system allows."""
+    with contextlib.suppress(OSError, ValueError):
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

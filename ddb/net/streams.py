@@ -1,0 +1,128 @@
+"""Streams of events, and how an event looks as a frame, as a line and in HTTP.
+
+A watch or a trace turns its connection into a stream. From then on the connection serves only that stream, and ignores
+whatever else the client sends. A client that has shut down its sending side (`echo … | nc`) still gets its events.
+
+Invariants:
+- A stream buffers little output. If it is full, the sender waits for `on_room` (backpressure).
+- An event is encoded once for each dialect, and all its readers share the bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Sized
+from typing import Final, Protocol
+
+from ddb.wire import splice
+
+STREAM_BYTES_MAX: Final = 1 << 20  # a stream with more unsent output is full
+JOINED_BYTES_MAX: Final = 1 << 14  # events up to this total size are joined and sent as one piece
+
+
+class Event:
+    """One event: its `kind`, its JSON in `body`, and its revision, if it has one."""
+
+    __slots__ = ("_encoded", "body", "kind", "rev")
+
+    def __init__(self, kind: bytes, body: bytes, rev: int | None) -> None:
+        self.kind = kind
+        self.body = body
+        self.rev = rev
+        self._encoded: dict[tuple[Encoding, bool], bytes] = {}
+
+    def encoded(self, encoding: Encoding, last: bool) -> bytes:
+        """The event in this `encoding`. Unless it is the `last` of its revision, it says that more follow."""
+        out = self._encoded.get((encoding, last))
+        if out is None:
+            body = self.body if last else splice(self.body, b'"more":true')
+            out = encoding(self, body, last)
+            self._encoded[encoding, last] = out
+        return out
+
+
+Encoding = Callable[[Event, bytes, bool], bytes]
+
+
+def as_frame(event: Event, body: bytes, last: bool) -> bytes:
+    """Encode an event as a frame."""
+    return b"%d\n%b\n" % (len(body), body)
+
+
+def as_line(event: Event, body: bytes, last: bool) -> bytes:
+    """Encode an event as a line."""
+    return body + b"\n"
+
+
+def as_sse(event: Event, body: bytes, last: bool) -> bytes:
+    """Encode an event as a server-sent event (HTML Living Standard §9.2)."""
+    # A client that resumes after an `id` must have all events of that revision, so only the last one has an `id`.
+    id = b"id: %d\n" % event.rev if last and event.rev is not None else b""
+    return b"event: %b\n%bdata: %b\n\n" % (event.kind, id, body)
+
+
+class Output(Protocol):
+    """The sending side of a connection, real or simulated."""
+
+    output_bytes: int
+
+    @property
+    def pending(self) -> Sized:
+        """The replies that must be sent before the next event."""
+
+    def send(self, data: bytes) -> None:
+        """Send `data` at the end of this turn."""
+
+    def mark_dirty(self) -> None:
+        """Flush at the end of this turn, and then resume the stream if it is ready."""
+
+    def end_stream(self) -> None:
+        """Close the connection once all output has been sent."""
+
+
+class Stream:
+    """The events of one connection."""
+
+    __slots__ = ("_encoding", "_is_waiting", "_output", "on_room")
+
+    def __init__(self, output: Output, encoding: Encoding) -> None:
+        self.on_room: Callable[[], None] = lambda: None
+        self._is_waiting = False  # the sender has asked for `on_room`
+        self._output = output
+        self._encoding = encoding
+
+    @property
+    def has_room(self) -> bool:
+        """Whether events may be sent now: all earlier replies have left, and the buffer is not full."""
+        output = self._output
+        return not output.pending and output.output_bytes <= STREAM_BYTES_MAX
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `on_room` is due. The buffer must be half empty for that, so that it doesn't fill again at once."""
+        return self._is_waiting and self.has_room and self._output.output_bytes <= STREAM_BYTES_MAX // 2
+
+    def want_room(self) -> None:
+        """Call `on_room` once, when the buffer has drained. That is in a later turn, so others are served first."""
+        self._is_waiting = True
+        self._output.mark_dirty()
+
+    def resume(self) -> None:
+        """Call `on_room` if it is due. The connection calls this in a new turn."""
+        if self.is_ready:
+            self._is_waiting = False
+            self.on_room()
+
+    def send(self, events: Sequence[Event]) -> None:
+        """Send `events` in order. They must include all events of their last revision."""
+        pieces = []
+        for number, event in enumerate(events, 1):
+            last = number == len(events) or events[number].rev != event.rev
+            pieces.append(event.encoded(self._encoding, last))
+        if len(pieces) > 1 and sum(map(len, pieces)) <= JOINED_BYTES_MAX:
+            pieces = [b"".join(pieces)]
+        for piece in pieces:
+            self._output.send(piece)
+
+    def close(self) -> None:
+        """End the stream once all replies and events have been sent."""
+        self._output.end_stream()
