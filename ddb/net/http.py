@@ -117,7 +117,7 @@ class HttpParser:
     def feed(self, data: bytes) -> list[Request | bytes]:
         if self.error is not None:
             return []
-        out = self._out = []
+        self._out = []
         self._input += data
         try:
             next(self._steps)
@@ -125,7 +125,7 @@ class HttpParser:
             self.error = error
             self._input.clear()
             self._chunks.clear()
-        return out
+        return self._out
 
     def finish(self) -> list[Request | bytes]:
         if self.error is None and (self.head or self._input.strip(b"\r\n")):
@@ -134,7 +134,8 @@ class HttpParser:
 
     def _parse(self) -> Steps[None]:
         while True:
-            self.head = head = yield from self._head()
+            head = yield from self._head()
+            self.head = head
             body = yield from self._body(head)
             self.head = None
             self._out.append(replace(head, body=body) if body else head)
@@ -163,7 +164,8 @@ class HttpParser:
 
     def _body(self, head: Request) -> Steps[bytes]:
         """The body. How it is delimited is in RFC 9112 §6.3."""
-        length, coding = head.headers.get("content-length"), head.headers.get("transfer-encoding")
+        length = head.headers.get("content-length")
+        coding = head.headers.get("transfer-encoding")
         body_bytes = 0
         if coding is not None:
             if length is not None or head.minor == 0:
@@ -236,7 +238,8 @@ def parse_head(head: bytes) -> Request:
     matched = _REQUEST_LINE.fullmatch(request_line)
     if matched is None:
         raise HttpError(400, "The request line is not of the form METHOD TARGET HTTP/1.1.")
-    method, target = matched[1].decode(), matched[2].decode()
+    method = matched[1].decode()
+    target = matched[2].decode()
     if matched[3] != b"1":
         raise HttpError(505, "Only HTTP/1.1 and HTTP/1.0 are spoken here.")
     if method not in METHODS:
@@ -246,7 +249,8 @@ def parse_head(head: bytes) -> Request:
     if minor and "host" not in headers:
         raise HttpError(400, "HTTP/1.1 requires a Host header.")
     if absolute := _ABSOLUTE.fullmatch(target):  # its host counts instead of the header (RFC 9112 §3.2.2)
-        headers["host"], target = absolute[1], "/" + absolute[2].removeprefix("/")
+        headers["host"] = absolute[1]
+        target = "/" + absolute[2].removeprefix("/")
     path, query = _split_target(target)
     tokens = {token.strip() for token in headers.get("connection", "").lower().split(",")}
     keep_alive = "close" not in tokens and (minor > 0 or "keep-alive" in tokens)
@@ -261,7 +265,8 @@ def _parse_headers(lines: list[bytes]) -> dict[str, str]:
         matched = _HEADER.fullmatch(line)
         if matched is None:
             raise HttpError(400, "A header is not of the form NAME: VALUE.")
-        name, value = matched[1].decode().lower(), matched[2].decode("latin-1").rstrip(" \t")
+        name = matched[1].decode().lower()
+        value = matched[2].decode("latin-1").rstrip(" \t")
         if name not in headers:
             headers[name] = value
         elif name in ("content-length", "transfer-encoding", "host"):
@@ -316,7 +321,8 @@ _date = lru_cache(1)(formatdate)
 
 def render(response: Response, request: Request | None) -> bytes:
     """The bytes of `response`. `request` is None if it could not be read; then the connection closes."""
-    status, body = response.status, response.body
+    status = response.status
+    body = response.body
     lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", f"Date: {_date(int(time.time()), usegmt=True)}"]
     if status not in (204, 304):
         lines += [f"Content-Type: {response.content_type}", "X-Content-Type-Options: nosniff"]

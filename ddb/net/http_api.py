@@ -33,9 +33,8 @@ from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 _ETAG = re.compile(r'"[0-9]{1,18}"')
 _ANY_ETAGS = re.compile(r'(?:[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
 _FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # in JSON or in a form
-_CODING = re.compile(
-    r"gzip|deflate|compress|zstd|\bbr\b|aes|base64", re.IGNORECASE
-)  # some name a charset there instead
+# Known codings only, because some clients name a charset in Content-Encoding.
+_CODING = re.compile(r"gzip|deflate|compress|zstd|\bbr\b|aes|base64", re.IGNORECASE)
 _CHARSET = re.compile(r';\s*charset="?([^";\s]+)')
 ANY_REV: Final = "any_rev"
 """The field in which a write has the revisions of an `If-Match` with several. The first condition names one of them,

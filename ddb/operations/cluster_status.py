@@ -1,6 +1,6 @@
-"""The state of all members of a cluster, as a table, and in a sentence what is wrong with it.
+"""The state of all members of a cluster, as a table, and a diagnosis of what is wrong.
 
-Each member is asked by its own thread with a short timeout, so a dead or frozen node does not delay the others.
+Each member is asked in its own thread with a short timeout, so a dead or frozen node does not delay the others.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ _NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")  # or a dash, where there is none
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A member with its `status`, or with the error that asking for it raised. It has neither if it runs, and was not
-    asked."""
+    """A member with its `status`, or with the error from asking for it.
+
+    A member that is running but was not asked has neither.
+    """
 
     address: str
     name: str
@@ -45,17 +47,17 @@ class View:
 
     @property
     def lacks_leader(self) -> bool:
-        """Whether it runs, but needs a leader to check the credentials of those who ask for its status."""
+        """Whether it is running, but can't check our credentials without a leader."""
         return self.error is not None and "unchecked" in self.error.fields
 
     @property
     def wants_credentials(self) -> bool:
-        """Whether it runs, but does not show its status to strangers."""
+        """Whether it is running, but does not show its status to unauthenticated clients."""
         return isinstance(self.error, Unauthorized)
 
     @property
     def is_hidden(self) -> bool:
-        """Whether it runs, and only the others tell of it."""
+        """Whether it is running, but known only from the status of other members."""
         return self.status is None and (self.error is None or self.wants_credentials)
 
 
@@ -70,7 +72,7 @@ def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S) -> View:
 
 
 def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float) -> View:
-    """`ask` at a learnt address. From here, it may lead to a node that is in none of the `clusters`."""
+    """`ask` at a discovered address. From this host, it may lead to a node that is in none of the `clusters`."""
     view = ask(address, name, timeout_s)
     if view.status is not None and view.status.get("cluster") not in (None, *clusters):
         return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
@@ -151,12 +153,12 @@ def survives(leader: View | None) -> int | None:
 
 
 def trouble(views: Sequence[View]) -> str:
-    """Say why the cluster takes no writes, and what to do. Returns an empty text if it does, or if nobody answers."""
+    """Say why the cluster takes no writes, and what to do. Returns an empty string if it does, or if nobody answers."""
     return _why_no_leader(views) or _why_no_saves(views)
 
 
 def _why_no_saves(views: Sequence[View]) -> str:
-    """Say if the leader has no majority that can save, because disks have stalled."""
+    """Say so if stalled disks keep the leader from getting a majority."""
     leader = leader_of(views)
     members = (leader.status or {}).get("members") or () if leader else ()
     voters = [m for m in members if m.get("role") == "voter"]
@@ -164,7 +166,7 @@ def _why_no_saves(views: Sequence[View]) -> str:
     able = [m for m in voters if m.get("alive") and not m.get("stalled")]
     if not stalled or 2 * len(able) > len(voters):
         return ""
-    return f"Writes have stopped, because no majority can save them. Look at the disk of {' and '.join(stalled)}."
+    return f"Writes have stopped, because a majority can't save them. Check the disk of {' and '.join(stalled)}."
 
 
 def _why_no_leader(views: Sequence[View]) -> str:
@@ -172,28 +174,29 @@ def _why_no_leader(views: Sequence[View]) -> str:
     running = [view.address for view in views if view.lacks_leader]
     if running and not answers:
         return (
-            f"There is no leader, so the nodes that run can't check credentials: {', '.join(running)}. Start the other "
-            "nodes. On a node's host, `ddb --server DATA-DIR/ddb.sock status` tells more."
+            f"There is no leader, so the running nodes can't check credentials: {', '.join(running)}. Start the other "
+            "nodes. For details, run `ddb --server DATA-DIR/ddb.sock status` on a node's host."
         )
     if not answers or leader_of(views) is not None or unreached_leader(views) is not None:
         return ""
-    closed = {view.address for view in views if view.is_hidden}
+    hidden = {view.address for view in views if view.is_hidden}
     newest = max(answers, key=lambda status: (status.get("log") or {}).get("last", 0))
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
     if newest.get("cluster", "") is None:
         return (
-            "These nodes are new, and wait to join a cluster. Start their registry, and the nodes that have the data. "
-            "If there are none any more, stop the registry, empty its data directory and start it again. Then a "
-            "new cluster begins. A secured node needs a new join code for that."
+            "These nodes are new and are waiting to join a cluster. Start their registry and the nodes that have the "
+            "data. If those nodes are gone, create a new cluster: stop the registry, empty its data directory and "
+            "start it again. A secured node then needs a new join code."
         )
     there = {status.get("id") for status in answers}
-    missing = [m for m in voters if m["id"] not in there and m["address"] not in {*closed, *running}]
+    missing = [m for m in voters if m["id"] not in there and m["address"] not in {*hidden, *running}]
     if 2 * len(missing) < len(voters) or not voters:
-        return "There is no leader now. The cluster elects one, so try again in a moment."
+        return "There is no leader now. The cluster is electing one, so try again in a moment."
     used = {view.address for view in views if view.status is not None}
     silent = sorted(f"{m['name']} at {m['address']}" for m in missing if m["address"] not in used)
     emptied = sorted(f"{m['name']} at {m['address']}" for m in missing if m["address"] in used)
-    found = [f"There is no majority: {len(missing)} of {len(voters)} voters don't answer."]
+    verb = "doesn't" if len(missing) == 1 else "don't"
+    found = [f"There is no majority: {len(missing)} of {len(voters)} voters {verb} answer."]
     if silent:
         found.append(f"Start {' and '.join(silent)} again.")
     if emptied:
@@ -224,18 +227,23 @@ def warnings(views: Sequence[View]) -> list[str]:
     leader = unreached_leader(views)
     if leader and leader.error and not isinstance(leader.error, Unauthorized | WrongCluster):
         reason = leader.error.message.removeprefix("No server answered: ")
-        found[f"{leader.name} leads, but can't be reached from here: {reason}"] = None
+        found[f"{leader.name} is the leader, but can't be reached from here: {reason}"] = None
     asked = ", ".join(view.name for view in views if view.status is not None)
-    closed = ", ".join(view.name for view in views if view.wants_credentials)
-    if asked and closed:
-        hint = f"Without credentials, {closed} can't be asked. This is what {asked} knows. Give --credentials FILE."
+    refusing = ", ".join(view.name for view in views if view.wants_credentials)
+    if asked and refusing:
+        hint = (
+            f"Without credentials, {refusing} can't be asked. This status comes from {asked}. "
+            "Give --credentials FILE to see more."
+        )
         found[hint] = None
     return list(found)
 
 
 def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
-    """A table of the members, and whether the cluster survives another failure. LAG is the number of revisions that a
-    member has yet to apply."""
+    """A table of the members, and whether the cluster survives another failure.
+
+    LAG is the number of revisions that a member has yet to apply.
+    """
     leader = leader_of(views)
     committed = leader.status["log"]["commit"] if leader and leader.status else None
     known = {m["address"]: m["role"] for view in views for m in (view.status or {}).get("members") or ()}
@@ -254,7 +262,8 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
             continue
         applied = (view.status.get("log") or {}).get("applied", 0)
         lag = "-" if committed is None else str(max(0, committed - applied))
-        role, version = _role(view, leader, colour) + disk, str(view.status.get("version", "-"))
+        role = _role(view, leader, colour) + disk
+        version = str(view.status.get("version", "-"))
         rows.append([view.name, role, str(view.status.get("term", "-")), view.address, version, str(applied), lag])
     lines = aligned(rows, heading=True, colour=colour)
     failures = survives(leader)
@@ -262,7 +271,7 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
         lines.append(paint(f"The cluster {outlook(failures)}.", "" if failures else _RED, colour))
     newest_levels = [(view.status or {}).get("newest_level", 0) for view in views]  # that each member knows
     if leader and leader.status and min(newest_levels) > leader.status.get("level", 1):
-        lines.append("All nodes have the new version. If you don't want to go back, run `ddb upgrade`.")
+        lines.append("All nodes run the new version. Once you are sure that you won't roll back, run `ddb upgrade`.")
     return lines
 
 

@@ -18,24 +18,23 @@ from ddb.errors import DdbError, Forbidden, WrongCluster
 from ddb.operations import cluster_status
 from ddb.operations.cluster_status import View
 
-CLOCKS_S: Final = 1.0  # that the clocks of two members may differ
-FSYNC_S: Final = 0.1  # that one of a hundred fsyncs of the log may take, or a few after the start
-FSYNCS_SLOW: Final = 10
-FREE_BYTES: Final = 256 << 20  # that a disk should have, besides room for a copy of the snapshot
-BACKUP_S: Final = 48 * 3600.0  # that the last backup may be old
+CLOCKS_S: Final = 1.0  # how far the clocks of two members may differ
+FSYNC_S: Final = 0.1  # a longer fsync of the log is slow
+FSYNCS_SLOW: Final = 10  # so many slow fsyncs are tolerated, or 1 in 100 if that is more
+FREE_BYTES: Final = 256 << 20  # the free space that a disk should have, besides that for a copy of the snapshot
+BACKUP_S: Final = 48 * 3600.0  # how old the last backup may be
 
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """The answers of one member: its `status`, its metrics by name and labels, and how far its clock is ahead of
-    the one here."""
+    """The answers of one member."""
 
     name: str
     status: Mapping[str, Any]
-    metrics: Mapping[str, float]
-    ahead_s: float
+    metrics: Mapping[str, float]  # by name and labels
+    ahead_s: float  # how far its clock is ahead of this host's
     refusal: str = ""  # why it has not shown its metrics
 
 
@@ -44,7 +43,7 @@ Finding = tuple[str, str]
 
 
 def examine(views: Sequence[View]) -> list[Finding]:
-    """Make all checks of the cluster whose members are `views`."""
+    """Run all checks on the cluster whose members are `views`."""
     with ThreadPoolExecutor(cluster_status.ASKED_AT_ONCE_MAX, "examine") as pool:
         members = list(pool.map(ask, [view for view in views if view.status is not None]))
     return findings(views, members)
@@ -59,7 +58,9 @@ def findings(views: Sequence[View], members: Sequence[Member]) -> list[Finding]:
 
 def ask(view: View) -> Member:
     """Ask a member for its metrics."""
-    text, refusal, began_s = "", "", time.time()
+    text = ""
+    refusal = ""
+    began_s = time.time()
     with connect(view.address, discover=False) as client:
         try:
             text = client.call({"op": "metrics"}, timeout_s=cluster_status.TIMEOUT_S)["text"]
@@ -86,27 +87,28 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         return
     reached = {m["address"] for view in views for m in (view.status or {}).get("members") or () if m.get("reached")}
     for view in views:
-        if view.is_hidden or isinstance(view.error, WrongCluster):  # a warning tells of that
+        if view.is_hidden or isinstance(view.error, WrongCluster):  # a warning covers this
             continue
         if view.lacks_leader:
-            yield f"{view.name} at {view.address} runs, but has no leader. Its log says why."
+            yield f"{view.name} at {view.address} is running, but has no leader. Its log says why."
         elif view.status is None and view.address in reached:
             yield (
                 f"{view.name} at {view.address} does not answer here, but others are connected to it. It may still "
-                "fetch its data. Else look whether it hangs, and at the firewalls and routes from this host."
+                "be fetching its data. If not, check whether it hangs, and check the firewalls and routes from this "
+                "host."
             )
         elif view.status is None:
-            yield f"{view.name} at {view.address} does not answer. Start it again, or `ddb remove {view.name}`."
+            yield f"{view.name} at {view.address} does not answer. Restart it, or run `ddb remove {view.name}`."
     if cluster_status.survives(cluster_status.leader_of(views)) == 0:
-        yield "The cluster does not survive another failure. Have three nodes run, or five to survive two."
+        yield "The cluster does not survive another failure. Run three nodes to survive one, or five to survive two."
 
 
 def _metrics(members: Sequence[Member]) -> Iterator[str]:
     if any("digest" not in member.status for member in members):
-        yield "These credentials show only a part of the cluster, so an administrator may find more."
+        yield "These credentials show only part of the cluster, so an administrator may find more."
     for member in members:
         if member.refusal:
-            yield f"{member.name} does not show its metrics, so most checks leave it out. {member.refusal}"
+            yield f"{member.name} does not show its metrics, so most checks skip it. {member.refusal}"
 
 
 def _digests(members: Sequence[Member]) -> Iterator[str]:
@@ -119,8 +121,8 @@ def _digests(members: Sequence[Member]) -> Iterator[str]:
     for names in groups.values():
         if len(names) > 1:
             yield (
-                f"The data of {' and of '.join(map(', '.join, names.values()))} differ at the same revision. Compare "
-                "`ddb export` of each, and remove the node that is wrong."
+                f"The data of {' and of '.join(map(', '.join, names.values()))} differs at the same revision. Run "
+                "`ddb export` on each, compare the results, and remove the node that is wrong."
             )
 
 
@@ -128,15 +130,15 @@ def _versions(members: Sequence[Member]) -> Iterator[str]:
     versions = {member.status["version"] for member in members}
     if len(versions) > 1:
         each = ", ".join(f"{member.name} {member.status['version']}" for member in members)
-        yield f"The members run different versions: {each}. Upgrade the others, too."
+        yield f"The members run different versions: {each}. Upgrade the older ones."
 
 
 def _clocks(members: Sequence[Member]) -> Iterator[str]:
     by_clock = sorted((member for member in members if member.metrics), key=lambda member: member.ahead_s)
     if by_clock and (apart_s := by_clock[-1].ahead_s - by_clock[0].ahead_s) > CLOCKS_S:
         yield (
-            f"The clock of {by_clock[-1].name} is {apart_s:.0f} s ahead of that of {by_clock[0].name}. Let both hosts "
-            "get their time from the network, for example with chrony."
+            f"The clock of {by_clock[-1].name} is {apart_s:.0f} s ahead of that of {by_clock[0].name}. Synchronise "
+            "both hosts with NTP, for example with chrony."
         )
 
 
@@ -148,7 +150,7 @@ def _fsync(members: Sequence[Member]) -> Iterator[str]:
         if count - quick > max(FSYNCS_SLOW, count / 100):
             yield (
                 f"The disk of {member.name} is slow: {count - quick:.0f} of {count:.0f} fsyncs took more than "
-                f"{1000 * FSYNC_S:.0f} ms. Use an SSD, or move away what else keeps the disk busy."
+                f"{1000 * FSYNC_S:.0f} ms. Use an SSD, or move other work off this disk."
             )
 
 
@@ -175,15 +177,15 @@ def _backup(members: Sequence[Member]) -> Iterator[str]:
 def _files(members: Sequence[Member]) -> Iterator[str]:
     for member in members:
         if member.metrics.get("ddb_data_exposed"):
-            yield f"Other users of its host can read the data of {member.name}. Do `chmod 700` to its --data-dir."
+            yield f"Other users on its host can read the data of {member.name}. Run `chmod 700` on its --data-dir."
 
 
 def _certificates(members: Sequence[Member]) -> Iterator[str]:
     without = [member.name for member in members if member.metrics.get("ddb_has_certificate") == 0]
     if without and any(member.metrics.get("ddb_has_certificate") for member in members):
         yield (
-            f"Some members have certificates, but not {', '.join(without)}. Until all have one, the cluster takes "
-            "connections without encryption. docs/operations.md says how a node gets its certificate."
+            f"Some members have certificates, but not {', '.join(without)}. Until all have one, the cluster accepts "
+            "unencrypted connections. docs/security.md explains how a node gets its certificate."
         )
 
 
@@ -191,8 +193,8 @@ def _ports(members: Sequence[Member]) -> Iterator[str]:
     for member in members:
         if member.metrics.get("ddb_port_exposed"):
             yield (
-                f"Everybody who reaches {member.status['address']} can read and change everything. Secure the "
-                "cluster: docs/operations.md says how. Until then, keep it behind a firewall."
+                f"Anyone who can reach {member.status['address']} can read and change everything. Secure the "
+                "cluster as docs/security.md describes. Until then, keep it behind a firewall."
             )
 
 
@@ -202,7 +204,7 @@ def _connections(members: Sequence[Member]) -> Iterator[str]:
         for other in member.status["members"]:
             if other["id"] in answering and other.get("reached") is False:
                 yield (
-                    f"{member.name} can't reach {other['name']} at {other['address']}. Look at the firewalls and "
+                    f"{member.name} can't reach {other['name']} at {other['address']}. Check the firewalls and "
                     "routes between them."
                 )
 

@@ -1,9 +1,8 @@
 """`ddb up`: a registry and a cluster of real processes on this machine.
 
 - These are the programs that run in production. Each has its own process, port, directory and log.
-- The directory is the cluster: the same directory brings the same data.
-- All processes end with this one. Each is in a session of its own, so Ctrl-C reaches only this process, which then
-  stops the nodes and the registry in order. If this process is killed, the kernel kills them (Linux only).
+- The directory holds the cluster. Run with the same directory again, and you get the same data.
+- All processes end with this one (child.py). On Ctrl-C, it stops first the nodes and then the registry.
 """
 
 from __future__ import annotations
@@ -11,18 +10,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import os
 import re
 import shlex
 import shutil
 import socket
 import subprocess
 import sys
-import sysconfig
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
-from importlib.machinery import PathFinder
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -32,100 +28,41 @@ from ddb.client.servers import using
 from ddb.errors import BadRequest, StartupError
 from ddb.net.server import SOCKET
 from ddb.operations import cluster_status
-from ddb.operations.fault_injection import Breaker
+from ddb.operations.child import FAULTS, Child
+from ddb.operations.fault_injection import FaultInjector
 from ddb.operations.interrupts import Interrupts
 from ddb.security.credentials import ADMIN
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
-from ddb.tracing import faults
 
 NODES: Final = 3
-FAULTS: Final = "faults"  # what visitors of the live page wish to break
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 STOP_TIMEOUT_S: Final = 10.0
 _LISTENING = re.compile(rb"listening on (\S+:\d+)")
 _NODE_NAME = re.compile(r"n([1-9][0-9]?)")
-
-# Runs a command that is killed when its parent dies. prctl can't be called between fork and exec, because a process
-# with threads can do almost nothing safely there.
-_DIE_WITH_PARENT: Final = """
-import os, sys
-parent, *command = sys.argv[1:]
-try:
-    import ctypes
-    ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)  # PR_SET_PDEATHSIG, SIGKILL
-except (ImportError, OSError, AttributeError):
-    pass
-if os.getppid() == int(parent):  # else the parent died before the call
-    os.execv(command[0], command)
-"""
 
 Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The options of `ddb up`. `nodes` None means as many as the directory holds, else three. Port 0 means any free
-    one. `registry_port` None means the one below `port`.
-
-    The servers of a `throwaway` cluster are killed in the end, because nobody needs their data any more.
-    """
+    """The options of `ddb up`."""
 
     directory: Path
-    nodes: int | None = None
+    nodes: int | None = None  # None: as many as the directory holds, or else NODES
     host: str = "127.0.0.1"
-    port: int = 8050
+    port: int = 8050  # of the first node; 0: any free ports
     election: str | None = None
-    throwaway: bool = False
+    throwaway: bool = False  # kill the servers at the end, because nobody needs their data
     secure: bool = False
-    registry_port: int | None = None
+    registry_port: int | None = None  # None: the port below `port`
     ready_timeout_s: float = 30.0  # until there is a leader that all nodes know
 
     @property
     def credentials(self) -> str:
-        """The administrator's credentials, or an empty text if the cluster is not secured."""
+        """The administrator's credentials, or an empty string if the cluster is not secured."""
         registry = self.directory.resolve() / "registry"
         is_secured = self.secure or is_exposed(self.host) or (registry / AUTHORITY).exists()
         return str(registry / ADMIN) if is_secured else ""
-
-
-@dataclass(slots=True)
-class Child:
-    """One server process."""
-
-    name: str
-    command: list[str]
-    log: Path
-    join: str = ""
-    process: subprocess.Popen[bytes] = field(init=False)
-    address: str = ""
-    log_start: int = 0
-
-    def start(self) -> None:
-        """Start it, or start it again with the same data and address. Does not wait until it is ready."""
-        launcher = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid())]
-        join = {"DDB_JOIN": self.join} if self.join else {}
-        self.log.touch(0o600)  # the registry's has a join code
-        with self.log.open("ab") as log:
-            self.log_start = log.tell()
-            self.process = subprocess.Popen(
-                [*(launcher if sys.platform.startswith("linux") else []), *self.command],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**_environment(), faults.FILE: str(self.log.parent / FAULTS), **join},
-                start_new_session=True,
-            )
-
-    def output(self) -> bytes:
-        """What it has logged since it was last started."""
-        with self.log.open("rb") as log:
-            log.seek(self.log_start)
-            return log.read()
-
-    def last_message(self) -> str:
-        """The last message that it logged. Its further lines, if any, are indented."""
-        found = re.findall(r"^\S.*(?:\n[ \t].*)*", self.output().decode(errors="replace"), re.MULTILINE)
-        return found[-1] if found else "it logged nothing"
 
 
 def run(settings: Settings, say: Say, colour: bool = False) -> int:
@@ -137,13 +74,13 @@ def run(settings: Settings, say: Say, colour: bool = False) -> int:
         with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
             for line in _welcome(settings, children, colour):
                 say(line)
-            breaker = Breaker(settings.directory.resolve() / FAULTS, children, Child.start, say)
-            # An interrupt within `Popen.poll` can leave its lock taken, and then nobody could wait for that process.
-            with contextlib.closing(breaker), interrupts.deferred():
+            injector = FaultInjector(settings.directory.resolve() / FAULTS, children, Child.start, say)
+            # An interrupt within `Popen.poll` can leave its lock held, and then nobody could wait for that process.
+            with contextlib.closing(injector), interrupts.deferred():
                 while not interrupts.requested:
-                    breaker.look()
-                    time.sleep(LOOK_S)
-        say(f"Stopped. The data is in {settings.directory}; the same command goes on from there.")
+                    injector.poll()
+                    time.sleep(POLL_S)
+        say(f"Stopped. The data is in {settings.directory}. Run the same command again to resume.")
     return 0
 
 
@@ -151,18 +88,18 @@ def run(settings: Settings, say: Say, colour: bool = False) -> int:
 def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
     """A registry and its nodes, in this order, ready to serve. They end with the `with` block.
 
-    Raises StartupError if the cluster runs already, a port is busy, or a server doesn't start, and BadRequest if
+    Raises StartupError if the cluster is already running, a port is busy, or a server doesn't start, and BadRequest if
     `settings` can't be used.
     """
-    with _claimed(settings.directory) as note, using(settings.credentials):
+    with _locked(settings.directory) as note, using(settings.credentials):
         if settings.host not in hosts_of(settings.host):
-            raise BadRequest(f"{settings.host} is no address that clients can use. Choose another --host.")
+            raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
         registry = settings.directory / "registry"
         if settings.credentials and registry.exists() and not (registry / AUTHORITY).exists():
             raise StartupError(f"The cluster in {settings.directory} is not secured; give another --data-dir.")
         ports = _ports(settings, count)
-        # If this start is interrupted, the next one has as many nodes.
+        # Record the number of nodes now, in case this start is interrupted.
         (settings.directory / f"n{count}").mkdir(0o700, exist_ok=True)
         say(f"Starting {count} node{'s' if count > 1 else ''} …")
         children: list[Child] = []
@@ -173,14 +110,14 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
             note.flush()
             yield children
         finally:
-            _end(children, say, kill=settings.throwaway)
+            _stop(children, say, kill=settings.throwaway)
 
 
-# --------------------------------------------------------------- before
+# --------------------------------------------------------------- checks
 
 
 @contextlib.contextmanager
-def _claimed(directory: Path) -> Iterator[TextIO]:
+def _locked(directory: Path) -> Iterator[TextIO]:
     """Lock the directory, so that its cluster runs only once. Yields the file that says where it runs."""
     try:
         directory.mkdir(0o700, parents=True, exist_ok=True)
@@ -194,8 +131,8 @@ def _claimed(directory: Path) -> Iterator[TextIO]:
             note.seek(0)
             where = note.read()
             raise StartupError(
-                f"The cluster in {directory} runs already"
-                + (f". To use it: export DDB_SERVER={where}" if where else ", or is just being started.")
+                f"The cluster in {directory} is already running"
+                + (f". To use it: export DDB_SERVER={where}" if where else ", or is starting.")
             ) from None
         note.truncate(0)
         try:
@@ -205,38 +142,47 @@ def _claimed(directory: Path) -> Iterator[TextIO]:
 
 
 def _node_count(settings: Settings) -> int:
-    """As many as wished, or as there were. A node whose directory was removed still has its log."""
+    """How many nodes to start. A node whose directory was removed still counts, because its log remains."""
     places = [path for path in settings.directory.iterdir() if path.is_dir() or path.suffix == ".out"]
     found = [_NODE_NAME.fullmatch(path.stem) for path in places]
     held = max((int(match[1]) for match in found if match), default=0)
     if settings.nodes is not None and settings.nodes < held:
         raise BadRequest(
-            f"{settings.directory} holds a cluster of {held} nodes, and fewer might not be a majority of it; "
-            f"start them all, or give another --data-dir."
+            f"{settings.directory} holds a cluster of {held} nodes, and fewer might not form a majority. "
+            "Start them all, or give another --data-dir."
         )
     return settings.nodes or held or NODES
 
 
 def _ports(settings: Settings, count: int) -> list[int]:
     """The registry's port, then the nodes'. Raises StartupError if one can't be used, and names free ones."""
-    first, registry = settings.port, settings.registry_port
+    first = settings.port
+    registry = settings.registry_port
     if first + count > 65536:
-        raise BadRequest(f"There are not {count} ports from {first} on. Choose another --port.")
+        raise BadRequest(f"{count} nodes don't fit between port {first} and port 65535. Choose another --port.")
     nodes = list(range(first, first + count)) if first else [0] * count
     if registry is None:
         registry = max(0, first - 1)
     elif registry and registry in nodes:
-        raise BadRequest(f"A node gets the port {registry}. Choose another --registry-port.")
-    elif problem := _problem(settings.host, [registry]):
+        raise BadRequest(f"A node needs port {registry}. Choose another --registry-port.")
+    elif problem := _port_problem(settings.host, [registry]):
         raise StartupError(f"{problem}. Choose another --registry-port.")
-    if problem := _problem(settings.host, [registry, *nodes]):
-        free = next((p for p in range(8050, 65000, 100) if not _problem(settings.host, range(p - 1, p + count))), None)
+    if problem := _port_problem(settings.host, [registry, *nodes]):
+        free = _free_port(settings.host, count)
         raise StartupError(f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose others."))
     return [registry, *nodes]
 
 
-def _problem(host: str, ports: Iterable[int]) -> str:
-    """Why one of `ports` can't be used, or an empty text. Raises BadRequest if no port of `host` can be used."""
+def _free_port(host: str, count: int) -> int | None:
+    """A value for --port at which `count` nodes and their registry find free ports."""
+    for port in range(8050, 65000, 100):
+        if not _port_problem(host, range(port - 1, port + count)):
+            return port
+    return None
+
+
+def _port_problem(host: str, ports: Iterable[int]) -> str:
+    """Why one of `ports` can't be used, or an empty string. Raises BadRequest if no port of `host` can be used."""
     for port in filter(None, ports):
         try:
             with socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET):
@@ -247,7 +193,7 @@ def _problem(host: str, ports: Iterable[int]) -> str:
             if error.errno == errno.EACCES:
                 return f"Only root may listen on port {port}"
             reason = str(error.strerror).partition(" (while ")[0]  # Python repeats the address there
-            raise BadRequest(f"{host} is no address of this machine: {reason}. Choose another --host.") from None
+            raise BadRequest(f"{host} is not an address of this machine: {reason}. Choose another --host.") from None
     return ""
 
 
@@ -256,9 +202,9 @@ def _problem(host: str, ports: Iterable[int]) -> str:
 
 def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> None:
     """Start the registry, then the nodes; `children` grows as they start. The first leader of a new cluster is n1."""
-    directory, host = settings.directory.resolve(), settings.host
+    directory = settings.directory.resolve()
     is_new = not (directory / "registry").exists()
-    place = ["--host", host, "--data-dir"]
+    place = ["--host", settings.host, "--data-dir"]
     secure = ["--secure"] if settings.credentials else []
     flags = [*place, str(directory / "registry"), "--port", str(ports[0]), *secure]
     registry = _spawn("registry", flags, settings, children)
@@ -289,27 +235,15 @@ def _spawn(name: str, flags: list[str], settings: Settings, children: list[Child
     return child
 
 
-def _environment() -> dict[str, str]:
-    """The environment without DDB_… settings, which would override the options of `up`, and with this package on the
-    path, so that a checkout works from any directory."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
-    package = str(Path(__file__).resolve().parents[2])
-    given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
-    own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
-    standard = sysconfig.get_path("stdlib")  # no file beside the package may hide one of its modules
-    path = [*own, standard, os.path.join(standard, "lib-dynload"), package]
-    return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
-
-
 def _await_address(child: Child, deadline: float) -> None:
     """Wait until `child` has logged where it listens."""
     while child.process.poll() is None and time.monotonic() < deadline:
         found = _LISTENING.search(child.output())
         if found:
             child.address = found[1].decode()
-            child.command[child.command.index("--port") + 1] = child.address.rpartition(":")[2]  # also next time
+            child.command[child.command.index("--port") + 1] = child.address.rpartition(":")[2]  # for a restart
             return
-        time.sleep(LOOK_S / 5)
+        time.sleep(POLL_S / 5)
     raise StartupError(f"{child.name} did not start: {child.last_message()} (its log: {child.log})")
 
 
@@ -330,7 +264,7 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
                 f"The cluster was not ready within {settings.ready_timeout_s:g} s; the logs are "
                 f"{settings.directory}/*.out.\n{table}"
             )
-        time.sleep(LOOK_S / 2)
+        time.sleep(POLL_S / 2)
 
 
 def _joined(status: dict[str, Any] | None, wanted: int) -> bool:
@@ -380,15 +314,15 @@ def _program() -> str:
     return name if shutil.which(name) == called else shlex.quote(called)
 
 
-def _end(children: list[Child], say: Say, kill: bool) -> None:
-    """Stop the nodes, then the registry. Kill those that don't end in time, or all if `kill` is set or at a second
-    Ctrl-C."""
+def _stop(children: list[Child], say: Say, kill: bool) -> None:
+    """Stop the nodes, then the registry. Kill them on a timeout, on a second Ctrl-C, or at once if `kill` is set."""
     running = [child for child in children if child.process.poll() is None]
     if not running:
         return
     with contextlib.suppress(OSError):  # `ddb up | head` closes the output
         say("Stopping …")
-    nodes, registry = ([c for c in running if (c.name == "registry") is wanted] for wanted in (False, True))
+    nodes = [child for child in running if child.name != "registry"]
+    registry = [child for child in running if child.name == "registry"]
     try:
         deadline = time.monotonic() + STOP_TIMEOUT_S
         for part in () if kill else (nodes, registry):
@@ -397,7 +331,7 @@ def _end(children: list[Child], say: Say, kill: bool) -> None:
             for child in part:
                 child.process.wait(max(0.1, deadline - time.monotonic()))
     except (subprocess.TimeoutExpired, KeyboardInterrupt):
-        pass  # the rest is killed, which loses no acknowledged write
+        pass  # the rest are killed, which loses no acknowledged write
     for child in running:
         with contextlib.suppress(KeyboardInterrupt):
             if child.process.poll() is None:

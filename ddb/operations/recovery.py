@@ -1,14 +1,15 @@
-"""Making a new cluster of old data: of a backup (`ddb restore`), or of one node's data if a majority is lost for good
-(`ddb recover`).
+"""Creating a new cluster from old data.
 
-Both only prepare a data directory. The next start of the node founds the cluster, with this node as its only member
-(bootstrap.Founder), and others join it as new ones.
+`ddb restore` uses a backup. `ddb recover` uses one node's data, after a majority has been lost for good. Both only
+prepare a data directory. At its next start, the node founds the cluster as its only member, and other nodes join as
+new members.
 
 Invariants:
-- One write of identity.json decides. If the command is interrupted, the directory has the old state or the new one.
-- No revision is told twice, because people use them as fencing tokens. The new cluster begins at the number of
-  microseconds since 1970. No cluster makes a million revisions a second, so none can have come that far.
-- The cluster has an id of its own. So members of the old one are refused, and can't bring back other data.
+- A single write of identity.json commits the change. If the command is interrupted, the directory has the old state
+  or the new one.
+- No revision is issued twice, because people use them as fencing tokens. The new cluster begins at the number of
+  microseconds since 1970. No cluster makes a million revisions a second, so none can have got that far.
+- The cluster has a new id. So members of the old cluster are refused, and can't bring back stale data.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
 from ddb.wire import parse_address
 
-COPIED_BYTES: Final = 1 << 20  # in one go
-RIGHT_US: Final = 1_700_000_000_000_000  # no clock that is right says less
+COPIED_BYTES: Final = 1 << 20  # in one step
+EARLIEST_US: Final = 1_700_000_000_000_000  # a clock that shows an earlier time is wrong
 
 
 class OwnersDisk(Disk):
-    """Gives the files and folders that root makes to the owner of their directory, who runs the node."""
+    """Gives the files and folders that root creates to the owner of their directory, who runs the node."""
 
     def open(self, path: Path) -> int:
         """Open `path`, as `Disk.open` does."""
@@ -65,20 +66,22 @@ def _give_to_owner(path: Path) -> None:
 
 
 def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
-    """Make `directory`, which must be empty, the data of a new cluster with the state in the backup `file`. Returns
-    which state that is. Raises DdbError and OSError."""
+    """Fill the empty `directory` with the data for a new cluster, from the backup `file`.
+
+    Returns the metadata of the backup. Raises DdbError and OSError.
+    """
     disk = disk or OwnersDisk()
     source = disk.open_to_read(file)
     try:
         with closing(DataDirectory(directory, disk=disk)) as data:
             if data.identity.cluster is not None or disk.exists(data.log_path) or disk.exists(data.store_path):
-                raise StartupError(f"{directory} holds the data of a node already; give an empty directory.")
+                raise StartupError(f"{directory} already holds a node's data; give an empty directory.")
             data.change(founding=RESTORING)
             try:
                 _copy(disk, source, data.store_path)
                 meta = sqlite_snapshot.verify(disk, data.store_path)
                 if meta.configuration is None:
-                    raise StartupError(f"{file} holds no data of a cluster.")
+                    raise StartupError(f"{file} holds no cluster data.")
             except BaseException as error:
                 data.undo_restore()
                 if isinstance(error, CorruptStore):
@@ -103,23 +106,23 @@ def _copy(disk: Disk, source: int, path: Path) -> None:
 
 
 class Recovery:
-    """The data of one node that does not run, which may become a new cluster. Use it in a `with` statement.
+    """The data of a stopped node, which may become a new cluster. Use it in a `with` statement.
 
-    The data go up to the revision `last`, which is of `term`. The last write was made at `at_ms` (0: unknown).
+    The data ends at the revision `last`, from the term `term`. The last write was made at `at_ms` (0: unknown).
     """
 
     def __init__(self, directory: Path, disk: Disk | None = None) -> None:
         """Raises StartupError if there is no data, or nothing to recover."""
         disk = disk or OwnersDisk()
         if not disk.exists(directory / "identity.json"):
-            raise StartupError(f"{directory} holds no data of a cluster.")
+            raise StartupError(f"{directory} holds no cluster data.")
         migrate(directory, disk)
         why = directory / "why.txt"
-        self._is_set_aside = disk.exists(why) and read_file(disk, why).startswith(LOST.encode())
+        self._is_quarantined = disk.exists(why) and read_file(disk, why).startswith(LOST.encode())
         self._data = DataDirectory(directory, disk=disk)
         try:
             if self._data.identity.cluster is None:
-                raise StartupError(f"{directory} holds no data of a cluster.")
+                raise StartupError(f"{directory} holds no cluster data.")
             self._data.expect_log()
             with Log(self._data.log_path, disk=disk) as log, Store.open(self._data.store_path, disk=disk) as store:
                 if not store.verified:
@@ -131,14 +134,14 @@ class Recovery:
             self.configuration = next((one for one in reversed(configurations) if one), Configuration(""))
             identity = self._data.identity
             if self.configuration.voters in ((), (identity.id,)) or self.configuration.cluster != identity.cluster:
-                raise StartupError(f"The node in {directory} needs no other one for a majority. Just start it.")
+                raise StartupError(f"The node in {directory} is a majority by itself. Just start it.")
         except BaseException:
             self.close()
             raise
 
     def others(self) -> Iterator[dict[str, Any]]:
-        """Yield the status of each other member that runs. Raises StartupError if they have a majority."""
-        if self._is_set_aside:  # its cluster does without it, and goes on
+        """Yield the status of each other running member. Raises StartupError if they have a majority."""
+        if self._is_quarantined:  # its cluster is running without it
             return
         for member in self.configuration.members:
             if member.id == self._data.identity.id:
@@ -147,18 +150,18 @@ class Recovery:
             status = ask(self._data.path, address, "status")  # which is not shown to a removed node
             if status.get("id", member.id) == member.id and ask(self._data.path, address, "ready"):
                 raise StartupError(
-                    f"The cluster has a majority, or it was recovered already: {member.name} at {member.address} "
-                    "serves. Start this node as before, or with an empty data directory to join a recovered cluster."
+                    f"The cluster has a majority, or has already been recovered: {member.name} at {member.address} is "
+                    "serving. Start this node as before, or with an empty data directory to join a recovered cluster."
                 )
             if status.get("cluster") == self.configuration.cluster:
                 yield status
 
     def begin_cluster(self) -> None:
-        """Make the data those of a new cluster. Raises StartupError."""
+        """Turn the data into that of a new cluster. Raises StartupError."""
         _begin_cluster(self._data, self.configuration, self.last)
 
     def close(self) -> None:
-        """Let a node use the data. May be called twice."""
+        """Release the data directory. May be called twice."""
         self._data.close()
 
     def __enter__(self) -> Recovery:
@@ -169,10 +172,10 @@ class Recovery:
 
 
 def _begin_cluster(data: DataDirectory, old: Configuration, last: int) -> None:
-    """Have the next start found a cluster with `data`, which belong to the `old` one and go up to revision `last`."""
+    """Make the next start found a new cluster from `data`, which is from the `old` one and ends at revision `last`."""
     at_us = time.time_ns() // 1000
-    if at_us <= max(last, RIGHT_US):
-        raise StartupError("The clock of this machine is behind: the data are from later than it says. Set it first.")
+    if at_us <= max(last, EARLIEST_US):
+        raise StartupError("This machine's clock is behind: the data is newer than its time. Set the clock first.")
     cluster = str(uuid.uuid4())
     own = (data.identity.id, machine_of(data.identity.id))
     removed = tuple(name for name in old.removed if name not in own)

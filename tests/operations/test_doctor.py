@@ -60,13 +60,13 @@ def _slow(member: Member) -> Member:
 
 
 FAULTS: dict[str, tuple[Callable[[Member], Member], str]] = {
-    "metrics": (lambda n1: replace(n1, refusal="Ask an administrator."), "leave it out. Ask an administrator."),
+    "metrics": (lambda n1: replace(n1, refusal="Ask an administrator."), "skip it. Ask an administrator."),
     "digests": (lambda n1: _with(n1, digest="00"), "The data of n1 and of n2, n3 differ"),
     "versions": (lambda n1: _with(n1, version="99.0.0"), "n1 99.0.0, n2"),
     "clocks": (lambda n1: replace(n1, ahead_s=3600.0), "The clock of n1 is 3600 s ahead"),
     "fsync": (_slow, "The disk of n1 is slow: 12 of 100"),
     "space": (lambda n1: _measuring(n1, ddb_disk_free_bytes=2.0**20), "The disk of n1 has only 1 MiB left"),
-    "files": (lambda n1: _measuring(n1, ddb_data_exposed=1), "Other users of its host can read the data of n1"),
+    "files": (lambda n1: _measuring(n1, ddb_data_exposed=1), "Other users on its host can read the data of n1"),
     "certificates": (lambda n1: _measuring(n1, ddb_has_certificate=1), "have certificates, but not n2, n3"),
     "ports": (lambda n1: _measuring(n1, ddb_port_exposed=1), "can read and change everything"),
     "connections": (_cut_off, "n1 can't reach n3"),

@@ -222,7 +222,7 @@ def test_a_restore_that_is_killed_leaves_an_empty_directory_or_the_new_cluster(b
         if cluster is None:
             restore(FILE, directory, disk)
         assert sqlite_snapshot.verify(disk, directory / "state.db").applied == made["rev"]
-        with pytest.raises(StartupError, match="holds the data of a node already"):
+        with pytest.raises(StartupError, match="already holds a node's data"):
             restore(FILE, directory, disk)
 
 
@@ -245,7 +245,7 @@ def test_a_recovery_that_is_killed_leaves_the_old_cluster_or_the_new(busy: Simul
             with Recovery(directory, disk) as found:
                 assert found.last == last
                 found.begin_cluster()
-        with pytest.raises(StartupError, match="needs no other one"):
+        with pytest.raises(StartupError, match="is a majority by itself"):
             recover(disk)
     for crash_in in range(30):
         new = started(name, disk, crash_in=crash_in)
