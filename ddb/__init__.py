@@ -20,7 +20,7 @@ if sys.version_info < (3, 11):  # this file is read first, however ddb is starte
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__version__ = "5.1.0"
+from ddb.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from ddb import aio as aio

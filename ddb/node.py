@@ -28,8 +28,10 @@ from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.engine.engine import Engine
 from ddb.errors import CorruptLog, CorruptStore, DdbError, Fatal, InvariantError, Removed, StartupError, Superseded
 from ddb.messages import Call, CallReply, Configuration, Message
+from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
-from ddb.net.server import SOCKET, Access, Limits, Server, raise_descriptor_limit
+from ddb.net.limits import Limits, raise_descriptor_limit
+from ddb.net.server import SOCKET, Server
 from ddb.operating_system import OperatingSystem
 from ddb.security.joining import CERTIFICATE, is_exposed, unsecured
 from ddb.service.handlers import NodeService
@@ -99,7 +101,7 @@ class Node:
         authentication = self.service.authentication
         access = Access(
             encrypt=certificate.accept if certificate else None,
-            is_closed=authentication.requires_tls,
+            requires_tls=authentication.requires_tls,
             is_known=authentication.knows,
         )
         self.server.serve(self.service, access)

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from ddb.net.limits import Limits
 from ddb.net.loop import Loop
-from ddb.net.server import Access, Limits, Server
+from ddb.net.server import Server
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
 from ddb.storage.log_writer import LogWriter
@@ -42,7 +43,7 @@ class OperatingSystem:
 
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
         """A server at this address, and at this Unix socket. Raises StartupError."""
-        return Server(self.loop, None, host, port, limits, Access(socket_path))
+        return Server(self.loop, host, port, limits, socket_path)
 
     def writer(
         self,

@@ -16,19 +16,22 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import ddb.unix_only  # noqa: F401
-from ddb import __version__, web, wire
+from ddb import web, wire
 from ddb.bootstrap import Bootstrap, GrantFile
 from ddb.config import end_on_signals, registry_settings
 from ddb.errors import BadRequest, DdbError, Overloaded, StartupError, WrongCluster
 from ddb.messages import Contact
+from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
+from ddb.net.client_connection import Responder
 from ddb.net.http_api import Routes, registry_routes
+from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
-from ddb.net.replies import Responder
-from ddb.net.server import SOCKET, Access, Limits, Server, raise_descriptor_limit
+from ddb.net.server import SOCKET, Server
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
 from ddb.security.secured_registry import SecuredRegistry
 from ddb.tracing import prometheus, standard_error
+from ddb.version import __version__
 
 log = logging.getLogger("ddb.registry")
 
@@ -270,7 +273,7 @@ def main(arguments: list[str] | None = None) -> int:
             stack.callback(file.close)
             registry = Registry(file, settings.ttl)
             limits = Limits(frame_bytes_max=settings.frame_bytes_max, allow_hosts=settings.allow_hosts)
-            server = Server(loop, registry, settings.host, settings.port, limits, Access(settings.data_dir / SOCKET))
+            server = Server(loop, settings.host, settings.port, limits, settings.data_dir / SOCKET)
             stack.callback(server.close)
             registry.security.address = _shown(settings.host, server.address[1])
             is_secured = settings.secure or (settings.data_dir / AUTHORITY).exists()
@@ -278,13 +281,15 @@ def main(arguments: list[str] | None = None) -> int:
                 if registry.cluster is not None:
                     raise unsecured("registry", arguments, NOT_SECURED.format(settings.host), "--secure")
                 is_secured = True
+            access = Access()
             if is_secured:
                 issuer = registry.security.begin(hosts_of(settings.host, *server.addresses, *settings.allow_hosts))
-                server.access = Access(
+                access = Access(
                     encrypt=issuer.certificate.accept,
-                    is_closed=lambda: registry.security.is_closed,
+                    requires_tls=lambda: registry.security.requires_tls,
                     admits=registry.security.admits,
                 )
+            server.serve(registry, access)
             where = wire.format_address(settings.host or server.address[0], server.address[1])
             log.info("registry listening on %s, data in %s", where, settings.data_dir)
             if registry.cluster is not None:

@@ -1,4 +1,4 @@
-"""Clients wait for the reply to a read or a write (net/replies.py), or a `Continuation` does so in their place."""
+"""Clients wait for the reply to a read or a write through a `Responder`, or a `Continuation` waits in their place."""
 
 from __future__ import annotations
 

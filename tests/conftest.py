@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from ddb.client.generated.client import Client
-from ddb.net.server import raise_descriptor_limit
+from ddb.net.limits import raise_descriptor_limit
 from tests.support import proving
 from tests.support.alone import emptied
 from tests.support.harness import Cluster

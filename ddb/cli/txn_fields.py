@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ddb.cli.console import UsageError, parse_json, printable_json
-from ddb.net.foreign_fields import ddb_word
+from ddb.foreign_fields import ddb_word
 from ddb.state.commands import CONDITION_FIELDS, OPERATION_FIELDS
 
 BRANCHES: Final = ("then", "else")

@@ -21,8 +21,8 @@ from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.removals import REMOVED, Removals
 from ddb.errors import BadRequest, DdbError, Forbidden, ShuttingDown, Unauthorized, WrongCluster
 from ddb.messages import Contact
+from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
-from ddb.net.replies import Responder
 from ddb.raft import Raft
 from ddb.security.tls import machine_of
 

@@ -34,7 +34,7 @@ from ddb.cluster.removals import Removals
 from ddb.config import NodeSettings
 from ddb.errors import Timeout
 from ddb.messages import Configuration, Contact, Leaving, Message, Newcomer
-from ddb.net.connection import Encrypt
+from ddb.net.addresses import Encrypt
 from ddb.net.peers import Peers
 from ddb.operating_system import OperatingSystem
 from ddb.replica_state import ReplicaState

@@ -17,9 +17,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from ddb import __version__
 from ddb.errors import BadRequest
 from ddb.messages import Configuration
+from ddb.version import __version__
 
 LEVELS: Final = (1, 2)
 """The first and the last level that this version knows. A new cluster begins with the last one."""

@@ -1,20 +1,18 @@
-"""How clients may reach a server: over which sockets, and under which host names."""
+"""How clients may reach a server: with or without TLS, and under which host names."""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How clients reach a server besides plain TCP, and whether they may use plain TCP."""
+    """Whether clients may use TLS, whether they must, and who counts as authenticated."""
 
-    socket_path: Path | None = None  # of the Unix socket
     encrypt: Callable[[socket.socket], socket.socket] | None = None  # wraps an accepted socket in TLS
-    is_closed: Callable[[], bool] = lambda: False  # whether the server requires TLS
+    requires_tls: Callable[[], bool] = lambda: False  # whether the server requires TLS
     is_known: Callable[[str], bool] = lambda token: False  # whether this token belongs to a user
     admits: Callable[[str], bool] = lambda machine: False  # whether this machine's certificate authenticates it
 

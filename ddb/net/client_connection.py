@@ -177,7 +177,7 @@ class ClientConnection(Connection):
         parser = self._choose_dialect(data[0])
         if parser is None:
             return None
-        if not self.is_encrypted and self.access.is_closed():
+        if not self.is_encrypted and self.access.requires_tls():
             self._refuse(Unauthorized(PLAIN_REFUSED))
             return None
         if MEMBER not in data[:32] and not self.limiter.admit(self, self.is_local):
@@ -412,7 +412,7 @@ class ClientConnection(Connection):
             return True
         return self.user is None and not self.access.admits(self.machine)
 
-    def belong_to(self, user: int | None) -> None:
+    def set_user(self, user: int | None) -> None:
         """Record that `user` has authenticated here. Raises Overloaded if that user has too many connections."""
         if user != self.user:
             self.user = user
@@ -475,7 +475,7 @@ class ClientConnection(Connection):
     def _exceeds_unauthenticated_limit(self) -> bool:
         if self.held_bytes <= UNAUTHENTICATED_BYTES_MAX or self._awaits_reply:  # the awaited request may be `auth`
             return False
-        return self.access.is_closed() and self.is_unauthenticated
+        return self.access.requires_tls() and self.is_unauthenticated
 
     @property
     def stuck_bytes(self) -> int:

@@ -15,7 +15,8 @@ from typing import Any, Final
 from ddb import wire
 from ddb.errors import BadRequest, DdbError, Fatal, Unauthorized, WrongCluster
 from ddb.messages import Contact
-from ddb.net.connection import Connection, Encrypt
+from ddb.net.addresses import Encrypt
+from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
 
 log = logging.getLogger(__name__)

@@ -26,7 +26,7 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from ddb.errors import BadRequest, DdbError, Forbidden
-from ddb.net.foreign_fields import ddb_word
+from ddb.foreign_fields import ddb_word
 from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpError, NotFound, Request, Response
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 

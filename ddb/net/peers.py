@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from ddb import codec, wire
 from ddb.errors import BadRequest, DdbError, IdentityInUse
 from ddb.messages import Append, Contact, Message
-from ddb.net.connection import Connection, Encrypt
+from ddb.net.addresses import Encrypt
+from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
 
 log = logging.getLogger(__name__)

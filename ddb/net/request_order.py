@@ -7,21 +7,12 @@ orders. A request of another kind waits until all before it have their replies. 
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from ddb.net.client_connection import ClientConnection, Responder, attempt
-
-
-class Kind(enum.Enum):
-    """What may run beside each other."""
-
-    READ = enum.auto()
-    WRITE = enum.auto()
-    RANGE_DELETE = enum.auto()  # takes many steps, and later writes must not come between them
-
+from ddb.protocol import Ordering
 
 Begin = Callable[..., None]
 """Begins a request. Takes it and its responder, and some also take the `user` who asks."""
@@ -30,30 +21,30 @@ Begin = Callable[..., None]
 class RequestOrder:
     """The order on all connections of one server.
 
-    The `state` of a connection is the kind of its latest request that has begun. A request of this kind may begin at
-    once, and need not be added here.
+    The `state` of a connection is the ordering of its latest request that has begun. A request with the same one may
+    begin at once, and need not be added here.
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[ClientConnection, tuple[Kind, Begin, dict[str, Any], Responder]] = {}
+        self._waiting: dict[ClientConnection, tuple[Ordering, Begin, dict[str, Any], Responder]] = {}
 
-    def add(self, kind: Kind, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
+    def add(self, ordering: Ordering, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
         """Call `begin(request, responder)` when its turn comes, which may be now."""
         connection = responder.connection
-        if connection.state is kind or _is_next(responder):
-            connection.state = kind
+        if connection.state is ordering or _is_next(responder):
+            connection.state = ordering
             begin(request, responder)
         else:
             connection.await_reply(responder)  # so only one waits here, and not any number of large ones
-            self._waiting[connection] = (kind, begin, request, responder)
+            self._waiting[connection] = (ordering, begin, request, responder)
 
-    def go_on(self) -> bool:
+    def resume(self) -> bool:
         """The work of a turn is done: begin what waited for it. Returns whether there was anything."""
         has_begun = False
-        for connection, (kind, begin, request, responder) in list(self._waiting.items()):
+        for connection, (ordering, begin, request, responder) in list(self._waiting.items()):
             if _is_next(responder):
                 has_begun = True
-                connection.state = kind
+                connection.state = ordering
                 del self._waiting[connection]
                 attempt(partial(begin, request, responder), responder)
         return has_begun

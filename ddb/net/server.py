@@ -29,8 +29,6 @@ from ddb.net.limits import Limiter, Limits, ThrottledWarning
 from ddb.net.loop import Loop
 from ddb.wire import format_address
 
-__all__ = ["SOCKET", "Access", "Limits", "Server", "Service"]
-
 log = logging.getLogger(__name__)
 
 SOCKET: Final = "ddb.sock"
@@ -46,23 +44,19 @@ OUT_OF_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOM
 class Server:
     """The listening sockets, and the connections that they have accepted.
 
-    A connection keeps the `service` and the `access` that the server had when it accepted the connection.
+    Clients wait in the backlog until `serve` is called. So a service can be built that knows the server's address.
     """
 
+    service: Service
+    access: Access
+
     def __init__(
-        self,
-        loop: Loop,
-        service: Service,
-        host: str,
-        port: int,
-        limits: Limits | None = None,
-        access: Access | None = None,
+        self, loop: Loop, host: str, port: int, limits: Limits | None = None, socket_path: Path | None = None
     ) -> None:
-        """Listen on `host` and `port`. Port 0 means any free port, and `address` says which. Raises StartupError."""
+        """Listen on `host` and `port`, and on the Unix socket at `socket_path`. Port 0 means any free port, and
+        `address` says which. Raises StartupError."""
         self.loop = loop
-        self.service = service
         self.limits = limits or Limits()
-        self.access = access or Access()
         self.limiter: Limiter[ClientConnection] = Limiter(self.limits, loop.now)
         self._hosts = HttpHosts(_names_of(host, self.limits), self.limits.allow_hosts)
         self._plain_members: WeakSet[Connection] = WeakSet()  # connections from other members that don't use TLS
@@ -74,14 +68,19 @@ class Server:
         self._listening: set[socket.socket] = set()  # the listeners that are not paused
         self.addresses: list[str] = [sock.getsockname()[0] for sock in self._listeners]
         self.address: tuple[str, int] = self._listeners[0].getsockname()[:2]
-        if self.access.socket_path is not None:
-            local = _unix_listener(self.access.socket_path)
+        if socket_path is not None:
+            local = _unix_listener(socket_path)
             if local is not None:
                 self._listeners.append(local)
+
+    def serve(self, service: Service, access: Access | None = None) -> None:
+        """Accept clients, and pass their requests to `service`."""
+        self.service = service
+        self.access = access or Access()
         for listener in self._listeners:
             self._listen(listener)
-        loop.every(SWEEP_S, self._sweep)
-        loop.every(1.0, self._end_unauthenticated)
+        self.loop.every(SWEEP_S, self._sweep)
+        self.loop.every(1.0, self._end_unauthenticated)
 
     @property
     def connections(self) -> Collection[ClientConnection]:
@@ -166,7 +165,7 @@ class Server:
 
         If the server `is_crowded`, close the older half of them without waiting for the timeout.
         """
-        if not self.access.is_closed():
+        if not self.access.requires_tls():
             return
         unauthenticated = [connection for connection in self.connections if connection.is_unauthenticated]
         unauthenticated.sort(key=lambda connection: connection.accepted_at)

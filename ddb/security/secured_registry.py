@@ -15,9 +15,10 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb import wire
+from ddb.bootstrap import Bootstrap
 from ddb.config import REGISTRY_DATA_DIR
 from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized, WrongCluster
 from ddb.messages import Contact
@@ -26,9 +27,6 @@ from ddb.security.certificates import Authority
 from ddb.security.credentials import ADMIN, USES_MAX, Credentials, hash_token, new_token
 from ddb.security.joining import AUTHORITY, Issuer, join_command
 from ddb.security.tls import ServedSocket, machine_of
-
-if TYPE_CHECKING:
-    from ddb.bootstrap import Bootstrap
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +84,7 @@ class SecuredRegistry:
                 say(f'They name "{servers[0]}". If that does not work, write "registry={self.address}" there.')
 
     @property
-    def is_closed(self) -> bool:
+    def requires_tls(self) -> bool:
         """Whether plain connections are refused."""
         return self._issuer is not None and not self._bootstrap.grant.open
 

@@ -19,8 +19,8 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.errors import BadRequest, NoLeader
 from ddb.membership import failures_survived
 from ddb.messages import Configuration, Member
+from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
-from ddb.net.replies import Responder
 from ddb.replica import Replica
 from ddb.security.tls import machine_of
 

@@ -24,8 +24,7 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.errors import BadRequest, NoLeader, Unauthorized
 from ddb.messages import Command
-from ddb.net.client_connection import PLAIN_REFUSED
-from ddb.net.replies import HttpResponder, Responder, attempt
+from ddb.net.client_connection import PLAIN_REFUSED, HttpResponder, Responder, attempt
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.protocol import OPERATIONS, Operation, Who
 from ddb.replica import Replica
@@ -98,7 +97,7 @@ class Authentication:
             raise BadRequest("`token` is the secret in your credentials file.")
 
         def known(user: User) -> None:
-            responder.connection.belong_to(user.id)
+            responder.connection.set_user(user.id)
             responder.reply(b'{"ok":true}')
 
         self._find(request["token"], "auth", responder, known)
@@ -126,7 +125,7 @@ class Authentication:
         requires_tls = self.requires_tls()
 
         def known(user: User) -> None:
-            connection.belong_to(user.id)
+            connection.set_user(user.id)
             then(user)
 
         if requires_tls and not connection.is_encrypted:
@@ -135,12 +134,12 @@ class Authentication:
             if responder.token is not None:
                 self._find(responder.token, op, responder, known)
                 return
-            connection.belong_to(None)
+            connection.set_user(None)
         if connection.user is not None:
             try:
                 user = self._replica.machine.users.require(connection.user)
             except Unauthorized:
-                connection.belong_to(None)  # so that it can't hold much, nor for long
+                connection.set_user(None)  # so that it can't hold much, nor for long
                 raise
             then(user)
         elif requires_tls:
@@ -173,7 +172,7 @@ class Authentication:
         if user is not None and self._changed_in_log.get(user.name, 0) <= replica.machine.applied:
             then(user)
             return
-        responder.connection.belong_to(None)
+        responder.connection.set_user(None)
         if not is_new and (not OPERATIONS[op].without_leader or replica.raft.leader is not None):
             responder.connection.await_reply(responder)  # the user may be so new that this node does not know it yet
             replica.reads.confirm(responder, lambda: attempt(lambda: then(look_up()), responder))

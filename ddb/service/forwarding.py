@@ -11,7 +11,7 @@ from typing import Any, Final
 from ddb.errors import NoLeader, NotLeader, Overloaded
 from ddb.messages import Member
 from ddb.net.calls import Calls
-from ddb.net.replies import Responder
+from ddb.net.client_connection import Responder
 from ddb.replica_state import ReplicaState
 
 PASSED_ON: Final = frozenset(

@@ -20,8 +20,8 @@ from ddb.engine.engine import Engine
 from ddb.errors import BadRequest, DdbError, NoLeader, NotLeader, Overloaded, ShuttingDown
 from ddb.messages import Call, CallReply
 from ddb.net.calls import Calls
+from ddb.net.client_connection import Responder, Tally
 from ddb.net.http_api import node_routes
-from ddb.net.replies import Responder, Tally
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.net.server import Server
 from ddb.operating_system import OperatingSystem
@@ -227,7 +227,7 @@ class NodeService:
 
     def begin_waiting(self) -> bool:
         """The turn's work is done: begin the requests that waited for it. Returns whether there were any."""
-        return self._order.go_on()
+        return self._order.resume()
 
     def tick(self, now: float) -> None:
         """Let time pass."""

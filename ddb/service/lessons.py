@@ -7,7 +7,7 @@ from typing import Any
 from ddb import wire
 from ddb.errors import BadRequest
 from ddb.net.calls import Calls
-from ddb.net.replies import Responder
+from ddb.net.client_connection import Responder
 from ddb.replica_state import ReplicaState
 from ddb.service.administration import named_member
 from ddb.tracing.faults import Faults, are_offered

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 
 from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
+from ddb.net.client_connection import Tally
 from ddb.net.loop import Loop
-from ddb.net.replies import Tally
 from ddb.net.server import Server
 from ddb.service.status import Status
 from ddb.service.watchers import Watchers

@@ -11,7 +11,7 @@ from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
 from ddb.messages import Command
-from ddb.net.replies import Responder
+from ddb.net.client_connection import Responder
 from ddb.reads import Then
 from ddb.replica import Replica
 from ddb.service.forwarding import Forwarding

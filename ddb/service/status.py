@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ddb import __version__, wire
+from ddb import wire
 from ddb.cluster import upgrades
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
@@ -17,6 +17,7 @@ from ddb.security.joining import is_exposed
 from ddb.service.watchers import Watchers
 from ddb.state.commands import whole
 from ddb.tracing.health import Health
+from ddb.version import __version__
 
 SLOW_MS: Final = 500.0  # for an fsync, on the average of ten seconds
 LOG_LIMIT: Final = 100

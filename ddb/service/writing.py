@@ -9,9 +9,9 @@ from typing import Any
 from ddb import wire
 from ddb.errors import BY_CODE, DdbError, Forbidden, Internal
 from ddb.messages import Command
+from ddb.net.client_connection import Responder, attempt
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
-from ddb.net.replies import Responder, attempt
 from ddb.reads import Reads, Then
 from ddb.service.forwarding import Forwarding
 from ddb.state.commands import prepare

@@ -20,7 +20,7 @@ from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
 from ddb.errors import DdbError
 from ddb.membership import VOTERS_MIN, failures_survived
 from ddb.messages import Role
-from ddb.net.server import Limits
+from ddb.net.limits import Limits
 from ddb.node import Node
 from ddb.raft import LOST
 from ddb.registry import Registry

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Any, Final, Protocol, cast
 
 from ddb.errors import DdbError, Fatal, InvariantError, Superseded
-from ddb.net.connection import Encrypt
-from ddb.net.server import Limits, Server
+from ddb.net.addresses import Encrypt
+from ddb.net.limits import Limits
+from ddb.net.server import Server
 from ddb.operating_system import OperatingSystem, Worker
 from ddb.sim.clock import Clock
 from ddb.sim.disk import Crash, SimDisk
@@ -481,7 +482,7 @@ class SimOperatingSystem(OperatingSystem):
         return f"{host.name}.{host.life}.{host.rng.getrandbits(16):04x}"
 
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
-        return cast(Server, Listener(self._host, None, (self._host.name, PORT)))
+        return cast(Server, Listener(self._host, (self._host.name, PORT)))
 
     def writer(
         self,

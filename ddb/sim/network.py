@@ -488,7 +488,7 @@ class ServedConnection(Connection):
         """Another member is on the other side."""
         return self
 
-    def belong_to(self, user: int | None) -> None:
+    def set_user(self, user: int | None) -> None:
         """`user` uses this connection now."""
         self.user = user
 
@@ -513,15 +513,14 @@ class ServedConnection(Connection):
 class Listener:
     """The port of a host."""
 
-    def __init__(self, host: Endpoint, service: Service, address: tuple[str, int]) -> None:
+    def __init__(self, host: Endpoint, address: tuple[str, int]) -> None:
         self.address = address
         self.pages: Collection[str] = ()
         self._host = host
-        self._service = service
-        host.listener = self
 
     def serve(self, service: Service, access: object = None) -> None:
         self._service = service
+        self._host.listener = self
 
     def open(self, network: Network) -> ServedConnection:
         """Accept a connection."""

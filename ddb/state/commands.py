@@ -24,7 +24,7 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
 Invariants:
 - A request is checked as a whole before anything is proposed. Whether a command succeeds depends on the data alone.
 - `client`, `seq` and `lease` are refused where they have no effect, so that nobody relies on them there. So is a field
-  that means a condition or a branch (net/foreign_fields.py).
+  that means a condition or a branch (foreign_fields.py).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb.errors import BadRequest, TooLarge
-from ddb.net.foreign_fields import refuse_foreign
+from ddb.foreign_fields import refuse_foreign
 from ddb.protocol import OPERATIONS
 from ddb.wire import check_own, encode, encode_string, optional
 

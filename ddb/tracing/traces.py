@@ -19,7 +19,8 @@ from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.messages import Command
 from ddb.net.calls import Calls
-from ddb.net.replies import Event, Responder, Stream
+from ddb.net.client_connection import Responder
+from ddb.net.streams import Event, Stream
 from ddb.replica_state import ReplicaState
 from ddb.tracing import faults
 from ddb.tracing.recorder import Recorder

@@ -16,7 +16,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from ddb.operations import cluster_status
-from ddb.operations.local_cluster import LOOK_S, Child
+from ddb.operations.child import Child
+from ddb.operations.local_cluster import POLL_S
 from ddb.verify.workload import Fault
 
 FIRST_S: Final = (0.3, 0.8)  # until the first fault, at least and at most
@@ -76,7 +77,7 @@ class Nemesis:
             if self._fault is not Fault.RESTART:
                 self._due_s = 0.0
             self.tick()
-            time.sleep(LOOK_S / 2)
+            time.sleep(POLL_S / 2)
         self._check_processes()
         return self._victim is None and not self.trouble
 

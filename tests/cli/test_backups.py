@@ -45,10 +45,10 @@ def test_each_mistake_gets_a_sentence_and_changes_nothing(
             ("restore nothing.db --data-dir empty", 2, "nothing.db"),
             ("restore notes.txt --data-dir empty", 1, "notes.txt"),
             ("restore damaged.db --data-dir empty", 1, "damaged.db"),
-            ("restore good.db --data-dir n1", 1, "n1 holds the data of a node already; give an empty directory."),
-            ("recover --data-dir empty", 1, "empty holds no data of a cluster."),
-            ("recover --data-dir nowhere", 1, "nowhere holds no data of a cluster."),
-            ("recover --data-dir n1", 1, "The node in n1 needs no other one for a majority. Just start it."),
+            ("restore good.db --data-dir n1", 1, "n1 already holds a node's data; give an empty directory."),
+            ("recover --data-dir empty", 1, "empty holds no cluster data."),
+            ("recover --data-dir nowhere", 1, "nowhere holds no cluster data."),
+            ("recover --data-dir n1", 1, "The node in n1 is a majority by itself. Just start it."),
         ):
             capsys.readouterr()
             assert main.main(words.split()) == code, words

@@ -600,7 +600,7 @@ def test_without_a_majority_every_command_names_the_voters_to_start_again(server
 
 def test_lost_data_is_no_reason_to_wait(server: FakeServer, ddb: Run) -> None:
     server.answer = lambda request: {**status_of("n1", "learner", 0, 0, []), "cluster": None}
-    assert re.match("ddb: These nodes are new, .* start it again. Then a new cluster begins\\.", ddb("status").err)
+    assert re.match("ddb: These nodes are new .* create a new cluster: .* start it again\\.", ddb("status").err)
     with FakeServer() as emptied:
         members = [voter("n1", server.address), voter("n2", emptied.address), voter("n3", NOBODY_3)]
         server.answer = lambda request: status_of("n1", "candidate", 3, 3, members)
@@ -620,7 +620,7 @@ def test_an_election_is_no_reason_to_start_anything(server: FakeServer, ddb: Run
         other.answer = lambda request: status_of("n2", "follower", 3, 3, members)
         ran = ddb("status")
     assert (ran.code, ran.err) == (
-        5, "ddb: There is no leader now. The cluster elects one, so try again in a moment.\n"
+        5, "ddb: There is no leader now. The cluster is electing one, so try again in a moment.\n"
     )  # fmt: skip
 
 
@@ -630,7 +630,7 @@ def test_a_leader_that_only_this_host_does_not_reach_still_leads(server: FakeSer
     status = {**status_of("n1", "follower", 3, 3, [voter("n1", server.address), n2]), "leader": leader}
     server.answer = lambda request: status
     ran = ddb("status")
-    why = f"n2 leads, but can't be reached from here: {NOBODY} can't be reached (connection refused)."
+    why = f"n2 is the leader, but can't be reached from here: {NOBODY} can't be reached (connection refused)."
     assert (ran.code, ran.err) == (0, f"ddb: {why}\n")
     assert json.loads(ddb("status", "--json").out)["warnings"] == [why]
     n2["reached"] = False  # nor does n1

@@ -18,7 +18,8 @@ from unittest.mock import Mock
 import pytest
 
 from ddb import connect
-from ddb.operations.local_cluster import Child, Settings
+from ddb.operations.child import Child
+from ddb.operations.local_cluster import Settings
 from tests.support.harness import ask, hold_port, wait
 from tests.support.processes import environment, run
 
@@ -172,7 +173,7 @@ def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[.
     command = Path(f"/proc/{killed}/cmdline").read_bytes().decode().split("\0")[:-1]
     command[command.index("--port") + 1] = second.rpartition(":")[2]
     os.kill(killed, signal.SIGKILL)
-    wait(lambda: "n2 has ended by SIGKILL. It goes on in 30 s.\n" in running.said, what="it is reported")
+    wait(lambda: "n2 was killed by SIGKILL. It will be back in 30 s.\n" in running.said, what="it is reported")
 
     with subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as own:
         try:
@@ -188,7 +189,7 @@ def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[.
     wait(lambda: ask(first, op="fault", name="n2", do="restart")["ok"])
     wait(lambda: ask(second, op="status")["leader"], what="n2 is back")
     wait(lambda: ask(first, op="fault", name="n2", do="kill").get("ok"), what="it belongs to the lesson again")
-    wait(lambda: running.said.count("n2 has ended by SIGKILL.") == 2, what="it is killed")
+    wait(lambda: running.said.count("n2 was killed by SIGKILL.") == 2, what="it is killed")
     assert running.stop() == 0
 
 
@@ -213,7 +214,7 @@ def test_a_registry_port_that_can_not_be_used_is_one_sentence(tmp_path: Path) ->
         ran = run("ddb.cli.main", "up", "--port", 0, "--registry-port", port)
         assert ran.stderr.decode() == f"ddb: Another program uses 127.0.0.1:{port}. Choose another --registry-port.\n"
         ran = run("ddb.cli.main", "up", "--port", port - 1, "--registry-port", port)
-        assert ran.stderr.decode() == f"ddb: A node gets the port {port}. Choose another --registry-port.\n"
+        assert ran.stderr.decode() == f"ddb: A node needs port {port}. Choose another --registry-port.\n"
 
 
 def test_it_gives_up_if_the_cluster_is_not_ready_in_time() -> None:
@@ -228,7 +229,7 @@ def test_the_registry_gets_its_port_and_a_second_one_says_where_the_cluster_is(u
     second = up(ready=False)
     assert second.process.wait(30) == 1
     where = ",".join(first.addresses)
-    assert second.said == f"ddb: The cluster in ddb-data runs already. To use it: export DDB_SERVER={where}\n"
+    assert second.said == f"ddb: The cluster in ddb-data is already running. To use it: export DDB_SERVER={where}\n"
 
 
 def test_one_that_a_script_started_in_the_background_is_interrupted_all_the_same(tmp_path: Path) -> None:
@@ -250,10 +251,10 @@ def test_one_that_a_script_started_in_the_background_is_interrupted_all_the_same
         (["--data-dir", "file/data"], "file/data can't be used for data: Not a directory; give another --data-dir."),
         (
             ["--host", "no.such.invalid"],
-            "no.such.invalid is no address of this machine: [^\n]+. Choose another --host.",
+            "no.such.invalid is not an address of this machine: [^\n]+. Choose another --host.",
         ),
-        (["--host", "0.0.0.0"], "0.0.0.0 is no address that clients can use. Choose another --host."),
-        (["--host", "192.0.2.1"], "192.0.2.1 is no address of this machine: [^\n]+. Choose another --host."),
+        (["--host", "0.0.0.0"], "0.0.0.0 is not an address that clients can use. Choose another --host."),
+        (["--host", "192.0.2.1"], "192.0.2.1 is not an address of this machine: [^\n]+. Choose another --host."),
     ],
 )
 def test_a_place_that_can_not_be_used_is_one_sentence(tmp_path: Path, options: list[str], said: str) -> None:

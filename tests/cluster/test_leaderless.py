@@ -47,7 +47,7 @@ def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path)
 
         done = wait(shown, 30, "status shows the node")
         assert done and done.returncode == 5
-        assert f"the nodes that run can't check credentials: {node.address}. Start".encode() in done.stderr
+        assert f"the running nodes can't check credentials: {node.address}. Start".encode() in done.stderr
 
         cluster.start_nodes()
         cluster.wait_ready(30)

@@ -96,7 +96,7 @@ def test_status_and_doctor_at_a_unix_socket_tell_what_that_node_knows(cluster: C
     leader, *others = cluster.leader(), *cluster.followers()
     for node in (leader, others[0]):
         closed = ", ".join(sorted(other.name for other in cluster.nodes if other is not node))
-        hint = f"Without credentials, {closed} can't be asked. This is what {node.name} knows."
+        hint = f"Without credentials, {closed} can't be asked. This status comes from {node.name}."
         status = processes.run("ddb.cli.main", "--server", node.socket, "status")
         assert status.returncode == 0 and hint in status.stderr.decode()
         rows = [line.split()[:2] for line in status.stdout.decode().splitlines()[1:4]]

@@ -17,9 +17,9 @@ import pytest
 from ddb.codec import decode_batch, encode_batch, encode_message
 from ddb.errors import BadRequest, TooLarge
 from ddb.messages import ElectionRequest, Forward, ForwardReply, Role
+from ddb.net.client_connection import Responder
 from ddb.net.connection import PEER_FRAME_BYTES_MAX
-from ddb.net.replies import Responder
-from ddb.net.server import Limits
+from ddb.net.limits import Limits
 from ddb.sim.memory_table import MemoryTable
 from ddb.state import kv
 from ddb.state.commands import prepare

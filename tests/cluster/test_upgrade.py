@@ -233,7 +233,7 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
         for node in (n1, n3):
             assert "ddb upgrade" not in at(n2, "status")
             become(node, NEXT)
-        wait(lambda: "All nodes have the new version. " in at(n1, "status"), what="the advice to upgrade")
+        wait(lambda: "All nodes run the new version. " in at(n1, "status"), what="the advice to upgrade")
         n4 = cluster.new_node()
         become(n4, LATER)
         n4.wait_listening()

@@ -159,7 +159,7 @@ WATCHES: list[Mutant] = [
     mutant(
         "an id on each event of a revision",
         "a browser that resumes after the first change of a transaction never gets the second",
-        "ddb.net.replies:Stream.send",
+        "ddb.net.streams:Stream.send",
         "last = number == len(events) or events[number].rev != event.rev",
         "last = True",
         claim=IN_WATCHERS + "test_only_the_last_event_of_a_revision_carries_its_id",

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb.net.limits import RESERVED_MAX, SURPLUS_MAX
-from ddb.net.server import Access, Limits
+from ddb.net.limits import RESERVED_MAX, SURPLUS_MAX, Limits
 from tests.support.harness import ask, exchange, wait
 from tests.support.serving import TIMEOUT_S, frames, running, talk
 
@@ -17,7 +16,7 @@ from tests.support.serving import TIMEOUT_S, frames, running, talk
 def test_the_unix_socket_has_a_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "ddb.sock"
-    with running(limits=Limits(connections_max=2), access=Access(path)) as server, contextlib.ExitStack() as stack:
+    with running(limits=Limits(connections_max=2), socket_path=path) as server, contextlib.ExitStack() as stack:
         for _ in range(3 * SURPLUS_MAX):
             stack.enter_context(server.connect())
         wait(lambda: len(server.server.connections) == 2 + SURPLUS_MAX)

@@ -32,7 +32,7 @@ from ddb.net import http as ddb_http
 from ddb.net.client_connection import Responder
 from ddb.net.http import CONTINUE, HttpError, HttpParser, Request, Response
 from ddb.net.http_api import STATUS, NativeRequest, Routes, node_routes, refusal, registry_routes, translate
-from ddb.net.server import Limits
+from ddb.net.limits import Limits
 from tests.support.proving import examples
 from tests.support.serving import Echo, read_all, running, talk
 

@@ -19,8 +19,15 @@ from ddb.net.peers import Peers
 BATCH = encode_batch(8, 3, 0, [b'["noop"]'])
 APPEND = Append("a", "b", 3, 7, 2, 6, 5, (BATCH,), (6, 99, True))
 OTHERS: dict[str, Any] = {
-    "dst": "c", "term": 4, "prev_index": 8, "commit": 7, "round": 6, "batches": (), "digest": None, "acknowledged": 3,
-}  # fmt: skip
+    "dst": "c",
+    "term": 4,
+    "prev_index": 8,
+    "commit": 7,
+    "round": 6,
+    "batches": (),
+    "digest": None,
+    "acknowledged": 3,
+}
 
 
 @pytest.mark.parametrize(("first", "second"), list(itertools.permutations(OTHERS, 2)))

@@ -23,9 +23,9 @@ from ddb.errors import Fatal, InvariantError, StartupError
 from ddb.net import loop as loop_module
 from ddb.net import server as server_module
 from ddb.net.client_connection import Responder
-from ddb.net.limits import SURPLUS_MAX
+from ddb.net.limits import SURPLUS_MAX, Limits
 from ddb.net.loop import Loop
-from ddb.net.server import Limits, Server
+from ddb.net.server import Server
 from ddb.net.streams import Event
 from tests.support.harness import wait
 from tests.support.serving import TIMEOUT_S, Echo, Running, frames, read_all, read_frames, running, talk, turn_until
@@ -453,7 +453,8 @@ def test_a_body_in_tiny_chunks_is_parsed_in_several_turns(monkeypatch: pytest.Mo
     body = wire.encode({"op": "slow", "pad": "x" * 9000})
     head = b"POST /rpc HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     with contextlib.closing(Loop()) as loop, contextlib.ExitStack() as stack:
-        server = Server(loop, service, "127.0.0.1", 0)
+        server = Server(loop, "127.0.0.1", 0)
+        server.serve(service)
         slow, quick = (stack.enter_context(socket.create_connection(server.address)) for _ in range(2))
         turn_until(loop, lambda: len(server.connections) == 2)
         slow.sendall(head + b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"0\r\n\r\n")
@@ -488,13 +489,13 @@ def test_without_descriptors_the_listener_pauses_and_recovers(caplog: pytest.Log
 
 def test_a_busy_port_is_one_clear_error() -> None:
     with running() as server, pytest.raises(StartupError, match=r"already in use\. .* choose another host or port"):
-        Server(Loop(), Echo(), *server.server.address)
+        Server(Loop(), *server.server.address)
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no.such.host.invalid"])
 def test_a_host_of_another_machine_is_one_clear_error(host: str) -> None:
     with Loop() as loop, pytest.raises(StartupError, match=rf"at {host}:0: .* choose another host"):
-        Server(loop, Echo(), host, 0)
+        Server(loop, host, 0)
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6 in this interpreter")
@@ -534,7 +535,8 @@ class PausedServer:
         self.routes = ()
         self.ages_s: list[int] = []
         self.held: list[Responder] = []
-        self.server = Server(self.loop, self, "127.0.0.1", 0, Limits(in_flight_max=4))
+        self.server = Server(self.loop, "127.0.0.1", 0, Limits(in_flight_max=4))
+        self.server.serve(self)
 
     def request(self, request: dict[str, Any], responder: Responder) -> None:
         self.ages_s.append(round(self.loop.turned_at - responder.deadline))
@@ -697,7 +699,8 @@ def test_every_pipelined_request_is_answered_in_order_though_others_take_all_the
     service = Echo()
     service.other = work
     with contextlib.closing(Loop()) as loop, contextlib.ExitStack() as stack:
-        server = Server(loop, service, "127.0.0.1", 0)
+        server = Server(loop, "127.0.0.1", 0)
+        server.serve(service)
         slow, slower, many = clients = [
             stack.enter_context(socket.create_connection(server.address, timeout=TIMEOUT_S)) for _ in range(3)
         ]

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from ddb import wire
-from ddb.net.server import Access
+from ddb.net.access import Access
 from ddb.security import tls
 from ddb.security.joining import Issuer
 from tests.support.harness import wait
@@ -32,7 +32,7 @@ def issuer(tmp_path_factory: pytest.TempPathFactory) -> Issuer:
 @pytest.fixture
 def server(issuer: Issuer) -> Iterator[Running]:
     """A server that takes both plain and encrypted connections."""
-    with running(access=Access(None, issuer.certificate.accept)) as one:
+    with running(access=Access(issuer.certificate.accept)) as one:
         yield one
 
 
@@ -182,7 +182,7 @@ def test_older_versions_of_tls_are_refused(server: Running, issuer: Issuer) -> N
 
 
 def test_plain_access_can_be_closed_with_a_sentence_in_each_dialect(issuer: Issuer, context: ssl.SSLContext) -> None:
-    closed = Access(None, issuer.certificate.accept, lambda: True)
+    closed = Access(issuer.certificate.accept, lambda: True)
     with running(access=closed) as server:
         for said in (frames(ECHO), wire.encode(ECHO) + b"\n", b"GET /kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n"):
             with server.connect() as client:

@@ -13,8 +13,9 @@ import pytest
 
 from ddb import wire
 from ddb.net import server as server_module
+from ddb.net.access import Access
 from ddb.net.client_connection import UNAUTHENTICATED_BYTES_MAX, Responder
-from ddb.net.server import Access, Limits
+from ddb.net.limits import Limits
 from ddb.security.certificates import Authority, Key
 from ddb.security.joining import Issuer
 from tests.support.serving import Echo, Running, frames, read_all, read_frames, running
@@ -24,7 +25,7 @@ LARGE = {"op": "echo", "value": '"' * UNAUTHENTICATED_BYTES_MAX}
 
 def authenticate(request: dict[str, Any], responder: Responder) -> None:
     """The user whose id is the token."""
-    responder.connection.belong_to(request["token"])
+    responder.connection.set_user(request["token"])
     responder.reply(b'{"ok":true}')
 
 
@@ -39,13 +40,12 @@ def server(issuer: Issuer, tmp_path: Path) -> Iterator[Running]:
     echo = Echo()
     echo.other = authenticate
     closed = Access(
-        tmp_path / "ddb.sock",
         issuer.certificate.accept,
         lambda: True,
         lambda token: token == "known",
         lambda machine: machine == "node 1",
     )
-    with running(echo, Limits(connections_max=40), access=closed) as one:
+    with running(echo, Limits(connections_max=40), access=closed, socket_path=tmp_path / "ddb.sock") as one:
         yield one
 
 

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from ddb import wire
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, DdbError, NoLeader, ShuttingDown
-from ddb.net import replies
-from ddb.net.replies import Event, Stream, as_frame, as_line, as_sse
+from ddb.net import streams
+from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
 from ddb.service import watchers
 from ddb.service.watchers import DELIVERY_S, PROGRESS_S, Watchers, WatchIndex
 from ddb.sim.memory_table import MemoryTable
@@ -124,7 +124,8 @@ class FakeConnection:
     def mark_dirty(self) -> None:
         pass
 
-    def finish(self) -> None:
+    def end_stream(self) -> None:
+        self.stream = None
         self.closing = True
 
     def drain(self, pieces: int | None = None) -> None:
@@ -358,7 +359,7 @@ def test_progress_comes_in_time_to_all_and_never_before_the_events() -> None:
 
 
 def test_a_slow_watcher_gets_everything_late_and_others_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replies, "STREAM_BYTES_MAX", 1000)
+    monkeypatch.setattr(streams, "STREAM_BYTES_MAX", 1000)
     monkeypatch.setattr(watchers, "STREAM_BYTES_MAX", 1000)
     node = Node()
     slow, quick = (node.watch(prefix="", **{"from": 1}) for _ in range(2))
@@ -373,7 +374,7 @@ def test_a_slow_watcher_gets_everything_late_and_others_are_served(monkeypatch: 
 
 
 def test_changes_that_find_no_room_are_sent_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replies, "STREAM_BYTES_MAX", 200)
+    monkeypatch.setattr(streams, "STREAM_BYTES_MAX", 200)
     monkeypatch.setattr(watchers, "STREAM_BYTES_MAX", 200)
     node = Node()
     responder = node.watch(key="a", **{"from": 1})
@@ -516,7 +517,7 @@ def test_each_watcher_gets_each_change_once_in_order_or_an_error(
     script: list[Any], entries: int, room: int, a_turn: int
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(replies, "STREAM_BYTES_MAX", room)
+        patch.setattr(streams, "STREAM_BYTES_MAX", room)
         patch.setattr(watchers, "STREAM_BYTES_MAX", room)
         patch.setattr(watchers, "CHANGES_A_TURN", a_turn)
         run(script, Node(CheckpointPolicy(retain_entries=entries)))

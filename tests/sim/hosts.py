@@ -9,8 +9,8 @@ from typing import Any
 
 from ddb import wire
 from ddb.errors import BadRequest
-from ddb.net.replies import Responder
-from ddb.net.server import Limits
+from ddb.net.client_connection import Responder
+from ddb.net.limits import Limits
 from ddb.sim.clock import Clock
 from ddb.sim.host import PORT, Host, SimOperatingSystem
 from ddb.sim.network import Connection, Network

@@ -16,10 +16,11 @@ import pytest
 from ddb import wire
 from ddb.errors import BadRequest
 from ddb.messages import Batch, HardState
+from ddb.net.client_connection import Responder
 from ddb.net.connection import Connection
+from ddb.net.limits import Limits
 from ddb.net.loop import Loop
-from ddb.net.replies import Responder
-from ddb.net.server import Limits, Server
+from ddb.net.server import Server
 from ddb.operating_system import Worker
 from ddb.sim.clock import Clock
 from ddb.sim.disk import SimDisk
@@ -400,7 +401,8 @@ class OnSockets:
         self._loop = Loop()
         self.loop: Loop = self._loop
         self.service = Service()
-        self._server = Server(self._loop, self.service, "127.0.0.1", 0, Limits())
+        self._server = Server(self._loop, "127.0.0.1", 0, Limits())
+        self._server.serve(self.service)
         self.address = self._server.address
 
     def until(self, condition: Callable[[], object]) -> None:

@@ -7,14 +7,17 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 from ddb import wire
 from ddb.errors import BadRequest
+from ddb.net.access import Access
+from ddb.net.client_connection import Responder
 from ddb.net.http_api import Routes, node_routes
+from ddb.net.limits import Limits
 from ddb.net.loop import Loop
-from ddb.net.replies import Responder
-from ddb.net.server import Access, Limits, Server
+from ddb.net.server import Server
 
 TIMEOUT_S = 10.0
 
@@ -54,10 +57,16 @@ class Running:
     """A server whose loop runs on a thread of its own."""
 
     def __init__(
-        self, service: Any, limits: Limits | None = None, host: str = "127.0.0.1", access: Access | None = None
+        self,
+        service: Any,
+        limits: Limits | None = None,
+        host: str = "127.0.0.1",
+        access: Access | None = None,
+        socket_path: Path | None = None,
     ) -> None:
         self.loop = Loop()
-        self.server = Server(self.loop, service, host, 0, limits, access)
+        self.server = Server(self.loop, host, 0, limits, socket_path)
+        self.server.serve(service, access)
         self.failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="loop")
         self._thread.start()
@@ -101,10 +110,14 @@ class Running:
 
 @contextlib.contextmanager
 def running(
-    service: Any = None, limits: Limits | None = None, host: str = "127.0.0.1", access: Access | None = None
+    service: Any = None,
+    limits: Limits | None = None,
+    host: str = "127.0.0.1",
+    access: Access | None = None,
+    socket_path: Path | None = None,
 ) -> Iterator[Running]:
     """A running server; fails where its loop ended by an exception that nobody asked about."""
-    one = Running(service or Echo(), limits, host, access)
+    one = Running(service or Echo(), limits, host, access, socket_path)
     try:
         yield one
     finally:

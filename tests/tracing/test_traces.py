@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 from ddb.errors import DdbError
 from ddb.messages import VoteRequest
-from ddb.net.replies import Event
+from ddb.net.streams import Event
 from ddb.state.commands import prepare
 from ddb.tracing.faults import Faults
 from ddb.tracing.traces import EVENTS_A_SECOND, RECORD_S

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ddb.operations.fault_injection import Breaker
-from ddb.operations.local_cluster import Child
+from ddb.operations.child import Child
+from ddb.operations.fault_injection import FaultInjector
 from tests.cli.test_up import Up
 from tests.support.alone import proc
 from tests.support.browser import Browser, Page, needs_chromium
@@ -30,7 +30,7 @@ def page(tmp_path: Path) -> Iterator[Page]:
         assert not page.complaints
     up.process.terminate()
     up.process.wait()
-    assert " has ended by SIGKILL. It goes on in 30 s." in up.said
+    assert " was killed by SIGKILL. It will be back in 30 s." in up.said
 
 
 def do(page: Page, action: str, name: str) -> None:
@@ -104,15 +104,15 @@ def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
 
     restart(node)
     wishes = tmp_path / "faults"
-    breaker = Breaker(wishes, [node], restart, print, heal_s=0.1)
+    injector = FaultInjector(wishes, [node], restart, print, heal_s=0.1)
     wishes.write_text("freeze n1\nkill somebody\n")
-    breaker.look()
+    injector.poll()
     wait(lambda: state() == "T")
-    wait(lambda: breaker.look() or state() != "T")
+    wait(lambda: injector.poll() or state() != "T")
     with wishes.open("a") as file:
         file.write("kill n1\n")
-    breaker.look()
+    injector.poll()
     assert node.process.poll() is not None
-    wait(lambda: breaker.look() or len(restarted) == 2)
+    wait(lambda: injector.poll() or len(restarted) == 2)
     node.process.kill()
     node.process.wait()

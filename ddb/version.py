@@ -1,0 +1,3 @@
+"""The version of ddb."""
+
+__version__ = "5.1.0"
