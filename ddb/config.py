@@ -1,4 +1,4 @@
-"""What can be set: the constants of the protocol's timing and limits, and the options of a node and of a registry.
+"""Settings: the protocol's timing and limits, and the options of a node and of a registry.
 
 Every option is also an environment variable: `--data-dir` of a node is `DDB_DATA_DIR`, of a registry
 `DDB_REGISTRY_DATA_DIR`. The command line wins, and the variable is then not even read. A value that can't be used gets
@@ -32,11 +32,11 @@ _SERVICE_LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The time-outs of consensus.
+    """The timeouts of consensus.
 
-    A leader speaks at least every `heartbeat_s`. A follower that hears no heartbeat for `election_timeout_s` starts an
-    election. A leader that a majority has not answered for as long steps down. `tick_s` is how often a node looks at
-    the clock.
+    A leader sends a heartbeat at least every `heartbeat_s`. A follower that hears none for `election_timeout_s` starts
+    an election, and a leader that hears from no majority for that long steps down. A node checks its timers every
+    `tick_s`.
     """
 
     tick_s: float = 0.025
@@ -51,7 +51,7 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """The limits of queues and messages. A request for which a queue has no room fails with `overloaded`."""
+    """The limits of queues and messages. A request that finds a queue full fails with `overloaded`."""
 
     append_bytes_max: int = 1 << 20  # of batches in one message to a follower, and of entries in a batch
     apply_bytes_max: int = 16 << 10  # of committed batches read for one turn, which may lack the time for more
@@ -77,7 +77,7 @@ class CheckpointPolicy:
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """The settings of one node. `port` 0 picks a free one. `advertise` is the address that others are told."""
+    """The settings of one node. `port` 0 picks a free one. `advertise` is the address that others connect to."""
 
     data_dir: Path
     registry: tuple[str, int] | None = None
@@ -99,7 +99,7 @@ class NodeSettings:
     ballast_bytes: int = 32 * MIB
     repair: bool = False
     accept_outdated: bool = False
-    insecure: bool = False  # whoever reaches the node may do everything
+    insecure: bool = False  # anyone who can reach the node has full access
     join: str | Path | None = None  # the code for which the registry gives a certificate, or a file that has it
 
 
@@ -109,58 +109,90 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
         "DDB",
         8050,
         prog="ddb-node",
-        description="Run one node of a ddb cluster, or, without a registry, a complete database of one node.",
+        description="Run one node of a ddb cluster. Without a registry, the node is a standalone database.",
         epilog="example:\n  python -m ddb.registry &\n"
         "  python -m ddb.node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
-        "exit code: 0 after SIGTERM or SIGINT, 1 after a failure, 2 for wrong options,\n"
+        "exit codes: 0 after SIGTERM or SIGINT, 1 after a failure, 2 for invalid options,\n"
         "  3 if the node was removed from its cluster",
     )
     add = parser.setting
-    add("-ra", "--registry", type=_address, metavar="ADDR", help="the registry, HOST:PORT or http://HOST:PORT")
-    add("--advertise", type=_advertised, metavar="HOST:PORT", help="the address that others are told")
-    add("--data-dir", type=Path, metavar="DIR", help="where the data is, ddb-data-PORT by default")
-    add("--name", type=_name, help="what people call the node; made of its host name and port when not given")
-    add("--election", type=_election, metavar="bully|raft", help="how a new cluster holds elections")
     add(
-        "--election-timeout", dest="timing", type=_timing, metavar="SECONDS",
-        help="how long a leader may be silent before another is elected, 0.75 by default; the same for all nodes",
-    )  # fmt: skip
+        "-ra", "--registry", type=_address, metavar="ADDR", help="the registry's address: HOST:PORT or http://HOST:PORT"
+    )
     add(
-        "--expect", type=whole(1, 99), metavar="N",
-        help="begin a cluster only when N nodes are there, with all of them",
-    )  # fmt: skip
+        "--advertise", type=_advertised, metavar="HOST:PORT", help="the address that other nodes and clients connect to"
+    )
+    add("--data-dir", type=Path, metavar="DIR", help="the data directory (default: ddb-data-PORT)")
+    add("--name", type=_name, help="the node's name (default: derived from its host name and port)")
     add(
-        "--replace-after", dest="replace_after_s", type=seconds(1, 1e7), metavar="SECONDS",
-        help="how long a voter must be dead before the cluster goes on without it, 30 by default",
-    )  # fmt: skip
+        "--election",
+        type=_election,
+        metavar="bully|raft",
+        help="the election algorithm of a new cluster (default: bully)",
+    )
     add(
-        "--checkpoint-every", dest="entries", type=whole(1, 1 << 40), metavar="ENTRIES",
-        help="how often the snapshot is brought up to date",
-    )  # fmt: skip
+        "--election-timeout",
+        dest="timing",
+        type=_timing,
+        metavar="SECONDS",
+        help="replace a leader that is silent for this long; use the same value on all nodes (default: 0.75)",
+    )
     add(
-        "--retain", dest="retain_entries", type=whole(0, 1 << 40), metavar="ENTRIES",
-        help="how many entries are kept: in the log for members that lag, and as history for watches",
-    )  # fmt: skip
+        "--expect",
+        type=whole(1, 99),
+        metavar="N",
+        help="wait for N nodes, then create the cluster with all of them",
+    )
     add(
-        "--retain-bytes", type=whole(0, 1 << 40), metavar="BYTES",
-        help="how much history is kept at most, in memory as well as in the snapshot, 64 MiB by default",
-    )  # fmt: skip
+        "--replace-after",
+        dest="replace_after_s",
+        type=seconds(1, 1e7),
+        metavar="SECONDS",
+        help="how long a voter must be down before the cluster continues without it (default: 30)",
+    )
     add(
-        "--cache", dest="cache_bytes_max", type=_mebibytes, metavar="MIB",
-        help="memory for values that are on disk as well, 256 MiB by default; the data may be larger",
-    )  # fmt: skip
+        "--checkpoint-every",
+        dest="entries",
+        type=whole(1, 1 << 40),
+        metavar="ENTRIES",
+        help="update the snapshot after this many log entries",
+    )
     add(
-        "--ballast", dest="ballast_bytes", type=_mebibytes, metavar="MIB",
-        help="space on the disk that is kept so that a full one still takes deletions and restarts, 32 MiB by default",
-    )  # fmt: skip
-    add("--join", metavar="CODE", help="join a secured cluster, or get a certificate for new names")
-    add("--join-file", type=Path, metavar="FILE", help="the same, with the code in this file")
+        "--retain",
+        dest="retain_entries",
+        type=whole(0, 1 << 40),
+        metavar="ENTRIES",
+        help="how many entries to keep, both in the log for lagging members and as history for watches",
+    )
+    add(
+        "--retain-bytes",
+        type=whole(0, 1 << 40),
+        metavar="BYTES",
+        help="the maximum size of the history, in memory and in the snapshot (default: 64 MiB)",
+    )
+    add(
+        "--cache",
+        dest="cache_bytes_max",
+        type=_mebibytes,
+        metavar="MIB",
+        help="memory for caching values; the data may be larger than this (default: 256)",
+    )
+    add(
+        "--ballast",
+        dest="ballast_bytes",
+        type=_mebibytes,
+        metavar="MIB",
+        help="disk space to reserve, so that deletes and restarts still work on a full disk (default: 32)",
+    )
+    add("--join", metavar="CODE", help="join a secured cluster, or get a certificate for a new name or address")
+    add("--join-file", type=Path, metavar="FILE", help="like --join, but read the code from FILE")
     parser.add_argument(
-        "--accept-outdated", action="store_true",
-        help="take part with data that is older than what this node acknowledged. Only if there is no newer data",
-    )  # fmt: skip
+        "--accept-outdated",
+        action="store_true",
+        help="run with data older than what this node has acknowledged; use only if no newer data exists",
+    )
     parser.add_argument(
-        "--repair", action="store_true", help="if the data is damaged, set it aside and join the cluster anew"
+        "--repair", action="store_true", help="if the data is damaged, quarantine it and rejoin the cluster"
     )
     found = vars(parser.read(arguments))
     policy = {name: found.pop(name) for name in ("entries", "retain_entries", "retain_bytes") if name in found}
@@ -176,20 +208,28 @@ def registry_settings(arguments: list[str] | None) -> argparse.Namespace:
         "DDB_REGISTRY",
         8080,
         prog="ddb-registry",
-        description="Tells the nodes of a cluster where the others are, and lets exactly one of them found it.",
+        description="Run the registry, which helps nodes find each other and lets exactly one of them create the cluster.",
         epilog="example:\n  ddb-registry --port 8080 --data-dir /var/lib/ddb-registry\n"
         "  ddb-node -ra 127.0.0.1:8080 --port 8050\n",
     )
     parser.setting(
-        "--data-dir", type=Path, default=Path(REGISTRY_DATA_DIR), metavar="DIR",
-        help=f"where it remembers the cluster, {REGISTRY_DATA_DIR} by default",
-    )  # fmt: skip
+        "--data-dir",
+        type=Path,
+        default=Path(REGISTRY_DATA_DIR),
+        metavar="DIR",
+        help=f"the data directory (default: {REGISTRY_DATA_DIR})",
+    )
     parser.setting(
-        "--ttl", type=seconds(0.1, 3600), default=3.0, metavar="SECONDS",
-        help="how long a node may be silent before it is forgotten, 3 by default",
-    )  # fmt: skip
+        "--ttl",
+        type=seconds(0.1, 3600),
+        default=3.0,
+        metavar="SECONDS",
+        help="forget a node that is silent for this long (default: 3)",
+    )
     parser.add_argument(
-        "--secure", action="store_true", help="be secured on the loopback interface, too; elsewhere it always is"
+        "--secure",
+        action="store_true",
+        help="secure the cluster even on a loopback address (the default on all others)",
     )
     return parser.read(arguments)
 
@@ -213,23 +253,35 @@ class ServerParser(argparse.ArgumentParser):
         super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False, **settings)
         self._prefix = prefix
         self._variables: dict[str, argparse.Action] = {}
-        self.setting("--host", default="127.0.0.1", help="the address to listen on, 127.0.0.1 by default")
+        self.setting("--host", default="127.0.0.1", help="the address to listen on (default: 127.0.0.1)")
         self.setting(
-            "--port", type=whole(0, 65535), default=port,
-            help=f"the port to listen on, {port} by default; 0 picks a free one",
-        )  # fmt: skip
+            "--port",
+            type=whole(0, 65535),
+            default=port,
+            help=f"the port to listen on; 0 picks a free one (default: {port})",
+        )
         self.setting(
-            "--allow-host", type=_host_names, default=(), action=_Gather, dest="allow_hosts", metavar="NAME[,…]",
-            help="another name that HTTP requests may give as Host; IP addresses and the server's own names always fit",
-        )  # fmt: skip
+            "--allow-host",
+            type=_host_names,
+            default=(),
+            action=_Gather,
+            dest="allow_hosts",
+            metavar="NAME[,…]",
+            help="also accept this name in the HTTP Host header; IP addresses and the server's own names always work",
+        )
         self.setting(
-            "--max-frame", dest="frame_bytes_max", type=whole(1024, 64 * MIB), default=16 * MIB, metavar="BYTES",
-            help="the largest request taken, 16 MiB by default",
-        )  # fmt: skip
+            "--max-frame",
+            dest="frame_bytes_max",
+            type=whole(1024, 64 * MIB),
+            default=16 * MIB,
+            metavar="BYTES",
+            help="the maximum size of a request (default: 16 MiB)",
+        )
         self.add_argument(
-            "--insecure", action="store_true",
-            help="let everybody who reaches this server read and change everything",
-        )  # fmt: skip
+            "--insecure",
+            action="store_true",
+            help="give anyone who can reach this server full access",
+        )
 
     def read(self, arguments: list[str] | None) -> argparse.Namespace:
         """The options in `arguments`, then those in the environment, then the defaults."""
@@ -275,7 +327,7 @@ def _host_names(text: str) -> tuple[str, ...]:
     names = tuple(name.strip() for name in text.split(","))
     for name in names:
         if not re.fullmatch(r"[A-Za-z0-9_.-]+", name):
-            raise argparse.ArgumentTypeError(f"{name!r} is not the name of a host; leave out the scheme and the port")
+            raise argparse.ArgumentTypeError(f"{name!r} is not a host name; leave out the scheme and the port")
     return names
 
 

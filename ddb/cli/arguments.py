@@ -67,16 +67,15 @@ class Argument:
         """The value that `text` stands for. Raises UsageError."""
         try:
             if self.choices and text not in self.choices:
-                raise argparse.ArgumentTypeError(f"{text!r} is none of {', '.join(self.choices)}")
+                raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")
             return self._kind(text)
         except argparse.ArgumentTypeError as error:
             named = self.flags[-1] if self.flags else "" if self.choices else self.value
             raise UsageError(f"{named}: {error}.".removeprefix(": ")) from None
 
 
-NO_DISCOVER: Final = Argument(
-    "--no-discover", f"use only the given addresses, and learn no others (${NO_DISCOVER_VARIABLE}=1)"
-)
+NO_DISCOVER: Final = Argument("--no-discover", f"connect only to the given addresses (${NO_DISCOVER_VARIABLE}=1)")
+CREDENTIALS: Final = Argument("--credentials FILE", "credentials for a secured cluster (default: $DDB_CREDENTIALS)")
 
 Run = Callable[[Any, argparse.Namespace], int]
 
@@ -118,16 +117,16 @@ class Command:
     @property
     def options(self) -> list[Argument]:
         """Its own options, and those that every command has."""
-        timeout = f"give up if the cluster does not answer for S seconds ({self.timeout_s:g})"
+        timeout = f"give up if the cluster does not answer for S seconds (default: {self.timeout_s:g})"
         given = [
-            Argument("--server HOST:PORT", f"a node, or several with commas ($DDB_SERVER, or {DEFAULT_SERVER})", some),
+            Argument("--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", some),
             NO_DISCOVER,
-            Argument("--credentials FILE", "who you are, for a secured cluster ($DDB_CREDENTIALS)"),
+            CREDENTIALS,
             Argument("--timeout S", timeout, seconds(0.001, 1e6)),
         ]
         printing = [
-            Argument(f"-o, --output {'|'.join(self.formats)}", "print the result in this format"),
-            Argument("--json", "print JSON, for programs", sets={"output": None}),
+            Argument(f"-o, --output {'|'.join(self.formats)}", "the output format"),
+            Argument("--json", "print the result as JSON", sets={"output": None}),
         ]
         own = [one for one in self.arguments if one.flags]
         return own + given * self.online + printing * self.json
@@ -235,7 +234,7 @@ def utf8(text: str) -> str:
 def some(text: str) -> str:
     """A `kind` for texts that can't be empty, as those of unset variables are."""
     if not text:
-        raise argparse.ArgumentTypeError("the text is empty")
+        raise argparse.ArgumentTypeError("the value is empty")
     return text
 
 
@@ -244,14 +243,14 @@ def integer(text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        wrong = f"{text!r} is no whole number" if len(text) < 1000 else "the number is too long"
+        wrong = f"{text!r} is not a whole number" if len(text) < 1000 else "the number is too long"
         raise argparse.ArgumentTypeError(wrong) from None
 
 
 revision: Final = whole(0, (1 << 63) - 1)
 positive: Final = whole(1, (1 << 63) - 1)
 
-PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (all)", utf8)
+PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (default: all keys)", utf8)
 START: Final = Argument("--start KEY", "start at this key", utf8)
 END: Final = Argument("--end KEY", "stop before this key", utf8)
 QUIET: Final = Argument("-q, --quiet", "print only errors")
@@ -332,7 +331,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         elif equals or (left and not (option.is_optional and left[0].startswith("-"))):
             value = option.convert(text if equals else left.popleft())
             if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
-                raise UsageError(f"{flag} is given twice, and both conditions can't hold.")
+                raise UsageError(f"{flag} is given twice with different values, which can't both hold.")
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
         elif option.is_optional and option.flags:
             setattr(args, option.name, ())
@@ -355,7 +354,7 @@ def _parts(command: Command, word: str) -> tuple[str, str, str]:
     return word.partition("=")
 
 
-_DASHES: Final = "See `ddb {} --help`. If {} is a key or a value, write -- before it."
+_DASHES: Final = "See `ddb {} --help`. If {} is a key or a value, put -- before it."
 
 
 def _place(command: Command, given: list[str], args: argparse.Namespace) -> None:
@@ -369,7 +368,7 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
         elif given:
             setattr(args, argument.name, argument.convert(given.pop(0)))
     if given:
-        hint = "`ddb shell` has no pipes." if given[0] in ("|", ">") else "Quote a text that has blanks."
+        hint = "`ddb shell` has no pipes." if given[0] in ("|", ">") else "Quote text that contains spaces."
         raise UsageError(f"{given[0]!r} is one argument too many. {hint}")
 
 
@@ -394,6 +393,6 @@ def explain(command: Command) -> str:
     width = max((len(one.usage) for one in listed), default=0)
     for one in listed:
         lines += [f"  {one.usage:{width}}  {one.help}"]
-    lines += ["", "For example:", "", *(f"  {example}" for example in command.examples)]
+    lines += ["", "Examples:", "", *(f"  {example}" for example in command.examples)]
     lines += ["", f"Exit code: {command.exit_codes}."] if command.exit_codes else []
     return "\n".join(lines)

@@ -25,6 +25,7 @@ from ddb.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, s
 from ddb.cli.progress import Progress, Show, insist
 from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
+from ddb.plural import plural
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, write_all
 
@@ -40,11 +41,13 @@ NUMBER_AT: Final = 60  # where SQLite keeps `user_version`, four bytes
     timeout_s=30.0,
 )
 def backup(client: Client, args: argparse.Namespace) -> int:
-    """Save all data to a file, while the cluster runs.
+    """Back up a running cluster to a file.
 
-    The file has every write that was acknowledged before the command began. If it is interrupted, run the same command
-    again to resume. The file then has the data of the first attempt. `ddb restore` makes a new cluster of the file, and
-    `sqlite3 FILE 'SELECT key, value FROM data'` looks into it. The first node that answers does the work.
+    The backup contains every write that was acknowledged before the command started. If interrupted, run the same
+    command again to resume; the backup then holds the data as of the first attempt. The first node that answers does
+    the work.
+
+    Use `ddb restore` to create a cluster from the file, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
     """
     target = new_file(args)
     with Progress(sys.stderr) as progress:
@@ -52,7 +55,7 @@ def backup(client: Client, args: argparse.Namespace) -> int:
     if args.json:
         say_json({"ok": True, **made})
     else:
-        say(f"{target} has revision {made['rev']}: {made['keys']:,} keys, {made['size']:,} bytes.")
+        say(f"Saved revision {made['rev']} to {target}: {plural(made['keys'], 'key')}, {made['size']:,} bytes.")
     return OK
 
 
@@ -64,7 +67,7 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
     try:
         handle = disk.lock(part)
     except BlockingIOError:
-        raise UsageError(f"Another backup is writing {part} now.") from None
+        raise UsageError(f"Another backup is writing to {part}.") from None
     try:
         disk.make_private(part)  # it has everything that the cluster knows
         number, offset = int.from_bytes(disk.pread(handle, 4, NUMBER_AT), "big"), disk.size(handle)
@@ -72,15 +75,13 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
             node, request, said = _fetch(client, disk, handle, number, offset, patience_s, show)
             disk.fdatasync(handle)
             if offset and request["copy"] == number:
-                complain(
-                    f"This goes on with an earlier backup, without later writes. To begin anew, first remove {part}."
-                )
+                complain(f"Resuming an earlier backup, which lacks later writes. To start over, remove {part} first.")
             show("verifying")
             if sqlite_snapshot.size_and_hash(disk, part) == (said["size"], said["sha256"]):
                 break
             number, offset = request["copy"], 0  # a power cut may have taken what an earlier attempt wrote
         else:
-            raise CorruptStore(f"What arrives in {part} is not what {node} sends. Check this disk, and try again.")
+            raise CorruptStore(f"{part} does not match what {node} sent. Check this disk and try again.")
         meta = sqlite_snapshot.verify(disk, part)
         disk.rename(part, target)
         fsync_directory(disk, target.parent)
@@ -116,11 +117,11 @@ def _fetch(
         except Compacted:
             if not offset:
                 raise
-            complain("The node has restarted, or the backup was interrupted for too long. It begins anew.")
+            complain("The node has restarted, or the backup was interrupted for too long. Starting over.")
             node, number = None, 0
             continue
         if reply["size"] is None:
-            show(f"{node} copies its data")
+            show(f"{node} is copying its data")
             time.sleep(PAUSE_S)
             continue
         data = binascii.a2b_base64(reply["data"])
@@ -147,17 +148,17 @@ DATA_DIR: Final = Argument("--data-dir DIR", "the node's data directory", Path)
 
 
 @command(
-    Argument("FILE", "a file that `ddb backup` has written"),
+    Argument("FILE", "a file written by `ddb backup`"),
     DATA_DIR,
     examples=("ddb restore today.db --data-dir /var/lib/ddb",),
     online=False,
 )
 def restore(_: None, args: argparse.Namespace) -> int:
-    """Make a new cluster of a backup.
+    """Create a new cluster from a backup.
 
-    DIR must be empty. Start a node with it, and then others with empty directories, which join. The new cluster has
-    nothing to do with the old one, whose members can't join it. Its revisions are higher than all before. In a
-    secured cluster, each node needs a new join code (`ddb invite`), also the first.
+    DIR must be empty. Start one node on it, then let the others join with empty data directories. The new cluster is
+    separate from the old one, whose members can't join it, and its revisions are higher than all earlier ones. In a
+    secured cluster, every node needs a new join code (`ddb invite`), including the first.
     """
     from ddb.operations import recovery  # it needs all that a node needs
 
@@ -165,35 +166,37 @@ def restore(_: None, args: argparse.Namespace) -> int:
     if args.json:
         say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})
     else:
-        say(f"{args.data_dir} has revision {meta.applied} with {meta.count:,} keys. Now start a node with it.")
+        say(
+            f"Restored {plural(meta.count, 'key')} at revision {meta.applied} to {args.data_dir}. Now start a node on it."
+        )
     return OK
 
 
 @command(
     DATA_DIR,
-    Argument("--yes", "don't ask"),
+    Argument("--yes", "don't ask for confirmation"),
     examples=("ddb recover --data-dir /var/lib/ddb",),
     online=False,
     json=False,
 )
 def recover(_: None, args: argparse.Namespace) -> int:
-    """Make a new cluster of one node's data, if a majority is lost for good.
+    """Create a new cluster from one node's data after losing the majority for good.
 
-    Writes that only the lost nodes had are gone. Stop all nodes that are left, and run this where the data go furthest:
-    the highest term, and then the highest revision. Then start this node as before, and the others with empty data
-    directories, so that they join as new members.
+    Writes that only the lost nodes had are gone. Stop all surviving nodes, and run this on the most up-to-date one: the
+    one with the highest term, then the highest revision. Start that node as before, and start the others with empty
+    data directories so that they join as new members.
     """
     from ddb.operations import recovery  # it needs all that a node needs
 
     with recovery.Recovery(_directory(args)) as found:
         written = datetime.fromtimestamp(found.at_ms / 1000, UTC).strftime(" The last write was made at %F %T UTC.")
         voters = ", ".join(sorted(member.name for member in found.configuration.members if member.voter))
-        say(f"The data go up to revision {found.last} of term {found.term}.{written if found.at_ms else ''}")
+        say(f"The data goes up to revision {found.last} of term {found.term}.{written if found.at_ms else ''}")
         say(f"The voters were {voters}. Writes that only the others had are lost.")
         for other in found.others():
             last = other["log"]["last"]
-            say(f"{other['node']} at {other['address']} still runs, and has revision {last}. Stop it first.")
-        if not args.yes and not agrees("Make a new cluster of this node's data?"):
+            say(f"{other['node']} at {other['address']} is still running, at revision {last}. Stop it first.")
+        if not args.yes and not agrees("Create a new cluster from this node's data?"):
             say("Nothing was changed.")
             return ERROR
         found.begin_cluster()
@@ -203,5 +206,5 @@ def recover(_: None, args: argparse.Namespace) -> int:
 
 def _directory(args: argparse.Namespace) -> Path:
     if args.data_dir is None:
-        raise UsageError("--data-dir is missing: it says where the node's data are.")
+        raise UsageError("--data-dir is missing. Give the node's data directory.")
     return Path(args.data_dir)

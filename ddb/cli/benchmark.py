@@ -33,6 +33,7 @@ from ddb.config import seconds, whole
 from ddb.errors import DdbError, NoLeader, Timeout, Unreachable
 from ddb.operations import cluster_status
 from ddb.operations.interrupts import Interrupts
+from ddb.plural import plural
 
 FILL_BYTES: Final = 1 << 20  # in one batch
 FILL_KEYS: Final = 100
@@ -42,10 +43,10 @@ QUANTILES: Final = {"p50_ms": 0.5, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0
 
 # What a durable write took beyond a ping, at most, in ms; what to call it; what to say of it.
 VERDICTS: Final = (
-    (2.0, "good", "as it should be on an SSD"),
-    (8.0, "fair", "slow for an SSD, or a disk behind a network"),
-    (30.0, "slow", "like a disk that turns, or one that others keep busy"),
-    (float("inf"), "bad", "every write waits for this: look for what else keeps the disks busy"),
+    (2.0, "good", "typical of an SSD"),
+    (8.0, "fair", "like a slow SSD or network storage"),
+    (30.0, "slow", "like a spinning disk or a busy one"),
+    (float("inf"), "bad", "every write waits this long; check what else is using the disks"),
 )
 
 
@@ -72,18 +73,18 @@ class Figures:
 
 
 @command(
-    Argument("--seconds S", "how long to measure (10)", seconds(0.5, 60), 10.0),
-    Argument("--clients N", "how many clients at the same time (64)", whole(1, 256), 64),
-    Argument("--value-size BYTES", "the size of each value (256)", whole(0, 1 << 20), 256),
-    Argument("--keys N", "how many keys to use (1000)", whole(1, 100_000), 1000),
+    Argument("--seconds S", "how long to measure (default: 10)", seconds(0.5, 60), 10.0),
+    Argument("--clients N", "the number of concurrent clients (default: 64)", whole(1, 256), 64),
+    Argument("--value-size BYTES", "the size of each value (default: 256)", whole(0, 1 << 20), 256),
+    Argument("--keys N", "the number of keys (default: 1000)", whole(1, 100_000), 1000),
     examples=("ddb bench", "ddb bench --clients 16 --seconds 5"),
     formats=("table", "json"),
-    exit_codes="1 if operations failed",
+    exit_codes="1 if any operation failed",
 )
 def bench(client: Client, args: argparse.Namespace) -> int:
-    """Measure how fast the cluster is.
+    """Measure the cluster's throughput and latency.
 
-    It writes keys of its own, and removes them again.
+    The benchmark writes its own keys and deletes them afterwards.
     """
     leader, addresses = _nodes(client, args)
     prefix = f"bench/{secrets.token_hex(4)}/"
@@ -112,8 +113,8 @@ def bench(client: Client, args: argparse.Namespace) -> int:
         rows = [[one["name"], *("-" if one[name] is None else one[name] for name in names)] for one in figures]
         show_table(["LOAD", "CLIENTS", "OPS/S", "P50 MS", "P95 MS", "P99 MS", "MAX MS"], rows)
         if disk is not None:
-            disks = "the disk" if len(addresses) == 1 else "a majority's disks"
-            say(f"\nDisks: {disks} took {disk:.2f} ms of each write: {word} ({why}).")
+            disks = "the disk" if len(addresses) == 1 else "a majority of disks"
+            say(f"\nDisks: each write waited {disk:.2f} ms for {disks}: {word} ({why}).")
     if failure is not None and not interrupts.requested:
         raise failure
     return INTERRUPTED if interrupts.requested else OK
@@ -151,7 +152,7 @@ class Load:
             for first in range(0, args.keys, size):
                 if is_over():
                     return
-                show(f"putting {args.keys:,} keys: {first:,}")
+                show(f"writing {plural(args.keys, 'key')}: {first:,} done")
                 numbers = range(first, min(first + size, args.keys))
                 client.batch([{"op": "put", "key": f"{self._prefix}{n}", "value": value} for n in numbers])
         for name, clients, share, addresses, request in (
@@ -163,7 +164,7 @@ class Load:
         ):
             if not is_over():
                 self.figures.append(Figures(name, clients))
-                show(f"{name}, {clients} clients")
+                show(f"{name}, {plural(clients, 'client')}")
                 asyncio.run(self._kind(addresses, request, share * total_s, is_over))
 
     def disk_ms(self) -> float | None:
@@ -219,6 +220,6 @@ class Load:
                 if time.perf_counter() >= end_s:  # only now, so that even a busy machine measures something
                     break
         except (ValueError, KeyError, TypeError):
-            raise DdbError(f"The answer of {address} is not ddb's protocol. Is it a ddb server?") from None
+            raise DdbError(f"The reply from {address} does not follow ddb's protocol. Is it a ddb server?") from None
         finally:
             writer.close()

@@ -46,20 +46,20 @@ VARIABLE_BYTES_MAX: Final = 100_000  # Linux takes no longer one than 128 KiB
 @command(
     PREFIX,
     Argument("--key KEY", "only this key", utf8),
-    Argument("--from R", "start at revision R (now)", revision),
-    Argument("--limit N", "stop after N changes (never)", positive),
+    Argument("--from R", "start at revision R (default: now)", revision),
+    Argument("--limit N", "stop after N changes", positive),
     Argument("--exec COMMAND", "run COMMAND for each change"),
     examples=("ddb watch user/", "ddb watch --key city --from 12 --json", "ddb watch jobs/ --exec 'python3 handle.py'"),
     formats=ALL_FORMATS,
-    exit_codes="1 if a command failed",
+    exit_codes="1 if COMMAND failed",
     discover=True,
 )
 def watch(client: Client, args: argparse.Namespace) -> int:
     """Show changes as they happen, or run a command for each.
 
-    COMMAND runs once for each change, in order, without a shell. It gets the change in the variables DDB_EVENT (put or
-    delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION, and as JSON on standard input. A value that does not fit into
-    a variable is only on standard input.
+    COMMAND runs once per change, in order, without a shell. It receives the change as JSON on standard input, and in
+    the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. A value that does
+    not fit in a variable is passed only on standard input.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a PREFIX or --key, not both.")
@@ -137,19 +137,19 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
 
 
 @command(
-    Argument("[KEY]", "only this key (all)", utf8),
+    Argument("[KEY]", "only this key (default: all keys)", utf8),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8),
-    Argument("--from R", "start at revision R (the first one kept)", revision),
-    Argument("--to R", "stop after revision R (the last one)", revision),
-    Argument("--limit N", "show about N changes at most (100)", positive),
-    Argument("--reverse", "show the last change first"),
+    Argument("--from R", "start at revision R (default: the oldest one kept)", revision),
+    Argument("--to R", "stop after revision R (default: the latest)", revision),
+    Argument("--limit N", "stop after about N changes (default: 100)", positive),
+    Argument("--reverse", "show the newest change first"),
     examples=("ddb history city", "ddb history --prefix user/ --reverse --limit 10"),
     formats=ALL_FORMATS,
 )
 def history(client: Client, args: argparse.Namespace) -> int:
     """Show past changes.
 
-    The nodes keep as many as their option --retain says.
+    The nodes' --retain option determines how far back the history goes.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a KEY or --prefix, not both.")
@@ -174,7 +174,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
         if page["more"] and args.limit is None:
             complain("There are more changes. See --limit and --reverse.")
     else:
-        complain(f"There are no such changes since revision {page['oldest']}, the first one kept.")
+        complain(f"No matching changes since revision {page['oldest']}, the oldest one kept.")
     return OK
 
 
@@ -226,14 +226,14 @@ def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float
 def diff(client: Client, args: argparse.Namespace) -> int:
     """Show which keys differ between two revisions.
 
-    This works as far back as the nodes keep the changes, which their option --retain says.
+    Both revisions must still be in the history, whose length the nodes' --retain option determines.
     """
     if args.r1 > args.r2:
         raise UsageError("Give the older revision first.")
     touched: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # each key's first change in between, and its last
     for page in history_pages(client, {"from": args.r1 + 1, "to": args.r2, "prefix": args.prefix or ""}):
         if args.r2 > page["rev"]:
-            raise UsageError(f"There is no revision {args.r2} yet; the last one is {page['rev']}.")
+            raise UsageError(f"There is no revision {args.r2} yet; the latest is {page['rev']}.")
         for change in page["changes"]:
             touched[change["key"]] = (touched.get(change["key"], (change,))[0], change)
     found = []

@@ -25,9 +25,11 @@ _TABLES: Final = ("table", "json", "csv")
 _NAME: Final = Argument("NAME", "the member's name or id")
 
 
-@command(examples=("ddb status",), formats=_TABLES, exit_codes="5 if there is no leader, or no majority can save")
+@command(
+    examples=("ddb status",), formats=_TABLES, exit_codes="5 if there is no leader, or no majority can write to disk"
+)
 def status(client: Client, args: argparse.Namespace) -> int:
-    """Show the state of every member, and what is wrong."""
+    """Show the state of every member, and any warnings."""
     views = ask_members(client, args)
     trouble, warnings = cluster_status.trouble(views), cluster_status.warnings(views)
     answered = [view for view in views if view.status is not None or view.lacks_leader]
@@ -61,7 +63,7 @@ def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
             views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     for view in views:
         if view.status and view.status["role"] == "registry":
-            raise UsageError(f"{view.address} is a registry. Write --server registry={view.address}.")
+            raise UsageError(f"{view.address} is a registry. Use --server registry={view.address}.")
     return views
 
 
@@ -120,7 +122,7 @@ def members(client: Client, args: argparse.Namespace) -> int:
 
 @command(examples=("ddb ping --server 127.0.0.1:8051",), formats=ALL_FORMATS)
 def ping(client: Client, args: argparse.Namespace) -> int:
-    """See whether a node answers, and how fast."""
+    """Check whether a node answers, and how quickly."""
     began_s = time.perf_counter()
     reply = client.call({"op": "ping"})
     took_ms = (time.perf_counter() - began_s) * 1000
@@ -129,12 +131,12 @@ def ping(client: Client, args: argparse.Namespace) -> int:
 
 
 @command(
-    Argument("[NAME]", "the voter that shall lead (the most up-to-date one)", some),
+    Argument("[NAME]", "the voter to hand over to (default: the most up-to-date one)", some),
     examples=("ddb transfer", "ddb transfer n2"),
     formats=ALL_FORMATS,
 )
 def transfer(client: Client, args: argparse.Namespace) -> int:
-    """Make another voter the leader."""
+    """Transfer leadership to another voter."""
     reply = client.call({"op": "transfer", **({"to": args.name} if args.name else {})})
     name, address = reply["name"], reply["leader"]
     return show_row(args, reply, f"the leader is {name} at {address}", "name", name=name, address=address)
@@ -142,54 +144,55 @@ def transfer(client: Client, args: argparse.Namespace) -> int:
 
 @command(_NAME, examples=("ddb promote n4",), formats=ALL_FORMATS)
 def promote(client: Client, args: argparse.Namespace) -> int:
-    """Make a learner a voter.
+    """Promote a learner to voter.
 
-    The leader does this by itself as soon as the cluster survives more failures with it.
+    The leader does this automatically whenever it lets the cluster survive more failures.
     """
     reply = client.call({"op": "member_promote", "name": args.name})
     rev = reply["rev"]
-    return show_row(args, reply, f"{args.name} is a voter since revision {rev}", "rev", name=args.name, rev=rev)
+    return show_row(args, reply, f"{args.name} is a voter as of revision {rev}", "rev", name=args.name, rev=rev)
 
 
-@command(_NAME, Argument("--yes", "don't ask"), examples=("ddb remove n3",), formats=ALL_FORMATS)
+@command(_NAME, Argument("--yes", "don't ask for confirmation"), examples=("ddb remove n3",), formats=ALL_FORMATS)
 def remove(client: Client, args: argparse.Namespace) -> int:
-    """Remove a member for good.
+    """Remove a member permanently.
 
-    It can join again only with an empty data directory. On a terminal, this asks first if the member still runs.
+    The node can rejoin only with an empty data directory. On a terminal, ddb asks for confirmation if the member is
+    still running.
 
-    If others may control its machine, replace the credentials of all users, too: it had all data, and clients may still
-    send it their tokens.
+    If its machine may be compromised, replace every user's credentials as well: the node held all the data, and clients
+    may still send it their tokens.
     """
     members = client.call({"op": "members"})["members"]
     named = [member for member in members if args.name in (member["name"], member["id"])]
     voting = [m for m in members if m not in named and (m["role"] == "voter" or m.get("spare"))]
     outlook = cluster_status.outlook(sum(bool(m["alive"]) for m in voting) - len(voting) // 2 - 1)
     if any(member["alive"] for member in named) and sys.stdin.isatty() and not args.yes:
-        say(f"{args.name} still runs. Without it, the cluster {outlook}.")
-        if not agrees("Remove it for good?"):
+        say(f"{args.name} is still running. Without it, the cluster {outlook}.")
+        if not agrees("Remove it permanently?"):
             say("Nothing was changed.")
             return ERROR
     reply = client.call({"op": "member_remove", "name": args.name})
-    gone = f"{args.name} is no member any more, since revision {reply['rev']}"
+    gone = f"{args.name} was removed at revision {reply['rev']}"
     return show_row(args, reply, f"{gone}\nThe cluster {outlook}.", "rev", name=args.name, rev=reply["rev"])
 
 
 @command(examples=("ddb upgrade",))
 def upgrade(client: Client, args: argparse.Namespace) -> int:
-    """Use what a new version brings, after all nodes have it.
+    """Enable a new version's features once all nodes run it.
 
-    Before it, the nodes write nothing that the old version can't read, so you can go back to it. Afterwards, nodes of
-    the old version can't take part any more. `ddb status` says when it is time.
+    Until you run this, nodes write nothing that the old version can't read, so you can roll back. Afterwards, nodes of
+    the old version can no longer take part. `ddb status` tells you when the cluster is ready.
     """
     reply = client.call({"op": "upgrade"})
-    return show(args, reply, "the cluster uses all that its version brings")
+    return show(args, reply, "all features of this version are enabled")
 
 
 @command(examples=("ddb snapshot",), formats=ALL_FORMATS)
 def snapshot(client: Client, args: argparse.Namespace) -> int:
-    """Have the asked node bring its snapshot up to date.
+    """Make a node update its snapshot now.
 
-    Nodes do this by themselves now and then. To save the data in a file, use `ddb backup`.
+    Nodes also do this automatically. To save the data to a file, use `ddb backup`.
     """
     reply = client.call({"op": "snapshot"})
     rev = reply["rev"]
@@ -197,15 +200,15 @@ def snapshot(client: Client, args: argparse.Namespace) -> int:
 
 
 @command(
-    Argument("--from N", "start at index N (the last entries)", positive),
-    Argument("--limit N", "show at most N entries (100)", positive, 100),
+    Argument("--from N", "start at index N (default: show the latest entries)", positive),
+    Argument("--limit N", "show at most N entries (default: 100)", positive, 100),
     examples=("ddb log --from 10 --limit 5",),
     formats=ALL_FORMATS,
 )
 def log(client: Client, args: argparse.Namespace) -> int:
-    """Show the replicated log of the asked node.
+    """Show a node's replicated log.
 
-    A line has the index, the term and the entry.
+    Each line shows an entry's index, term and contents.
     """
     start = {} if args.from_ is None else {"from": args.from_}
     reply = client.call({"op": "log", "limit": args.limit, **start})
@@ -228,21 +231,22 @@ def entry_shown(entry: dict[str, Any]) -> str:
 
 
 @command(
-    Argument("--nodes N", "how many nodes (as many as DIR has, or 3)", whole(1, 99)),
-    Argument("--data-dir, --dir DIR", "the directory for data and logs (ddb-data)", Path, Path("ddb-data")),
-    Argument("--host HOST", "the address on which all listen (127.0.0.1)", default="127.0.0.1"),
+    Argument("--nodes N", "the number of nodes (default: as many as DIR holds, or 3)", whole(1, 99)),
+    Argument("--data-dir, --dir DIR", "the directory for data and logs (default: ddb-data)", Path, Path("ddb-data")),
+    Argument("--host HOST", "the address to listen on (default: 127.0.0.1)", default="127.0.0.1"),
+    Argument("--port P", "nodes listen on P, P+1, …; 0 picks free ports (default: 8050)", whole(0, 65535), 8050),
     Argument(
-        "--port P", "the port of the first node; the others get P+1, P+2, … (8050; 0: any)",
-        whole(0, 65535), 8050,
+        "--registry-port P", "the registry's port; 0 picks a free one (default: one below --port)", whole(0, 65535)
     ),
-    Argument("--registry-port P", "the port of the registry (one below --port; 0: any)", whole(0, 65535)),
-    Argument("--election bully|raft", "how a new cluster elects its leader (bully)"),
-    Argument("--ready-timeout S", "how long to wait until the cluster is ready (30)", seconds(0.001, 1e6), 30.0),
-    Argument("--secure", "make a secured cluster, with certificates and users"),
+    Argument("--election bully|raft", "the election algorithm of a new cluster (default: bully)"),
+    Argument(
+        "--ready-timeout S", "how long to wait for the cluster to be ready (default: 30)", seconds(0.001, 1e6), 30.0
+    ),
+    Argument("--secure", "create a secured cluster, with certificates and users"),
     examples=("ddb up", "ddb up --nodes 5 --data-dir /tmp/five"),
     online=False,
     json=False,
-)  # fmt: skip
+)
 def up(_: None, args: argparse.Namespace) -> int:
     """Run a whole cluster on this machine until Ctrl-C."""
     from ddb.operations import local_cluster  # it needs the machinery of processes, which others don't

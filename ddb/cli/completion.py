@@ -18,6 +18,7 @@ from typing import Final
 
 from ddb.cli.arguments import (
     COMMANDS,
+    CREDENTIALS,
     DEFAULT_SERVER,
     NO_DISCOVER,
     Argument,
@@ -58,13 +59,16 @@ compdef _ddb ddb""",
 
 
 @command(
-    Argument("bash|zsh|keys", "the shell; or keys, to list what the beginning of a key can become"),
-    Argument("[LINE]", "for keys, that beginning; for the script itself, what has been typed so far"),
-    Argument("--server HOST:PORT", f"the nodes to ask for keys ($DDB_SERVER, or {DEFAULT_SERVER})", some),
+    Argument("bash|zsh|keys", "print the script for this shell, or list the completions of a key"),
+    Argument("[LINE]", "with keys, the start of a key; with a shell, the command line typed so far"),
+    Argument("--server HOST:PORT", f"the nodes to ask for keys (default: $DDB_SERVER or {DEFAULT_SERVER})", some),
     NO_DISCOVER,  # it never discovers, but an alias may have the flag
-    Argument("--credentials FILE", "who you are, for a secured cluster ($DDB_CREDENTIALS)"),
+    CREDENTIALS,
     Argument(
-        "--timeout S", f"offer no more keys after S seconds ({COMPLETION_S:g})", seconds(0.001, 1e6), COMPLETION_S
+        "--timeout S",
+        f"stop looking for keys after S seconds (default: {COMPLETION_S:g})",
+        seconds(0.001, 1e6),
+        COMPLETION_S,
     ),
     examples=("ddb completion bash", "ddb completion keys user/"),
     online=False,
@@ -73,7 +77,9 @@ compdef _ddb ddb""",
 def completion(_: None, args: argparse.Namespace) -> int:
     """Print a script that completes commands, options and keys.
 
-    Put eval "$(ddb completion bash)" into ~/.bashrc, or the same with zsh into ~/.zshrc, after compinit.
+    For bash, add eval "$(ddb completion bash)" to ~/.bashrc.
+
+    For zsh, add eval "$(ddb completion zsh)" to ~/.zshrc, after compinit.
     """
     if args.choice == "keys":
         _say_keys(args)
@@ -173,9 +179,14 @@ def levels(client: Client, prefix: str, timeout_s: float = COMPLETION_S) -> Iter
     start, end = prefix, prefix_end(prefix)
     for number in range(CANDIDATES_MAX + 1):
         page = client.scan(
-            start=start, end=end, limit=1, keys_only=True, read="stale", reverse=number == CANDIDATES_MAX,
+            start=start,
+            end=end,
+            limit=1,
+            keys_only=True,
+            read="stale",
+            reverse=number == CANDIDATES_MAX,
             timeout_s=max(deadline_s - time.monotonic(), 0.001),
-        )  # fmt: skip
+        )
         if not page.items:
             return
         key = page.items[0].key

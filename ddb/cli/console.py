@@ -145,7 +145,7 @@ def new_file(args: argparse.Namespace) -> Path:
     if target.is_dir():
         raise UsageError(f"{target} is a directory; name a file.")
     if target.exists() and not args.force:
-        raise UsageError(f"{target} exists already. Choose another name, or replace it with --force.")
+        raise UsageError(f"{target} already exists. Choose another name, or replace it with --force.")
     return target
 
 
@@ -217,7 +217,7 @@ def _all_of(stream: IO[bytes], name: str) -> bytes:
     """Read all of `stream`. Raises UsageError if that is more than a request can have."""
     content = stream.read(INPUT_BYTES_MAX + 1)
     if len(content) > INPUT_BYTES_MAX:
-        raise UsageError(f"{name} has more than {INPUT_BYTES_MAX >> 20} MiB. Send it in smaller parts.")
+        raise UsageError(f"{name} is larger than {INPUT_BYTES_MAX >> 20} MiB. Send it in smaller parts.")
     return content
 
 
@@ -265,7 +265,7 @@ def _content(argument: str) -> bytes:
     if not _elsewhere(argument):
         return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
     if argument == "@":
-        raise UsageError("Write the name of a file after @. For a text that begins with @, write @@.")
+        raise UsageError("Put a file name after @. For text that starts with @, write @@.")
     with open(argument[1:], "rb") as file:
         return _all_of(file, argument[1:])
 
@@ -283,7 +283,7 @@ def text_to_parse(argument: str, keep_ends: bool = False) -> str:
         return ddb.text.decode(_content(argument), keep_ends=keep_ends)
     except UnicodeDecodeError:
         source = "Standard input" if argument == "-" else argument[1:]
-        raise UsageError(f"{source} is not UTF-8, nor UTF-16 with a byte order mark.") from None
+        raise UsageError(f"{source} is neither UTF-8 nor UTF-16 with a byte order mark.") from None
 
 
 def text(argument: str) -> str:

@@ -16,30 +16,31 @@ from ddb.client.generated.client import Client, next_page
 from ddb.client.results import from_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, TooLarge
+from ddb.plural import plural
 
 PAGE_ITEMS: Final = 1000  # asked for at once
-_KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one in each line, as scan shows them"
+_KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
-    Argument("-t, --type text|json|bytes|base64", "what the value is (text)", default="text"),
-    Argument("--bytes", "the same as --type bytes", sets={"type": "bytes"}),
+    Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)", default="text"),
+    Argument("--bytes", "short for --type bytes", sets={"type": "bytes"}),
 )
 _CONDITIONS: Final = (
-    Argument("--if-absent", "only if there is no such key"),
-    Argument("--if-exists", "only if there is such a key"),
-    Argument("--if-value V", "only if the value is V, which is of the type that --type names"),
-    Argument("--if-rev N", "only if the key's revision is N (0: there is no such key)", revision),
-    Argument("--if-version N", "only if the key's version is N (1: it was written once)", revision),
+    Argument("--if-absent", "only if the key does not exist"),
+    Argument("--if-exists", "only if the key exists"),
+    Argument("--if-value V", "only if the current value is V, parsed according to --type"),
+    Argument("--if-rev N", "only if the key's revision is N (0 means it does not exist)", revision),
+    Argument("--if-version N", "only if the key's version is N (1 after its first write)", revision),
 )
 _READING: Final = (
-    Argument("--stale", "read what the asked node has, which may be a little old"),
-    Argument("--max-lag S", "with --stale: fail if it may be older than S seconds", seconds(0.001, 1e6)),
+    Argument("--stale", "read the node's local data, which may be slightly out of date"),
+    Argument("--max-lag S", "with --stale: fail if the data may be more than S seconds old", seconds(0.001, 1e6)),
 )
 
 
 @command(
     Argument("KEY", "the key; - reads it from standard input, @FILE from a file"),
-    Argument("VALUE", "the value; - and @FILE as for the key. Write @@ for a leading @"),
+    Argument("VALUE", "the value; - and @FILE work here too. Write @@ for a leading @"),
     *_TYPE,
     Argument("--lease ID", "delete the key when this lease ends", positive),
     *_CONDITIONS,
@@ -61,7 +62,7 @@ def put(client: Client, args: argparse.Namespace) -> int:
     try:
         reply = client.call(request)
     except TooLarge as error:
-        inflated = " Bytes grow by a third, because they travel as base64." if args.type == "bytes" else ""
+        inflated = " Bytes are sent as base64, which adds a third to their size." if args.type == "bytes" else ""
         raise TooLarge(f"{error.message}{inflated}") from None
     if not _applied(reply, args, key):
         return CONDITION_NOT_MET
@@ -72,7 +73,7 @@ def put(client: Client, args: argparse.Namespace) -> int:
 def _expect_one_input(*arguments: str | None) -> None:
     """Raise UsageError if several `arguments` read standard input."""
     if arguments.count("-") > 1:
-        raise UsageError("Only one argument can be -, standard input. Use @FILE for the others.")
+        raise UsageError("Only one argument can read standard input (-). Use @FILE for the others.")
 
 
 def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
@@ -151,8 +152,8 @@ def _say_value(value: Any) -> None:
 
 @command(
     Argument("[KEY …]", _KEYS),
-    Argument("--prefix PREFIX", "delete all keys with this prefix, instead of KEY", utf8),
-    Argument("--all", "delete all keys of the cluster, instead of KEY"),
+    Argument("--prefix PREFIX", "delete all keys with this prefix", utf8),
+    Argument("--all", "delete every key in the cluster"),
     *_TYPE,
     *_CONDITIONS,
     examples=("ddb del city --if-rev 12", "ddb del --prefix tmp/", "ddb scan tmp/ --keys-only | ddb del -"),
@@ -195,9 +196,9 @@ def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
         while more:
             reply = client.call({"op": "delete_range", "prefix": args.prefix or ""})
             deleted, more, repeated = deleted + reply["deleted"], reply["more"], repeated or "repeated" in reply
-            progress.show(f"{deleted:,} keys deleted")
+            progress.show(f"{plural(deleted, 'key')} deleted")
     reply.update({"deleted": deleted, **({"repeated": True} if repeated else {})})
-    said = f"{'at least ' if repeated else ''}{deleted} keys deleted"
+    said = f"{'at least ' if repeated else ''}{plural(deleted, 'key', commas=False)} deleted"
     return show_row(args, reply, said, "deleted", rev=reply["rev"], deleted=deleted)
 
 
@@ -205,8 +206,8 @@ def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
     PREFIX,
     START,
     END,
-    Argument("--limit N", "show at most N keys (all)", positive),
-    Argument("--reverse", "show the last key first"),
+    Argument("--limit N", "show at most N keys", positive),
+    Argument("--reverse", "list keys in descending order"),
     Argument("--keys-only", "leave out the values"),
     *_READING,
     examples=("ddb scan user/ --limit 10", "ddb scan --start b --end d --reverse", "ddb scan -o csv > all.csv"),
@@ -215,8 +216,8 @@ def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
 def scan(client: Client, args: argparse.Namespace) -> int:
     """List keys and values, sorted by key.
 
-    Texts are shown as they are, and other values as JSON. A text that has a line break or the like, or could be taken
-    for JSON, is shown in double quotes, and so is such a key.
+    Text is printed as is, and other values as JSON. Text is quoted if it contains a control character such as a line
+    break, or could be mistaken for JSON. Keys with control characters are quoted too.
     """
     if args.json:
         console.say_pages(args, _pages(client, args), "items")
@@ -233,7 +234,7 @@ def scan(client: Client, args: argparse.Namespace) -> int:
         values = ([] if args.keys_only else [one_line(item["value"])] for item in page["items"])
         console.show_rows([[key, *value] for key, value in zip(keys, values, strict=True)])
     if not page["items"] and (args.prefix or "").endswith("*"):
-        complain(f"No key begins with {args.prefix!r}. A prefix is no pattern, so leave out the *.")
+        complain(f"No key begins with {args.prefix!r}. A prefix is not a pattern, so leave out the *.")
     return OK
 
 
@@ -266,18 +267,18 @@ def count(client: Client, args: argparse.Namespace) -> int:
 
 @command(
     Argument("KEY", "the key", utf8),
-    Argument("[BY]", "how much to add (1)", integer, default=1),
+    Argument("[BY]", "the amount to add (default: 1)", integer, default=1),
     examples=("ddb incr visits", "ddb incr visits 5"),
     formats=ALL_FORMATS,
 )
 def incr(client: Client, args: argparse.Namespace) -> int:
-    """Add to a number, and show the sum."""
+    """Add to an integer and show the result."""
     key = console.key(args.key)
     try:
         reply = client.call({"op": "incr", "key": key, "by": args.by})
     except BadRequest as error:
         if isinstance(client.call({"op": "get", "key": key}).get("value"), str):
-            raise BadRequest(f"{error.message} It is a text. To store a number: ddb put {key} 5 -t json") from None
+            raise BadRequest(f"{error.message} It is text. To store a number: ddb put {key} 5 -t json") from None
         raise
     return show_row(args, reply, reply["value"], "value", key=key, value=reply["value"], rev=reply["rev"])
 
@@ -285,7 +286,7 @@ def incr(client: Client, args: argparse.Namespace) -> int:
 @command(
     Argument(
         "[TXN]",
-        "the transaction as a JSON object, or the name of a file that has it (- for standard input)",
+        "the transaction as a JSON object, or a file that contains it (default: -, standard input)",
         default="-",
     ),
     examples=(
@@ -296,12 +297,12 @@ def incr(client: Client, args: argparse.Namespace) -> int:
     exit_codes="4 if the conditions do not hold",
 )
 def txn(client: Client, args: argparse.Namespace) -> int:
-    """Run several operations in one step, if conditions hold.
+    """Run several operations atomically if conditions hold.
 
-    A field that ddb does not know is an error, so that a mistyped condition can't become an unconditional write.
+    Unknown fields are rejected, so a mistyped condition can't turn into an unconditional write.
     """
     if args.txn == "-" and sys.stdin.isatty():
-        complain("Type the transaction as a JSON object, and end it with Ctrl-D. `ddb txn --help` shows one.")
+        complain("Type the transaction as a JSON object, then press Ctrl-D. `ddb txn --help` has an example.")
     is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
     text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
     reply = client.call(txn_fields.request_in(text))

@@ -13,10 +13,10 @@ from ddb.operations import cluster_status
 
 @command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong")
 def doctor(client: Client, args: argparse.Namespace) -> int:
-    """Look for what is wrong, or soon will be, and say what to do.
+    """Check the cluster for problems and suggest fixes.
 
-    It looks at the majority, data, versions, clocks, disks, the last backup, access, and the connections between all
-    members.
+    The checks cover the majority, data, versions, clocks, disks, the last backup, access control, and the connections
+    between all members.
     """
     from ddb.operations.doctor import examine  # only this command needs it
 

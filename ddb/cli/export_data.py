@@ -29,6 +29,7 @@ from ddb.cli.progress import Progress, Show, insist
 from ddb.client.generated.client import Client, next_page
 from ddb.client.recipe_keys import is_held
 from ddb.errors import BadRequest, Compacted, TooLarge
+from ddb.plural import plural
 from ddb.state.commands import KEY_BYTES_MAX
 
 PAGE_ITEMS: Final = 2000
@@ -39,24 +40,25 @@ MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))  # i
 
 
 @command(
-    Argument("FILE", "the file to write; - is standard output"),
+    Argument("FILE", "the file to write, or - for standard output"),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8),
     START,
     END,
     Argument("--force", "replace FILE if it exists"),
-    Argument("--restart", "begin anew instead of resuming"),
+    Argument("--restart", "start over instead of resuming"),
     QUIET,
     examples=("ddb export all.jsonl", "ddb export - --prefix user/ | gzip > user.gz"),
     json=False,
     timeout_s=30.0,
 )
 def export(client: Client, args: argparse.Namespace) -> int:
-    """Write keys and values to a file.
+    """Export keys and values to a file.
 
-    If it is interrupted, run the same command again to resume. Each line is a JSON object {"key":…,"value":…}. The
-    first and the last line describe the export. It is the state of one moment: changes made while it runs are added at
-    the end, and `ddb import` repeats them. Until FILE is complete, it is called FILE.part. Keys with a lease are
-    exported as plain keys, but locks and whatever else programs hold are left out.
+    Each line is a JSON object {"key":…,"value":…}, except for the first and last, which describe the export. The export
+    is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. Keys with a lease
+    are exported as plain keys, but locks and other keys that programs hold are left out.
+
+    The file is named FILE.part until it is complete. If interrupted, run the same command again to resume.
     """
     with Progress(sys.stderr) as progress:
         work = Exporter(client, key_range(args), args.timeout, progress.show)
@@ -71,11 +73,11 @@ def _to_file(work: Exporter, target: Path, restart: bool) -> str:
     part = target.with_name(f"{target.name}.part")
     with part.open("a+b") as out:
         if not _lock(out):
-            raise UsageError(f"Another export is writing {part} now.")
+            raise UsageError(f"Another export is writing to {part}.")
         if restart:
             out.truncate(0)
         elif work.resume(out):
-            complain(f"Resuming {part} after {work.sums.keys:,} keys. To begin anew, add --restart.")
+            complain(f"Resuming {part} after {plural(work.sums.keys, 'key')}. To start over, add --restart.")
         said = work.to_stream(out)
         os.fsync(out.fileno())
     part.replace(target)
@@ -139,15 +141,17 @@ class Exporter:
                 self._write(out, [_line({MARK: "export", **about})], about_keys=False)
             self._write(out, [put(i["key"], i["value"]) for i in page["items"] if not is_held(i["key"])])
             rate = (sums.keys - before) / max(time.monotonic() - began_s, 1e-9)
-            self._show(f"{sums.keys:,} keys, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+            self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
         is_consistent = self.is_consistent = self._changes(out, rev)
         counted = {"keys": sums.keys, "changes": sums.changes, "crc32": sums.crc, "sha256": sums.pages.hexdigest()}
         self._write(out, [_line({MARK: "end", "rev": rev, "consistent": is_consistent, **counted})], about_keys=False)
-        said = f"{sums.keys:,} keys" + (f" and {sums.changes:,} changes made meanwhile" if sums.changes else "")
+        said = plural(sums.keys, "key")
+        if sums.changes:
+            said += f" and {plural(sums.changes, 'concurrent change')}"
         if is_consistent:
             return f"{said}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
         return (
-            f"{said}. The nodes no longer have all changes made meanwhile, so this is not the state of one moment: "
+            f"{said}. The nodes no longer have all concurrent changes, so this is not a consistent snapshot: "
             f"each key is as it was at some revision from {self._from_rev} to {rev}."
         )
 
@@ -181,7 +185,7 @@ class Exporter:
                     self.sums.in_changes = True
                 lines = [put(c["key"], c["value"]) if "value" in c else deleted(c["key"]) for c in changes]
                 self._write(out, lines)
-                self._show(f"{self.sums.keys:,} keys, {self.sums.changes:,} changes made meanwhile")
+                self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
         except (Compacted, BadRequest):  # BadRequest: a node that has no history
             return False
         return True
@@ -208,7 +212,7 @@ class Exporter:
         try:
             ask_about_the_past(self._client, {"op": "history", "prefix": prefix, "from": about["from"] + 1, "limit": 1})
         except (Compacted, BadRequest):
-            complain("The interrupted export is too old to resume, so this one begins anew.")
+            complain("The interrupted export is too old to resume. Starting over.")
             file.truncate(0)
             return False
         self._from_rev = int(about["from"])

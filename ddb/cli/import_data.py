@@ -28,6 +28,7 @@ from ddb.cli.import_source import Place, Source
 from ddb.cli.progress import Progress, Show, insist, weight
 from ddb.client.generated.client import Client
 from ddb.errors import BadRequest, DdbError, TooLarge
+from ddb.plural import plural
 
 BATCH_OPS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
@@ -36,12 +37,12 @@ SESSION_IDLE_S: Final = 600.0  # the nodes forget a session after an hour
 
 
 @command(
-    Argument("FILE", "the file to read; - is standard input"),
-    Argument("--into TEXT", "put TEXT before every key", utf8, ""),
-    Argument(f"--format {'|'.join(FORMATS)}", "the format of FILE (ddb finds out)"),
-    Argument("--dry-run", "show what would be stored, and change nothing"),
-    Argument("--state PATH", "keep the progress in this file (FILE.import)", Path),
-    Argument("--restart", "begin anew instead of resuming"),
+    Argument("FILE", "the file to read, or - for standard input"),
+    Argument("--into TEXT", "prepend TEXT to every key", utf8, ""),
+    Argument(f"--format {'|'.join(FORMATS)}", "the format of FILE (default: detect it)"),
+    Argument("--dry-run", "show what would be stored without changing anything"),
+    Argument("--state PATH", "save progress in this file (default: FILE.import)", Path),
+    Argument("--restart", "start over instead of resuming"),
     QUIET,
     examples=(
         "ddb import all.jsonl",
@@ -53,17 +54,17 @@ SESSION_IDLE_S: Final = 600.0  # the nodes forget a session after an hour
     timeout_s=30.0,
 )
 def import_(client: Client, args: argparse.Namespace) -> int:
-    """Store keys and values from a file.
+    """Import keys and values from a file.
 
-    FILE may come from `ddb export`, `etcdctl get -w json` or `consul kv export`. It may also be lines like
-    {"key":"city","value":"Oslo"}, a JSON array of these, a JSON object, TOML, a .env file, or CSV with the columns
-    key and value. Other keys in the database remain.
+    FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
+    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, or CSV with
+    the columns key and value. Other keys in the database are left alone.
 
-    If one of the JSON lines is wrong, the import names it and stops; the lines before it are stored. Any other file is
-    checked as a whole first.
+    With JSON lines, the import stops at the first invalid line and reports it; earlier lines stay stored. Any other
+    file is validated in full before anything is stored.
 
-    If it is interrupted, run the same command again to resume. The progress is in FILE.import until the import is
-    complete. An import from standard input can only resume with --state.
+    If interrupted, run the same command again to resume. Progress is saved in FILE.import until the import completes.
+    An import from standard input can resume only with --state.
     """
     with contextlib.ExitStack() as stack:
         stream = sys.stdin.buffer if args.file == "-" else stack.enter_context(open(args.file, "rb"))
@@ -85,7 +86,7 @@ def _show(source: Source) -> str:
         key = one_key(said["key"])
         say(f"put\t{key}\t{one_line(said['value'])}" if "value" in said else f"delete\t{key}")
         count += 1
-    return f"{count:,} keys would be written."
+    return f"{plural(count, 'key')} would be written."
 
 
 def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
@@ -96,7 +97,7 @@ def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
         Importer(client, source, state, args.timeout, progress.show, args.restart) as work,
     ):
         work.run()
-    return f"{work.written:,} keys written in {time.monotonic() - work.began_s:.1f} s."
+    return f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_s:.1f} s."
 
 
 class Importer:
@@ -177,7 +178,7 @@ class Importer:
         if time.monotonic() - self._saved_s > SAVED_EVERY_S:
             self._save()
         rate = self.written / max(time.monotonic() - self.began_s, 1e-9)
-        self._show(f"{behind.lines:,} {self._source.unit}s, {behind.bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+        self._show(f"{plural(behind.lines, self._source.unit)}, {behind.bytes >> 20:,} MiB, {rate:,.0f} keys/s")
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send a request until it is done. A cluster that is away from the beginning is an error."""
@@ -205,7 +206,7 @@ class Importer:
         try:
             self._source.skip(place)
         except UsageError as error:
-            raise UsageError(f"{error.message} To begin anew, add --restart.") from None
+            raise UsageError(f"{error.message} To start over, add --restart.") from None
         self._done = place
         if place.lines:
             complain(f"Resuming after {self._source.unit} {place.lines:,}.")
@@ -222,5 +223,5 @@ class Importer:
             beside.write_text(json.dumps(kept), encoding="utf-8")
             os.replace(beside, self._state)
         except OSError as error:
-            complain(f"Can't write the progress to {self._state} ({error.strerror}). Name another file with --state.")
+            complain(f"Can't save progress to {self._state} ({error.strerror}). Choose another file with --state.")
             self._state = None

@@ -65,7 +65,7 @@ class Source:
     @property
     def description(self) -> str:
         """The format, for people."""
-        return "an export of ddb" if self._export.has_begun else recognition.FORMATS[self.form]
+        return "a ddb export" if self._export.has_begun else recognition.FORMATS[self.form]
 
     @property
     def unit(self) -> str:
@@ -97,7 +97,7 @@ class Source:
                     break
             self._export.add(line, said)
         if (self.place.bytes, self.place.crc) != (place.bytes, place.crc):
-            raise UsageError(f"{self.name} is not what was being imported when an import was interrupted.")
+            raise UsageError(f"{self.name} differs from the input of the interrupted import.")
 
     def lines(self) -> Iterator[tuple[dict[str, Any], bytes]]:
         """Iterate over the lines about keys, decoded and as they are. Raises UsageError."""
@@ -165,7 +165,7 @@ class Source:
             line = wire.encode(entry.record) + b"\n"
             export_data.read(line, self.into)
             if len(line) > ENTRY_BYTES_MAX:
-                raise TooLarge(f"The value has more than {ENTRY_BYTES_MAX >> 20} MiB.")
+                raise TooLarge(f"The value is larger than {ENTRY_BYTES_MAX >> 20} MiB.")
         except (BadRequest, TooLarge) as error:
             message = error.message.replace("The line", "The entry")
             raise self._error(f"The key {shown(entry.record.get('key'))}: {message}", entry.line) from None
@@ -203,5 +203,5 @@ class ExportCheck:
     def fault(self) -> str:
         """After the last line: what is wrong, as the rest of a sentence."""
         if self.is_open:
-            return "is not whole: its end is missing, so it was cut off while it was written."
-        return "has been changed since it was written: its checksum is another one." if self._is_changed else ""
+            return "is incomplete: its last line is missing, so the export was cut off."
+        return "has changed since it was exported: its checksum does not match." if self._is_changed else ""

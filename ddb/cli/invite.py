@@ -14,38 +14,42 @@ from ddb.security.credentials import USES_MAX
 
 
 @command(
-    Argument("--data-dir DIR", f"the registry's data directory ({REGISTRY_DATA_DIR})", Path, Path(REGISTRY_DATA_DIR)),
-    Argument("--uses N", "let so many nodes join with this one code (1)", whole(1, USES_MAX), 1),
     Argument(
-        "--cluster-of ID", "serve this node's cluster, after `ddb restore` or `ddb recover`, or without registry.json"
+        "--data-dir DIR", f"the registry's data directory (default: {REGISTRY_DATA_DIR})", Path, Path(REGISTRY_DATA_DIR)
+    ),
+    Argument("--uses N", "how many nodes may join with this code (default: 1)", whole(1, USES_MAX), 1),
+    Argument(
+        "--cluster-of ID",
+        "switch the registry to this node's cluster, after a restore, a recovery or losing registry.json",
     ),
     examples=("ddb invite --data-dir /var/lib/ddb", "ddb invite --uses 3 > join.txt"),
     online=False,
 )
 def invite(_: None, args: argparse.Namespace) -> int:
-    """Let another node join a secured cluster.
+    """Create a code that lets a node join a secured cluster.
 
-    Run this on the registry's host, as the registry's user. It prints what to run on the new node's host. The code in
-    it is valid for one hour, and works once, or as often as --uses says. A node can also read what this prints from a
-    file, with --join-file. A node with a new address or name uses a code to renew its certificate.
+    Run this on the registry's host, as the user that runs the registry. It prints the command to run on the new node's
+    host. The code expires after one hour and works once, unless you give --uses. You can also save the output to a file
+    and pass it to the node with --join-file. A node whose name or address has changed needs a code to renew its
+    certificate.
     """
     from ddb.net.server import SOCKET  # imported here because they are slow to load
     from ddb.security.joining import join_command
 
     if args.uses > 1 and args.cluster_of is not None:
-        raise UsageError("--cluster-of makes no code, so it takes no --uses.")
+        raise UsageError("--cluster-of does not create a code, so it can't be combined with --uses.")
     path = args.data_dir.resolve() / SOCKET
     for _try in range(20):  # it may be starting
         if path.exists():
             break
         time.sleep(0.1)
     else:
-        raise UsageError(f"No registry has its data in {args.data_dir}. Give the right --data-dir, or start it.")
+        raise UsageError(f"No registry is running in {args.data_dir}. Check --data-dir, or start the registry.")
     with connect(str(path), discover=False) as registry:
         reply = registry.call({"op": "invite", "cluster_of": args.cluster_of, "uses": args.uses})
     if (node := args.cluster_of) is not None:
-        said = f"For ten minutes, the cluster of {node} may take the place of one whose nodes are all stopped."
+        said = f"For the next ten minutes, the cluster of {node} may replace one whose nodes are all stopped."
         return show(args, reply, said)
     if reply.get("uses", 1) != args.uses:
-        raise UsageError("The registry has an older version, whose codes work only once. Restart it with this one.")
+        raise UsageError("The registry runs an older version, whose codes work only once. Upgrade it first.")
     return show(args, reply, join_command(reply["address"], reply["code"]))

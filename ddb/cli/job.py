@@ -52,7 +52,7 @@ def run(words: Sequence[str], lock: Lock) -> int:
             complain(f"{words[0]} can't be run: {error.strerror}.")
             return NOT_THERE if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
         except UnicodeEncodeError as error:  # typed into the shell, which is UTF-8 whatever the locale says
-            complain(f"{words[0]} can't be run: this locale has no {error.object[error.start]!r}.")
+            complain(f"{words[0]} can't be run: this locale can't encode {error.object[error.start]!r}.")
             return NOT_EXECUTABLE
         is_ours = True
         while True:
@@ -69,7 +69,7 @@ def run(words: Sequence[str], lock: Lock) -> int:
                     pass
                 except PermissionError:  # as with sudo
                     if is_ours:
-                        complain(f"{words[0]} runs as another user, so ddb can't signal it, and waits for its end.")
+                        complain(f"{words[0]} runs as another user, so ddb can't signal it. Waiting for it to exit.")
                     is_ours = False
                 if number == signal.SIGTSTP:  # a stopped ddb can't keep the lock
                     caught = signal.signal(number, signal.SIG_DFL)

@@ -37,6 +37,7 @@ from ddb.client.results import to_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, DdbError
 from ddb.operations.interrupts import Interrupts
+from ddb.plural import plural
 from ddb.state.commands import TTL_MS_MAX
 
 L = TypeVar("L", bound=Lock)
@@ -48,10 +49,12 @@ LOOK_S: Final = 0.05  # whether it is still held
 
 
 _HOLDING: Final = (
-    Argument("--ttl S", "if the holder dies, the next one follows after S seconds (10)", seconds(0.1, 86400), 10.0),
-    Argument("--wait S", "give up if it is not free after S seconds (never)", seconds(0, 1e9)),
-    Argument("--value TEXT", "what others see of the holder (its host and process id)", utf8),
-    Argument("[-- COMMAND …]", "what to run (nothing: hold it until Ctrl-C)"),
+    Argument(
+        "--ttl S", "if the holder dies, the next takes over after S seconds (default: 10)", seconds(0.1, 86400), 10.0
+    ),
+    Argument("--wait S", "give up after waiting S seconds (default: wait forever)", seconds(0, 1e9)),
+    Argument("--value TEXT", "identify the holder to others (default: its host and process id)", utf8),
+    Argument("[-- COMMAND …]", "the command to run (default: hold until Ctrl-C)"),
 )
 
 
@@ -66,30 +69,31 @@ _HOLDING: Final = (
 def lock(client: Client, args: argparse.Namespace) -> int:
     """Run a command while holding a lock.
 
-    COMMAND gets DDB_LOCK (the name), DDB_TOKEN (a number that grows with each holder) and DDB_LOCK_KEY (a key that
-    exists while the lock is held). If the cluster can't be reached for so long that the lock may be lost, ddb kills
-    COMMAND and its children. They also end if ddb is killed. docs/recipes.md says what a lock can't promise.
+    COMMAND receives the environment variables DDB_LOCK (the name), DDB_TOKEN (a fencing token that increases with each
+    holder) and DDB_LOCK_KEY (a key that exists while the lock is held). If the cluster is unreachable for so long that
+    the lock may be lost, ddb kills COMMAND and its children. They are also killed if ddb is. See docs/recipes.md for
+    what a lock can't guarantee.
     """
     return _hold(_judged(client.lock, args), args)
 
 
 @command(
     Argument("ELECTION", "the election's name", utf8),
-    Argument("--observe", "only show who leads, now and after each change"),
+    Argument("--observe", "don't campaign; show the current leader and every change"),
     Argument("--limit N", "with --observe: stop after showing N leaders", positive),
     *_HOLDING,
     examples=("ddb elect scheduler --value host7 -- ./scheduler", "ddb elect scheduler --observe"),
     formats=ALL_FORMATS,
-    exit_codes="that of COMMAND; 1 if the leadership may have been lost, 4 if it was not won in time",
+    exit_codes="that of COMMAND; 1 if leadership may have been lost, 4 if it was not won in time",
     discover=True,
 )
 def elect(client: Client, args: argparse.Namespace) -> int:
-    """Run a command while being the elected leader.
+    """Campaign in an election, and run a command while leader.
 
-    It works like `ddb lock`: one candidate leads, and when it ends, the next one follows.
+    This works like `ddb lock`: one candidate leads, and when it exits, the next one takes over.
     """
     if args.observe and (args.command or args.value is not None):
-        raise UsageError("--observe only shows who leads. Leave out --value and COMMAND.")
+        raise UsageError("--observe only shows the leader. Leave out --value and COMMAND.")
     election = _judged(client.election, args)
     return _observe(election, args) if args.observe else _hold(election, args)
 
@@ -109,7 +113,7 @@ def _hold(lock: Lock, args: argparse.Namespace) -> int:
     with Interrupts():
         try:
             if not lock.acquire(args.wait):
-                who = ", ".join(one_line(to_wire(holder.value)) for holder in lock.holders()) or "nobody any more"
+                who = ", ".join(one_line(to_wire(holder.value)) for holder in lock.holders()) or "nobody now"
                 complain(f"{lock.name!r} did not become free within {args.wait:g} s. It is held by {who}.")
                 return CONDITION_NOT_MET
             code = job.run(args.command, lock) if args.command else _wait(lock, args)
@@ -160,18 +164,18 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
 
 
 @command(
-    Argument("grant|keepalive|revoke|list", "what to do"),
-    Argument("[NUMBER]", "for grant, how many seconds the lease lives; otherwise its ID"),
-    Argument("--once", "for keepalive: renew the lease once, and end"),
+    Argument("grant|keepalive|revoke|list", "the action"),
+    Argument("[NUMBER]", "with grant, the time to live in seconds; otherwise the lease's ID"),
+    Argument("--once", "with keepalive: renew the lease once and exit"),
     examples=("ddb lease grant 60", "ddb lease keepalive 17", "ddb lease revoke 17", "ddb lease list"),
     formats=ALL_FORMATS,
     discover=True,
 )
 def lease(client: Client, args: argparse.Namespace) -> int:
-    """Let keys disappear when nobody keeps them alive.
+    """Manage leases, which delete their keys when they expire.
 
-    `ddb put --lease ID` stores a key under a lease. When the lease ends, its keys are deleted. `keepalive` runs until
-    Ctrl-C, and fails if the lease has ended.
+    `ddb put --lease ID` attaches a key to a lease. When the lease expires or is revoked, its keys are deleted.
+    `keepalive` renews the lease until Ctrl-C, and fails if it has already ended.
     """
     action = args.choice
     if (args.number is None) != (action == "list"):
@@ -192,7 +196,7 @@ def lease(client: Client, args: argparse.Namespace) -> int:
         return _keep_alive(client, args, id)
     reply = client.call({"op": "lease_revoke", "lease": id})
     rev, deleted = reply["rev"], reply.get("deleted", 0)
-    said = f"revoked at revision {rev}, {deleted} keys deleted"
+    said = f"revoked at revision {rev}, {plural(deleted, 'key', commas=False)} deleted"
     return show_row(args, reply, said, "rev", lease=id, deleted=deleted, rev=rev)
 
 
@@ -200,7 +204,7 @@ def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
     """Renew a lease once, or until Ctrl-C. Raises BadRequest if it has ended."""
     if args.once:
         reply = client.call({"op": "lease_keepalive", "lease": id})
-        return show_row(args, reply, f"lease {id} lives for {reply['ttl']:g} s", "ttl", lease=id, ttl=reply["ttl"])
+        return show_row(args, reply, f"lease {id} renewed for {reply['ttl']:g} s", "ttl", lease=id, ttl=reply["ttl"])
     ttl_s, last_s = 0.0, time.monotonic()
     with Interrupts(), contextlib.suppress(KeyboardInterrupt):
         while True:

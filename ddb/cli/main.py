@@ -55,11 +55,26 @@ UNREACHABLE_S: Final = 1.0
 REASON_S: Final = 0.5  # of the time-out, to find out why there was no answer
 
 ELSEWHERE: Final = {
-    "set": "put", "delete": "del", "rm": "del", "ls": "scan", "list": "scan", "keys": "scan",
-    "info": "status", "start": "up", "subscribe": "watch",
-    "member": "members", "endpoint": "status", "exists": "get", "expire": "lease", "ttl": "lease", "setex": "lease",
-    "setnx": "put", "multi": "txn", "monitor": "watch", "version": "--version",
-}  # fmt: skip
+    "set": "put",
+    "delete": "del",
+    "rm": "del",
+    "ls": "scan",
+    "list": "scan",
+    "keys": "scan",
+    "info": "status",
+    "start": "up",
+    "subscribe": "watch",
+    "member": "members",
+    "endpoint": "status",
+    "exists": "get",
+    "expire": "lease",
+    "ttl": "lease",
+    "setex": "lease",
+    "setnx": "put",
+    "multi": "txn",
+    "monitor": "watch",
+    "version": "--version",
+}
 """What other programs call our commands."""
 
 OVERVIEW: Final = """\
@@ -69,14 +84,14 @@ ddb {version}, a replicated key/value database
 
 {commands}
 
-`ddb COMMAND --help` explains a command. `ddb up` starts a cluster to try all this.
-`ddb registry` and `ddb node` are the servers for your hosts.
+`ddb COMMAND --help` explains a command. `ddb up` starts a local cluster to try them on.
+`ddb registry` and `ddb node` run the servers of a real deployment.
 
-Commands ask {server}, unless --server or $DDB_SERVER names other nodes. For a
-secured cluster, give --credentials FILE, or name the file in $DDB_CREDENTIALS.
+Commands connect to {server} unless you set --server or $DDB_SERVER. For a
+secured cluster, pass --credentials FILE or set $DDB_CREDENTIALS.
 
-Exit codes: 0 ok, 1 error, 2 wrong arguments, 3 not found, 4 condition not met,
-5 no leader or no connection, 6 outcome unknown (the write may have been done)."""
+Exit codes: 0 ok, 1 error, 2 invalid arguments, 3 not found, 4 condition not met,
+5 no leader or no connection, 6 outcome unknown (the write may have been applied)."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -131,7 +146,7 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
     if name not in COMMANDS:
         low = name.lower()
         close = f"Did you mean {ELSEWHERE[low]}?" if low in ELSEWHERE else suggestion(low, COMMANDS)
-        raise UsageError(f"There is no command {name!r}. {close or '`ddb --help` lists all.'}")
+        raise UsageError(f"There is no command {name!r}. {close or '`ddb --help` lists them all.'}")
     one = find(name)
     if not runs_here(name):  # it says so, whatever the arguments are
         return one.run(None, argparse.Namespace())
@@ -184,21 +199,21 @@ def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
             reason = cluster_status.trouble(cluster_status.ask_all_of(client, _reason_s(args) / 2, args.discover))
             if reason and isinstance(error, Timeout):
-                raise type(error)(f"Nobody knows whether this was done. {reason}") from None
+                raise type(error)(f"The outcome is unknown. {reason}") from None
             if reason:
                 raise NoLeader(reason) from None
         if isinstance(error, BadRequest) and error.message.startswith("`op` must be"):
             raise BadRequest(
-                f"{args.server} does not know this command. If it is a registry, write --server registry={args.server}."
+                f"{args.server} does not know this command. If it is a registry, use --server registry={args.server}."
             ) from None
         if isinstance(error, BadRequest) and "lease_grant" in error.message:
             raise NotFound(error.message.replace("lease_grant", "`ddb lease grant`")) from None
         if isinstance(error, Unreachable) and any(server in error.message for server in client.servers):
             if args.server == DEFAULT_SERVER:
-                hint = "`ddb up` starts a cluster; --server or DDB_SERVER names another one."
+                hint = "Start a cluster with `ddb up`, or choose another with --server or DDB_SERVER."
                 raise Unreachable(f"{error.message} {hint}") from None
             if args.server == os.environ.get("DDB_SERVER"):
-                raise Unreachable(f"{error.message} The variable DDB_SERVER names these servers.") from None
+                raise Unreachable(f"{error.message} These addresses come from DDB_SERVER.") from None
         raise
 
 

@@ -33,6 +33,7 @@ from ddb.cli.progress import Progress, Show, weight
 from ddb.client.generated.client import Client, connect, next_page
 from ddb.client.recipe_keys import is_held
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
+from ddb.plural import plural
 from ddb.state.commands import prefix_end
 
 NOTES: Final = "ddb.mirror/"
@@ -50,7 +51,7 @@ class Overtaken(DdbError):
     """Another mirror of the same keys has written."""
 
     def __init__(self) -> None:
-        super().__init__("Another mirror of the same keys has taken over, so this one ends.")
+        super().__init__("Another mirror of the same keys has taken over, so this one is stopping.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +65,13 @@ class Note:
 
 
 @command(
-    Argument("TARGET", "a node of the other cluster, HOST:PORT, or several with commas"),
+    Argument("TARGET", "nodes of the target cluster as HOST:PORT, comma-separated"),
     PREFIX,
-    Argument("--target-credentials FILE", "who you are there, if that cluster is secured", default=""),
-    Argument("--into TEXT", "put TEXT before every key of the copy", utf8, ""),
-    Argument("--once", "end when the copy is up to date, instead of following the changes"),
+    Argument("--target-credentials FILE", "credentials for the target, if it is secured", default=""),
+    Argument("--into TEXT", "prepend TEXT to every copied key", utf8, ""),
+    Argument("--once", "exit once the copy is up to date, instead of following changes"),
     Argument("--restart", "copy everything again instead of resuming"),
-    Argument("--force", "begin the copy although other keys are in its place, and delete them"),
+    Argument("--force", "start even if that replaces or deletes existing keys in the target"),
     QUIET,
     examples=("ddb mirror 10.0.1.1:8050", "ddb mirror 10.0.1.1:8050 user/ --into eu/ --once"),
     json=False,
@@ -78,13 +79,14 @@ class Note:
     discover=True,
 )
 def mirror(client: Client, args: argparse.Namespace) -> int:
-    """Copy keys to another cluster, and keep the copy up to date.
+    """Copy keys to another cluster and keep the copy up to date.
 
-    If it is interrupted, run the same command again to resume. Other keys under the prefix are deleted there, so
-    write nothing under it. If there are some at the beginning, it wants --force. Once it says "Following", the copy is
-    always the source as it was at some revision. The progress is in the copy itself, under ddb.mirror/, so you can
-    resume from any machine. A second mirror of the same keys ends the first one. Leases are not copied, and
-    neither are locks and whatever else programs hold.
+    The mirror deletes any other keys under the prefix in the target, so don't write there. If such keys exist at the
+    start, it requires --force. Once it prints "Following", the copy is always a consistent snapshot of the source.
+    Leases, locks and other keys that programs hold are not copied.
+
+    If interrupted, run the same command again to resume. Progress is stored in the target under ddb.mirror/, so you can
+    resume from any machine. Starting a second mirror of the same keys stops the first.
     """
     with (
         connect(
@@ -105,7 +107,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
         work = Mirror(client, target, args.prefix or "", args.into, say, progress.show)
         if not args.force and (count := work.keys_in_the_way()):
             raise UsageError(
-                f"The copy would replace or delete {count:,} keys that are there now. Add --force for that."
+                f"The copy would replace or delete {plural(count, 'existing key')}. Add --force to go ahead."
             )
         work.run(once=args.once, anew=args.restart)
     return OK
@@ -128,11 +130,11 @@ class Mirror:
         try:
             theirs = str(target.status().get("cluster"))
         except Unauthorized as error:
-            raise Unauthorized(f"The target: {error.message} Here, that option is --target-credentials FILE.") from None
+            raise Unauthorized(f"The target: {error.message} For the target, use --target-credentials FILE.") from None
         if ours == theirs and (into + prefix).startswith(prefix):
             raise UsageError(
                 "Source and target are the same cluster, so the copy would be copied again. Give a PREFIX, and an "
-                "--into that makes other keys of them."
+                "--into that puts the copy outside it."
             )
         self._of = {"source": ours, "prefix": prefix, "into": into}
         self._key = NOTES + hashlib.sha256(wire.encode(self._of)).hexdigest()[:16]
@@ -168,7 +170,9 @@ class Mirror:
                 self._began = True
                 note = self._catch_up(note)
                 if once:
-                    self._say(f"Up to date with revision {note.rev}: {self._changes:,} keys written or deleted.")
+                    self._say(
+                        f"Up to date with revision {note.rev}: {plural(self._changes, 'key')} written or deleted."
+                    )
                     return
                 pause_s = 0.1
                 self._follow(note)
@@ -209,7 +213,7 @@ class Mirror:
             self._write(self._differences(items, begin, end), note)
             self._began = True
             count += len(items)
-            self._show(f"{count:,} keys compared, {self._changes:,} written or deleted")
+            self._show(f"{plural(count, 'key')} compared, {self._changes:,} written or deleted")
             if last is None:
                 return note
             begin, request = last + "\0", next_page(request, last)
@@ -251,7 +255,7 @@ class Mirror:
             if time.monotonic() - self._noted_s > NOTED_EVERY_S:
                 self._write([], Note(reached, None))
             note = Note(reached, None)
-            self._show(f"at revision {note.rev}, {self._changes:,} keys written or deleted")
+            self._show(f"at revision {note.rev}, {plural(self._changes, 'key')} written or deleted")
         return note
 
     def _revisions(self, changed: list[dict[str, Any]]) -> Iterator[tuple[list[Op], int]]:

@@ -29,6 +29,7 @@ from ddb.client.generated.client import Client
 from ddb.config import USAGE, seconds
 from ddb.errors import DdbError
 from ddb.operations.cluster_status import dimmed, wants_colour
+from ddb.plural import plural
 
 try:
     import readline
@@ -40,9 +41,9 @@ HISTORY_LINES: Final = 10_000
 OWN_HELP: Final = r"""
 The shell's own commands:
 
-  \timing           show after each command how long it took, or stop that
-  \watch S COMMAND  run COMMAND every S seconds, until Ctrl-C
-  \o [FORMAT]       print results as table, json, csv or raw from now on, or as at first
+  \timing           toggle showing how long each command takes
+  \watch S COMMAND  run COMMAND every S seconds until Ctrl-C
+  \o [FORMAT]       set the output format (table, json, csv or raw), or reset it
   exit, \q          leave the shell, like Ctrl-D"""
 _OWN: Final = re.compile(r"\s*(\\watch\s+\S+|\\(?:timing|watch|o|q|\?)(?!\S)|)")
 """The beginning of a line that is meant for the shell itself. It may be empty."""
@@ -122,7 +123,7 @@ class Shell:
             return OK
         if self._begun:
             mark = "bracket" if reason == "bracket" else "quote"
-            complain(f"A {mark} in line {begun_at} is not closed, so nothing from there on was run.")
+            complain(f"A {mark} on line {begun_at} is not closed, so the rest of the script was not run.")
             return USAGE
         return code
 
@@ -147,7 +148,7 @@ class Shell:
             case [r"\watch", pause, _, *_]:
                 return self._repeat(pause, words)
             case _:
-                complain(f"{own[0]} can't be used like this. `help` shows how.")
+                complain(f"{own[0]} can't be used like this. See `help`.")
                 return USAGE
         return OK
 
@@ -169,7 +170,7 @@ class Shell:
             complain(rf"\watch: {error}.")
             return USAGE
         while True:
-            heading = f"{time.strftime('%H:%M:%S')}, every {pause_s:g} s; Ctrl-C ends it: {' '.join(words)}"
+            heading = f"{time.strftime('%H:%M:%S')}, every {pause_s:g} s; Ctrl-C to stop: {' '.join(words)}"
             say(dimmed(heading, wants_colour(sys.stdout)))
             self._timed(words)
             sys.stdout.flush()
@@ -182,11 +183,10 @@ class Shell:
         try:
             status = self._client.status(timeout_s=1.0)
             leader = (status.get("leader") or {}).get("name", "nobody")
-            count = len(status.get("members", ()))
-            members = "1 member" if count == 1 else f"{count} members"
-            say(f"ddb {status['version']}, {members}, led by {leader}. Try help, or Tab.")
+            members = plural(len(status.get("members", ())), "member")
+            say(f"ddb {status['version']}, {members}, led by {leader}. Type help, or press Tab.")
         except DdbError as error:
-            complain(f"No server answers yet. {error.message}")
+            complain(f"No server has answered yet. {error.message}")
 
     # ---------------------------------------------------------- completion
 
@@ -293,12 +293,12 @@ def shell(client: Client, args: argparse.Namespace) -> int:
     """Run commands interactively, with completion and history.
 
     Type commands without `ddb`, and quote as in any shell: put user/7 '{"age": 41}' -t json
-    In a transaction and with -t json, JSON needs no quotes, and may take several lines. `help` lists the shell's own
-    commands.
 
-    A # begins a comment if it stands alone or first in a line. Tab completes commands, options and keys. Ctrl-C
-    cancels the line or the command, Ctrl-D leaves the shell. It keeps your lines in ~/.local/state/ddb/history, except
-    those that begin with a blank.
+    In a transaction or with -t json, JSON needs no quotes and can span several lines. A # starts a comment if it is a
+    word by itself or starts the line. `help` also lists the shell's own commands.
+
+    Tab completes commands, options and keys. Ctrl-C cancels the current line or command, and Ctrl-D exits. History is
+    saved in ~/.local/state/ddb/history, except for lines that start with a space.
     """
     if not sys.stdin.isatty() and not isinstance(sys.stdin, Script):
         sys.stdin = Script(sys.stdin)

@@ -16,32 +16,32 @@ from ddb.config import seconds, whole
 from ddb.operations import cluster_status
 from ddb.verify.workload import MIX, Fault, mix_shown, parse_faults, parse_mix
 
-_ELECTION = Argument("--election bully|raft", "how the cluster elects its leader (bully)")
+_ELECTION = Argument("--election bully|raft", "with --faults: the election algorithm (default: bully)")
 
 
 @command(
-    Argument("--seconds S", "how long to test (10)", seconds(0.1, 1e6), 10.0),
-    Argument("--clients N", "how many clients at the same time (8)", whole(1, 256), 8),
-    Argument("--keys N", "how many keys at the same time (6, or more for many clients)", whole(1, 3000)),
-    Argument("--rate N", "at most N operations a second (1000)", whole(1, 1_000_000), 1000),
-    Argument("--mix OP=N", f"how often to use each operation ({mix_shown(MIX)})", parse_mix, MIX),
-    Argument("--seed N", "repeat the random choices of the run with this seed", revision),
-    Argument("--html FILE", "draw the counter-example into FILE, if there is one", Path),
+    Argument("--seconds S", "how long to test (default: 10)", seconds(0.1, 1e6), 10.0),
+    Argument("--clients N", "the number of concurrent clients (default: 8)", whole(1, 256), 8),
+    Argument("--keys N", "the number of keys in use at a time (default: 6, more with many clients)", whole(1, 3000)),
+    Argument("--rate N", "at most N operations per second (default: 1000)", whole(1, 1_000_000), 1000),
+    Argument("--mix OP=N", f"operation weights (default: {mix_shown(MIX)})", parse_mix, MIX),
+    Argument("--seed N", "repeat the random choices of an earlier run", revision),
+    Argument("--html FILE", "if there is a counterexample, draw it in FILE", Path),
     Argument(
-        "--faults [LIST]", "start a new cluster, and harm its nodes: kill, stop, restart (all three)", parse_faults
+        "--faults [LIST]", "start a new cluster and inject faults: kill, stop, restart (default: all)", parse_faults
     ),
-    Argument("--nodes N", "with --faults: how many nodes (3)", whole(3, 9), 3),
+    Argument("--nodes N", "with --faults: the number of nodes (default: 3)", whole(3, 9), 3),
     _ELECTION,
-    Argument("--secure", "with --faults: make a secured cluster"),
+    Argument("--secure", "with --faults: create a secured cluster"),
     examples=("ddb verify", "ddb verify --faults"),
     formats=("table", "json"),
     timeout_s=1.0,
-    exit_codes="1 if an answer was wrong",
+    exit_codes="1 if a reply was wrong",
 )
 def verify(client: Client, args: argparse.Namespace) -> int:
-    """Check that the cluster's answers are linearizable.
+    """Check that the cluster's replies are linearizable.
 
-    It writes keys of its own, and removes them again.
+    The check writes its own keys and deletes them afterwards.
     """
     from ddb.verify import run  # imported here because it is slow to load
 
@@ -49,11 +49,20 @@ def verify(client: Client, args: argparse.Namespace) -> int:
         raise UsageError(f"{args.html} can't be written. Choose another file for --html.")
     servers = client.given or tuple(view.address for view in cluster_status.ask_all_of(client) if view.status)
     settings = run.Settings(
-        servers=servers, seconds=args.seconds, clients=args.clients, keys=args.keys, rate=args.rate,
-        mix=args.mix, timeout_s=args.timeout, seed=args.seed,
+        servers=servers,
+        seconds=args.seconds,
+        clients=args.clients,
+        keys=args.keys,
+        rate=args.rate,
+        mix=args.mix,
+        timeout_s=args.timeout,
+        seed=args.seed,
         faults=tuple(Fault) if args.faults == () else args.faults or (),
-        nodes=args.nodes, election=args.election, secure=args.secure, discover=args.discover,
-    )  # fmt: skip
+        nodes=args.nodes,
+        election=args.election,
+        secure=args.secure,
+        discover=args.discover,
+    )
     with Progress(sys.stderr) as progress:
         findings = run.run(settings, progress.show)
     if args.json:
@@ -62,7 +71,7 @@ def verify(client: Client, args: argparse.Namespace) -> int:
         say("\n".join(findings.lines(cluster_status.wants_colour(sys.stdout))))
     if findings.refuted and args.html is not None:
         args.html.write_text(findings.to_html(), encoding="utf-8")
-        complain(f"The picture is in {args.html}.")
+        complain(f"The diagram is in {args.html}.")
     if findings.trouble:
         complain(findings.trouble)
     return findings.exit_code
@@ -74,23 +83,23 @@ def _can_be_written(path: Path) -> bool:
 
 
 @command(
-    Argument("--seed N", "the first seed (random)", revision),
-    Argument("--seeds N", "how many seeds to run (1)", whole(1, 1 << 40), 1),
-    Argument("--jobs N", "how many processes run them (1)", whole(1, 256), 1),
-    Argument("--nodes N", "nodes, from 3 to 7 (drawn from the seed)", whole(3, 7)),
-    Argument("--election bully|raft", "how to elect the leader (drawn from the seed)"),
-    Argument("--steps N", "end the faults after N steps (after 30 simulated seconds)", whole(1, 1 << 40)),
-    Argument("--faults LIST", "which kinds of faults to use, or none (drawn from the seed)"),
-    Argument("--keep LIST", "use only these faults of the schedule, numbered from 0 (all)"),
-    Argument("--trace", "print everything that happens"),
+    Argument("--seed N", "the first seed (default: random)", revision),
+    Argument("--seeds N", "the number of seeds to run (default: 1)", whole(1, 1 << 40), 1),
+    Argument("--jobs N", "the number of parallel processes (default: 1)", whole(1, 256), 1),
+    Argument("--nodes N", "the number of nodes, 3 to 7 (default: chosen by the seed)", whole(3, 7)),
+    Argument("--election bully|raft", "the election algorithm (default: chosen by the seed)"),
+    Argument("--steps N", "stop the faults after N steps (default: after 30 simulated seconds)", whole(1, 1 << 40)),
+    Argument("--faults LIST", "the kinds of faults to inject, or none (default: chosen by the seed)"),
+    Argument("--keep LIST", "inject only these scheduled faults, numbered from 0 (default: all)"),
+    Argument("--trace", "print every event"),
     Argument("--until STEP", "stop at this step and show every node", whole(1, 1 << 40)),
-    Argument("--minimize", "find the faults that a violation needs"),
+    Argument("--minimize", "reduce a failing run to the faults that cause it"),
     examples=("ddb sim --seed 7 --nodes 3 --trace",),
     online=False,
     exit_codes="1 if an invariant was violated",
 )
 def sim(_: None, args: argparse.Namespace) -> int:
-    """Simulate a cluster with faults, from one seed, and check it."""
+    """Simulate a cluster under faults and check its invariants."""
     from ddb.sim import report, run, sqlite  # they import the whole node
 
     sqlite.expect_serialize()

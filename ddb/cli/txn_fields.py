@@ -81,7 +81,7 @@ def _check(fields: _Fields, what: str, known: Sequence[str], unlisted: Sequence[
     seen = set()
     for name, _ in fields:
         if name in seen:
-            raise UsageError(f"{what} has the field `{name}` twice, so nothing was done. Join the two.")
+            raise UsageError(f"{what} has the field `{name}` twice, so nothing was done. Merge the two.")
         if name not in known and name not in unlisted:
             shown = printable_json(name)[1:-1]
             raise UsageError(f"{what} has the unknown field `{shown}`, so nothing was done. {_advice(name, known)}")
@@ -100,4 +100,4 @@ def _advice(name: str, known: Sequence[str]) -> str:
     import difflib  # slow to load, and only for mistakes
 
     close = difflib.get_close_matches(word, known, 1, 0.5)
-    return f"Did you mean `{close[0]}`?" if close else f"It may have {', '.join(f'`{one}`' for one in known)}."
+    return f"Did you mean `{close[0]}`?" if close else f"Valid fields: {', '.join(f'`{one}`' for one in known)}."

@@ -26,12 +26,12 @@ def _right(text: str) -> tuple[str, str]:
 
 
 @command(
-    Argument("add|allow|remove|list", "what to do"),
-    Argument("[NAME]", "the user", utf8),
-    Argument("--allow PREFIX:RIGHT …", 'r, rw or none for a prefix; ":r" is for all keys (may be repeated)', _right),
-    Argument("--admin", "allow everything: the user is an administrator"),
-    Argument("--metrics", "allow to read the metrics, and nothing else: the user is a program that monitors ddb"),
-    Argument("--file FILE", "with add: where to write the credentials (NAME.ddb)", Path),
+    Argument("add|allow|remove|list", "the action"),
+    Argument("[NAME]", "the user's name", utf8),
+    Argument("--allow PREFIX:RIGHT …", 'grant r, rw or none on a prefix; ":r" covers all keys (repeatable)', _right),
+    Argument("--admin", "make the user an administrator, with full access"),
+    Argument("--metrics", "allow only reading the metrics, for monitoring systems"),
+    Argument("--file FILE", "with add: where to write the credentials (default: NAME.ddb)", Path),
     examples=(
         "ddb user add app --allow jobs/:rw --allow config/:r",
         "ddb user add ada --admin",
@@ -42,17 +42,19 @@ def _right(text: str) -> tuple[str, str]:
     ),
 )
 def user(client: Client, args: argparse.Namespace) -> int:
-    """Say who may use a secured cluster, and for what.
+    """Manage the users of a secured cluster and their rights.
 
-    `add` writes a file with credentials, which only you can read. Give it to the program or person, who uses it with
-    --credentials, in $DDB_CREDENTIALS or with `ddb.connect(credentials=…)`. `allow` changes the rights of the prefixes
-    that it names. Removed rights end at once, also for watches. Run this with an administrator's credentials, or on a
-    node's host with --server DIR/ddb.sock, where DIR is the node's data directory.
+    `add` writes a credentials file that only you can read. Hand it to the person or program that needs it;
+    docs/security.md explains how to use it. `allow` changes the rights on the prefixes you name. Revoked rights end
+    immediately, even for open watches.
+
+    Run this with an administrator's credentials, or on a node's host with --server DIR/ddb.sock, where DIR is the
+    node's data directory.
     """
     action = args.choice
     allow = {"": "admin"} if args.admin else {"": "metrics"} if args.metrics else dict(args.allow)
     if (args.name is None) != (action == "list"):
-        raise UsageError(f"`ddb user {action}` takes {'no' if action == 'list' else 'the'} name of a user.")
+        raise UsageError(f"`ddb user {action}` takes {'no' if action == 'list' else 'a'} user name.")
     if args.admin + args.metrics + bool(args.allow) > 1:
         raise UsageError("Give only one of --admin, --metrics and --allow.")
     if bool(allow) != (action in ("add", "allow")):
@@ -66,10 +68,10 @@ def user(client: Client, args: argparse.Namespace) -> int:
     if not args.admin:
         users = client.call({"op": "user_list"})["users"]
         if [user["name"] for user in users if user["allow"].get("") == "admin"] == [args.name]:
-            raise UsageError(f"{args.name} is the only administrator. First make another: `ddb user add NAME --admin`.")
+            raise UsageError(f"{args.name} is the only administrator. Add another first: `ddb user add NAME --admin`.")
     if action == "remove":
         reply = client.call({"op": "user_remove", "name": args.name})
-        return show(args, reply, f"{args.name} has no access any more, since revision {reply['rev']}")
+        return show(args, reply, f"{args.name} was removed at revision {reply['rev']}")
     reply = client.call({"op": "user_allow", "name": args.name, "allow": allow})
     return show(args, reply, f"{args.name} may use: {_shown(reply['allow'])}")
 
@@ -78,14 +80,14 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
     """Write the credentials first, so that no user is without them."""
     path = args.file or Path(f"{args.name}.ddb")
     if args.file is None and path.name != f"{args.name}.ddb":
-        raise UsageError(f"{args.name!r} can't be the name of a file. Add --file FILE.")
+        raise UsageError(f"{args.name!r} can't be used as a file name. Add --file FILE.")
     authority = client.call({"op": "authority"})["authority"]
     registry = [server for server in servers_in(os.environ.get(VARIABLE)).split(",") if server.startswith(OF_REGISTRY)]
     credentials = Credentials([*(member.address for member in client.members()), *registry], authority, new_token())
     try:
         credentials.save(path)
     except FileExistsError:
-        raise UsageError(f"{path} exists already. Remove it, or name another file with --file.") from None
+        raise UsageError(f"{path} already exists. Remove it, or choose another file with --file.") from None
     request = {"op": "user_add", "name": args.name, "hash": hash_token(credentials.token), "allow": allow}
     try:
         reply = client.call(request)
@@ -93,7 +95,7 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
         if error.definite:
             path.unlink()
         raise
-    return show(args, {**reply, "file": str(path)}, f"{path} has the credentials of {args.name}")
+    return show(args, {**reply, "file": str(path)}, f"saved the credentials of {args.name} to {path}")
 
 
 def _list(client: Client, args: argparse.Namespace) -> int:
@@ -115,10 +117,10 @@ def _shown(allow: dict[str, Any]) -> str:
 
 @command(examples=("ddb secure",))
 def secure(client: Client, args: argparse.Namespace) -> int:
-    """Refuse clients without credentials from now on.
+    """Require credentials from all clients from now on.
 
-    This is the last step when a running cluster is secured (docs/operations.md). Before it, restart each node with
-    --join, and give all clients their credentials. A cluster that was founded as a secured one needs no `ddb secure`.
+    This is the last step in securing a running cluster (docs/security.md). First restart each node with --join and give
+    every client its credentials. A cluster that was secured from the start does not need this command.
     """
     reply = client.call({"op": "secure"})
-    return show(args, reply, f"clients need credentials since revision {reply['rev']}")
+    return show(args, reply, f"clients need credentials as of revision {reply['rev']}")

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ddb.plural import plural
 from ddb.verify.components import Component, components
 from ddb.verify.history import Operation, Outcome, validate
 from ddb.verify.revisions import Contradiction, contradictions, written_at
@@ -43,8 +44,8 @@ class Counterexample:
         keys = ", ".join(self.keys[:5]) + (", …" if len(self.keys) > 5 else "")
         rows = [f"{key} {'absent' if row is None else row or 'a value nobody saw'}" for key, row in self.rows.items()]
         return (
-            f"No order of the {len(self.operations)} operations on {keys} up to this one explains it: {self.culprit}. "
-            f"What returned before can be explained, and may have left {', '.join(rows[:5]) or 'nothing'}."
+            f"No order of the {plural(len(self.operations), 'operation')} on {keys} explains this one: {self.culprit}. "
+            f"The earlier replies can be explained, and may have left {', '.join(rows[:5]) or 'nothing'}."
         )
 
 
@@ -67,13 +68,15 @@ class Verdict:
 
     def __str__(self) -> str:
         if self.linearizable is None:
-            return f"Undecided: {self.judged} operations, and {self.tried} configurations were not enough."
+            return (
+                f"Undecided: gave up on {plural(self.judged, 'operation')} after {plural(self.tried, 'configuration')}."
+            )
         details = [str(self.counterexample)] if self.counterexample is not None else []
         details += map(str, self.contradictions[:3])
         head = "Linearizable" if self.linearizable else "Not linearizable"
         if self.linearizable and not self.ok:
             head += ", except for the revisions"
-        return f"{head}: {self.judged} operations. {' '.join(details)}".rstrip()
+        return f"{head}: {plural(self.judged, 'operation')}. {' '.join(details)}".rstrip()
 
 
 def check(history: Iterable[Operation], configurations_max: int = CONFIGURATIONS_MAX) -> Verdict:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from ddb.verify.history import BadHistory, Operation, Outcome
-from ddb.verify.specification import (  # fmt: skip
+from ddb.verify.specification import (
     UNSEEN,
     Batch,
     Command,

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.operations.cluster_status import paint
+from ddb.plural import plural
 from ddb.verify import timeline
 from ddb.verify.checker import Counterexample, Verdict
 from ddb.verify.history import Operation, Outcome
@@ -99,7 +100,7 @@ class Findings:
         if self.verdict is not None and self.verdict.counterexample is not None:
             yield ""
             yield from timeline.to_text(self.verdict.counterexample).splitlines()
-            at = self.verdict.counterexample.culprit.request.get("at", "the node that its client took for the leader")
+            at = self.verdict.counterexample.culprit.request.get("at", "the node its client believed was the leader")
             yield f"The operation that can't be explained was sent to {at}."
         if self.verdict is not None and self.verdict.contradictions:
             yield ""
@@ -115,24 +116,24 @@ class Findings:
         verdict = self.verdict
         if self.refuted and verdict is not None:
             wrong = verdict.linearizable is False
-            what = "some replies can't be right" if wrong else "the revisions told contradict one another"
+            what = "some replies can't be right" if wrong else "the reported revisions contradict each other"
             return f"{paint('Not linearizable', _BAD, colour)}: {what}."
         if verdict is None:
-            return "Not everything was judged." if self.judged else "Nothing was judged."
+            return "Not everything was checked." if self.judged else "Nothing was checked."
         if not self.outcomes[Outcome.DONE]:
-            return "Nothing was judged: no operation was acknowledged."
+            return "Nothing was checked: no operation was acknowledged."
         if verdict.linearizable is None:
-            return f"{verdict} More keys, or fewer clients, make it easier."
+            return f"{verdict} Try more keys or fewer clients."
         if self.unread:
             return "Undecided: not all keys could be read at the end, so lost writes may have gone unnoticed."
-        return f"{paint('Linearizable', _GOOD, colour)}: {self.judged:,} operations judged, and all can be explained."
+        return f"{paint('Linearizable', _GOOD, colour)}: {plural(self.judged, 'operation')} checked, with no anomalies."
 
     def _figures(self) -> Iterator[tuple[str, str]]:
         rate = self.operations / self.seconds if self.seconds else 0
-        yield "operations", f"{self.operations:,} in {self.seconds:.1f} s, {rate:,.0f} a second"
+        yield "operations", f"{self.operations:,} in {self.seconds:.1f} s, {rate:,.0f} per second"
         yield "acknowledged", f"{self.outcomes[Outcome.DONE]:,}"
-        yield "failed", f"{self.outcomes[Outcome.NOT_DONE]:,} (surely not done)"
-        yield "unknown", f"{self.outcomes[Outcome.UNKNOWN]:,} (may have been done)"
+        yield "failed", f"{self.outcomes[Outcome.NOT_DONE]:,} (definitely not applied)"
+        yield "unknown", f"{self.outcomes[Outcome.UNKNOWN]:,} (may have been applied)"
         yield "asked", ", ".join(f"{kind} {count:,}" for kind, count in self.kinds.most_common())
         if self.faults is not None:
             yield "faults", ", ".join(f"{fault} {count}" for fault, count in self.faults.items()) or "none"

@@ -32,6 +32,7 @@ from ddb.client.generated.client import Client, connect
 from ddb.errors import DdbError, Timeout, Unreachable, WrongCluster
 from ddb.operations import cluster_status, local_cluster
 from ddb.operations.interrupts import Interrupts
+from ddb.plural import plural
 from ddb.verify.checker import check
 from ddb.verify.faults import Nemesis
 from ddb.verify.history import BadHistory, Operation, Outcome
@@ -256,13 +257,17 @@ class _Run:
         failed, unknown = (sum(getattr(client, name) for client in self._clients) for name in ("failed", "unknown"))
         done = sum(client.acknowledged for client in self._clients)
         nodes = f", {self._nemesis}" if self._nemesis is not None else ""
-        return f"{seconds:.0f} s: {done:,} operations acknowledged, {failed:,} failed, {unknown:,} unknown{nodes}"
+        return (
+            f"{seconds:.0f} s: {plural(done, 'operation')} acknowledged, {failed:,} failed, {unknown:,} unknown{nodes}"
+        )
 
     def _heal(self) -> None:
         if self._nemesis is not None:
             self._progress("waiting until all nodes are back")
             if not self._nemesis.heal(RETURN_S):
-                self._findings.fail(self._nemesis.trouble or f"Not all is well after {RETURN_S:g} s: {self._nemesis}.")
+                self._findings.fail(
+                    self._nemesis.trouble or f"The cluster has not recovered after {RETURN_S:g} s: {self._nemesis}."
+                )
 
     def _read_all(self) -> list[Operation]:
         """Read each key of the round, in turn at all nodes. A node that fails is asked again only if all have failed.
@@ -294,7 +299,7 @@ class _Run:
         return history
 
     def _judge(self, history: list[Operation]) -> None:
-        self._progress(f"judging {len(history):,} operations")
+        self._progress(f"checking {plural(len(history), 'operation')}")
         began_s = time.monotonic()
         try:
             verdict = check(history, configurations_max=CONFIGURATIONS_MAX)

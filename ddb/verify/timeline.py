@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from html import escape
 from typing import Any, Final
 
+from ddb.plural import plural
 from ddb.verify.checker import Counterexample, Verdict
 from ddb.verify.history import Operation, Outcome, printable, reply_text, request_text
 from ddb.verify.search import returned_at
@@ -176,7 +177,7 @@ def to_html(verdict: Verdict) -> str:
         parts.append(f'<div class="picture">{_svg(layout(operations, counterexample.culprit))}</div>')
         parts.append(
             '<p class="soft">Each bar is an operation, from its call to its return. A dashed one has no known outcome. '
-            "Only the order of the moments is drawn to scale.</p>"
+            "The diagram shows the order of events, not their duration.</p>"
         )
         parts.append("<h2>The operations shown</h2>")
         parts.append(_html_table(operations, counterexample.culprit))
@@ -184,7 +185,7 @@ def to_html(verdict: Verdict) -> str:
             last = counterexample.explained[-20:]
             parts.append("<h2>What can be explained</h2>")
             parts.append(
-                f"<p>An order that explains all that had returned before; the last {len(last)} operations of it:</p>"
+                f"<p>The last {plural(len(last), 'operation')} of an order that explains all earlier replies:</p>"
             )
             parts.append(_html_table(last, None))
     if verdict.contradictions:

@@ -20,8 +20,16 @@ from typing import Any, Final
 from ddb.verify.hostile_values import KEYS, marked
 
 MIX: Final[Mapping[str, int]] = {
-    "get": 34, "put": 20, "if": 14, "incr": 8, "txn": 8, "batch": 5, "delete": 5, "scan": 3, "stale": 3,
-}  # fmt: skip
+    "get": 34,
+    "put": 20,
+    "if": 14,
+    "incr": 8,
+    "txn": 8,
+    "batch": 5,
+    "delete": 5,
+    "scan": 3,
+    "stale": 3,
+}
 """The default weights of the kinds of requests."""
 
 KEYS_OF_FAMILY: Final = 3
@@ -72,15 +80,22 @@ class Script:
         self._weights = [mix[kind] for kind in self._kinds]
         self._count = 0
         self._seen: dict[str, Seen] = {}
-        self._ways: dict[str, Callable[[Family], Request]] = {
-            "get": self._get, "put": self._put, "if": self._if, "incr": self._incr, "txn": self._txn,
-            "batch": self._batch, "delete": self._delete, "scan": self._scan, "stale": self._stale,
-        }  # fmt: skip
+        self._builders: dict[str, Callable[[Family], Request]] = {
+            "get": self._get,
+            "put": self._put,
+            "if": self._if,
+            "incr": self._incr,
+            "txn": self._txn,
+            "batch": self._batch,
+            "delete": self._delete,
+            "scan": self._scan,
+            "stale": self._stale,
+        }
 
     def next(self, family: Family) -> Request:
         """The next request, for keys of `family`."""
         (kind,) = self._rng.choices(self._kinds, self._weights)
-        return self._ways[kind](family)
+        return self._builders[kind](family)
 
     def heard(self, request: Request, reply: Mapping[str, Any]) -> None:
         """Remember what a successful `reply` told of a key."""
@@ -169,7 +184,7 @@ def parse_mix(text: str) -> dict[str, int]:
             raise ArgumentTypeError(f"{part!r} is not one of {', '.join(MIX)}, with a number, like get=5")
         found[name] = int(weight[:6]) if given else 1
     if not any(found.values()):
-        raise ArgumentTypeError(f"{text!r} leaves nothing to ask")
+        raise ArgumentTypeError(f"{text!r} gives every operation a weight of 0")
     return found
 
 
@@ -183,4 +198,4 @@ def parse_faults(text: str) -> tuple[Fault, ...]:
     try:
         return tuple(dict.fromkeys(Fault(name.strip()) for name in text.split(",")))
     except ValueError:
-        raise ArgumentTypeError(f"{text!r} is no list of {', '.join(fault.value for fault in Fault)}") from None
+        raise ArgumentTypeError(f"{text!r} is not a list of {', '.join(fault.value for fault in Fault)}") from None

@@ -1,4 +1,4 @@
-// How the page speaks with the cluster: by `POST /rpc`, and with streams. If a node dies, it goes on at another member.
+// How the page talks to the cluster: `POST /rpc` and streams. If a node dies, the page switches to another member.
 
 import { $, element, say } from "./page.js";
 
@@ -44,7 +44,7 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
     } catch {
       server = after(server);
       if (isRead && attempt < servers.length) continue;
-      return { ok: false, message: "The node was lost. A write may have been done or not; look at the key." };
+      return { ok: false, message: "Lost the connection. A write may or may not have been applied; check the key." };
     }
     if (response.status !== 401 || !(await signIn())) return reply;
   }
@@ -54,7 +54,7 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
 async function signIn() {
   if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:")); // no token in the clear
   const dialog = $("#sign-in");
-  say($("#sign-in p"), token ? "Nobody has this token." : "This cluster is secured.");
+  say($("#sign-in p"), token ? "This token is not valid." : "This cluster is secured.");
   if (!dialog.open) dialog.showModal();
   await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
   const pasted = dialog.querySelector("input").value;

@@ -14,17 +14,17 @@ function survey(state) {
 
 /** Put a `state` event into a few words. Without one, no member answers this page, or a user may not see this. */
 function judge(state, refusal) {
-  if (refusal) return { mood: "warn", headline: "This page shows you only keys.", facts: refusal };
-  if (!state) return { mood: "bad", headline: "No member answers this page.", facts: "It goes on trying." };
+  if (refusal) return { mood: "warn", headline: "You can only see keys on this page.", facts: refusal };
+  if (!state) return { mood: "bad", headline: "No member answers this page.", facts: "Still trying." };
   const { all: voters, there, leader } = survey(state);
-  if (!voters.length) return { mood: "bad", headline: "No cluster yet.", facts: "This node waits to join one." };
+  if (!voters.length) return { mood: "bad", headline: "No cluster yet.", facts: "This node is waiting to join one." };
   const silent = state.members.filter((member) => !member.answers).map((member) => member.name);
   const them = new Intl.ListFormat("en-GB").format(silent);
   if (2 * there.length <= voters.length) {
     const headline = `No majority: ${there.length} of ${voters.length} ${there.length === 1 ? "answers" : "answer"}.`;
-    return { mood: "bad", headline, facts: `Nothing can be written. Start ${them} again.` };
+    return { mood: "bad", headline, facts: `Writes have stopped. Restart ${them}.` };
   }
-  if (!leader) return { mood: "warn", headline: "No leader now.", facts: "The members are electing one." };
+  if (!leader) return { mood: "warn", headline: "No leader.", facts: "The members are electing one." };
   const { survives, leader_age: age, log } = leader.status;
   const applied = (member) => (member.answers ? member.status.log.applied : Infinity);
   const last = state.members.reduce((a, b) => (applied(b) < applied(a) ? b : a));
@@ -32,7 +32,7 @@ function judge(state, refusal) {
   const facts = [
     `Leader since ${clock(state.at - 1000 * age)}`,
     silent.length ? `${them} ${silent.length === 1 ? "does" : "do"} not answer` : "all members answer",
-    lag > 0 ? `${last.name} is ${count(lag, "revision")} behind` : "nobody is behind",
+    lag > 0 ? `${last.name} is ${count(lag, "revision")} behind` : "none is behind",
   ].join(", ");
   const more = survives && count(survives, "more failure");
   const safety = survives ? `The cluster survives ${more}` : "One more failure stops all writes";

@@ -10,12 +10,12 @@ let timer = 0;
 const mean = (numbers) => (numbers.length ? numbers.reduce((a, b) => a + b) / numbers.length : null);
 const ms = (value) => `${value.toFixed(value < 10 ? 1 : 0)} ms`;
 const plots = [
-  ["Writes", "until a majority has them", (sample) => sample.commit_ms, ms],
-  ["Disk", "for one fsync of the log", (sample) => sample.fsync_ms, ms],
-  ["Network", "until the other members answer", (sample) => mean(Object.values(sample.latency_ms)), ms],
-  ["Leaders", "changes since the start", (sample) => sample.leader_changes, (value) => value.toFixed(0)],
-  ["Memory", "of the process", (sample) => sample.memory_bytes, (value) => `${(value / 2 ** 20).toFixed(0)} MiB`],
-  ["Free disk", "for the data", (sample) => sample.disk_free_bytes, (value) => `${(value / 2 ** 30).toFixed(1)} GiB`],
+  ["Writes", "time to commit", (sample) => sample.commit_ms, ms],
+  ["Disk", "time per fsync of the log", (sample) => sample.fsync_ms, ms],
+  ["Network", "round trip to the other members", (sample) => mean(Object.values(sample.latency_ms)), ms],
+  ["Leaders", "changes since startup", (sample) => sample.leader_changes, (value) => value.toFixed(0)],
+  ["Memory", "used by the process", (sample) => sample.memory_bytes, (value) => `${(value / 2 ** 20).toFixed(0)} MiB`],
+  ["Free disk", "space left for data", (sample) => sample.disk_free_bytes, (value) => `${(value / 2 ** 30).toFixed(1)} GiB`],
 ];
 
 /** Draw the plots, and again and again while they are seen. */
@@ -47,7 +47,7 @@ function draw(members, title, about, read, show) {
     return value ? element("span", { class: `line${at % 3}` }, `${name} ${value}`) : "";
   });
   const minutes = Math.max(1, Math.round((now - first) / 60000));
-  const span = values.length ? `at most ${show(most)} in ${minutes} min` : "none measured yet";
+  const span = values.length ? `peak ${show(most)} in the last ${minutes} min` : "no samples yet";
   const head = [element("h2", {}, title), element("p", {}, `${about}; ${span}`)];
   return element("section", {}, ...head, shape("svg", frame, ...drawn), element("p", {}, ...latest));
 }

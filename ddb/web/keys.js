@@ -13,7 +13,7 @@ let [search, choice, total, more, end] = [0, 0, 0, false, ""]; // if there are `
 let open = { key: "", rev: 0, text: "" }; // what is in the editor; `rev` 0: there is no such key yet
 let changes = new Map(); // that came since the list was last updated
 let reading = new AbortController(); // of the watch
-const isSaved = () => $("#value").value === open.text || confirm("Your text is not saved. Leave it?");
+const isSaved = () => $("#value").value === open.text || confirm("Discard your unsaved changes?");
 
 // --- values as text: a string stands for itself, unless it could be taken for something else
 
@@ -155,7 +155,7 @@ function update() {
 /** Somebody else has changed the key in the editor. */
 function changed({ rev, value }) {
   if ($("#value").value === open.text && value !== undefined) return load({ key: open.key, rev, value });
-  const gone = `${open.lease ? "The lease of this key has ended, or somebody" : "Somebody"} has deleted it`;
+  const gone = open.lease ? "This key was deleted, or its lease has ended" : "Somebody has deleted this key";
   return say($("#told"), `${value === undefined ? gone : "Somebody has changed this key"}: revision ${rev}.`);
 }
 
@@ -183,7 +183,7 @@ async function load({ key, rev, value }, absent) {
   const { changes = [] } = await ask({ op: "history", key, limit, reverse: true }, true);
   if (open === mine) $("#past").replaceChildren(...changes.map((one, at) => past(one, changes[at + 1])));
   mine.lease = (await ask({ op: "lease_list", key }, true)).leases?.[0]?.lease;
-  if (open === mine && mine.lease) say($("#told"), `Revision ${number(open.rev)}. The key ends with its lease.`);
+  if (open === mine && mine.lease) say($("#told"), `Revision ${number(open.rev)}. The key expires with its lease.`);
 }
 
 /** One change of the key, and how it differs from the one `before`. */
@@ -224,13 +224,13 @@ async function change(request) {
   if (!reply.ok) return say($("#told"), reply.message);
   if (reply.applied && $("#value").value !== text) {
     Object.assign(open, { key, rev: reply.rev, text });
-    return say($("#told"), `Revision ${number(reply.rev)} has what you had typed before.`);
+    return say($("#told"), `Revision ${number(reply.rev)} is saved. Your later edits are not.`);
   }
   const now = request.op === "put" ? { key, rev: reply.rev, value: request.value } : { key, rev: 0, value: "" };
   if (reply.applied) return load(now, `Deleted at revision ${number(reply.rev)}.`);
   $("#conflict").hidden = false;
-  say($("#theirs"), reply.found ? show(reply.value) : "(deleted, or ended with its lease)");
-  say($("#told"), `Nothing was changed, because somebody else was first: revision ${reply.rev ?? 0}.`);
+  say($("#theirs"), reply.found ? show(reply.value) : "(deleted or expired)");
+  say($("#told"), `Not saved, because somebody else changed the key first: revision ${reply.rev ?? 0}.`);
   Object.assign(open, { key, rev: reply.found ? reply.rev : 0 });
   return reply;
 }
@@ -244,7 +244,7 @@ $("#editor").addEventListener("submit", (event) => {
   else if (isOpen && $("#conflict").hidden && $("#value").value === open.text) {
     say($("#told"), "Nothing was edited, so nothing was saved.");
   } else if (isOpen && isJson(open.text) && !isJson($("#value").value)) {
-    say($("#told"), "This is not valid JSON, so nothing was saved. To save a text, put it in quotes.");
+    say($("#told"), "This is not valid JSON, so nothing was saved. To save it as text, put it in quotes.");
   } else change({ op: "put", value: valueIn($("#value").value) });
 });
 $("#value").addEventListener("input", ({ target }) => say($("#type"), hint(target.value)));

@@ -87,7 +87,7 @@ $("#write").addEventListener("submit", async (submitted) => {
   const form = submitted.target;
   say($("#write output"), "…");
   const reply = await ask({ op: "put", key: form.key.value, value: valueIn(form.value.value) });
-  say($("#write output"), reply.ok ? `Done: it is revision ${reply.rev}. Here it is in slow motion.` : reply.message);
+  say($("#write output"), reply.ok ? `Written as revision ${reply.rev}. Here it is in slow motion.` : reply.message);
   did[reply.ok ? "writes" : "refusals"] += 1;
   if (!reply.ok) return;
   recording.mine = { rev: reply.rev };

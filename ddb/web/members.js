@@ -54,13 +54,13 @@ function choose(name) {
 }
 
 const done = {
-  transfer: "leads now.",
-  snapshot: "has everything in its snapshot.",
+  transfer: "is now the leader.",
+  snapshot: "has updated its snapshot.",
   kill: "is dead for 30 s, unless you restart it.",
-  freeze: "stands still for 30 s. Its connections stay open.",
-  isolate: "and the others don't hear each other for 30 s.",
-  restart: "starts again.",
-  remove: "is no member any more.",
+  freeze: "is frozen for 30 s. Its connections stay open.",
+  isolate: "is cut off from the others for 30 s.",
+  restart: "is restarting.",
+  remove: "was removed.",
 };
 
 function act(action, name) {

@@ -24,7 +24,7 @@ export function notice(now) {
   latest = now;
   if (step === 8 && now.writes > then.writes) {
     go(7); // members come back by themselves
-    say($("#tour h2"), "Your write was done, because a majority was back. Try again, or skip this.");
+    say($("#tour h2"), "Your write succeeded because a majority was back. Try again, or skip this step.");
   }
   if (step < 0 || !steps[step].lastElementChild.hidden || !happened[step](now, then)) return;
   steps[step].lastElementChild.hidden = false;

@@ -3,9 +3,9 @@
 const range = (e) => (e.first === e.last ? `${e.last}` : `${e.first}–${e.last}`);
 
 const answers = {
-  leader: ["no, we have a leader", (to) => `tells ${to} that the leader is well`],
-  alive: ["no, I go first", (to) => `tells ${to} to wait: it goes first, and is alive`],
-  yield: ["yes", (to) => `lets ${to} stand`],
+  leader: ["no, we have a leader", (to) => `tells ${to} that the leader is alive`],
+  alive: ["no, I go first", (to) => `tells ${to} to wait, because it has priority`],
+  yield: ["yes", (to) => `lets ${to} campaign`],
 };
 
 const messages = {
@@ -16,22 +16,22 @@ const messages = {
     (e) => (e.rejected ? "our logs differ" : `this is term ${e.term}`),
     (e, to) => (e.rejected ? `tells ${to} that their logs differ` : `tells ${to} that it is term ${e.term} now`),
   ],
-  forward: [() => "a client's write", (_, to) => `passes a client's write on to ${to}, the leader`],
+  forward: [() => "a client's write", (_, to) => `forwards a client's write to ${to}, the leader`],
   forward_reply: [(e) => `done: ${range(e)}`, (e, to) => `tells ${to} that the write is done, as revision ${range(e)}`],
-  election_request: [() => "may I lead?", (_, to) => `asks ${to} whether it may stand for leader`],
+  election_request: [() => "may I lead?", (_, to) => `asks ${to} whether it may campaign`],
   election_reply: [(e) => answers[e.answer]?.[0], (e, to) => answers[e.answer]?.[1](to)],
   vote_request: [(e) => `vote for me, term ${e.term}`, (e, to) => `asks ${to} for its vote in term ${e.term}`],
   vote_reply: [
     (e) => (e.granted ? "you have my vote" : "no vote"),
     (e, to) => (e.granted ? `votes for ${to} in term ${e.term}` : `does not vote for ${to}`),
   ],
-  timeout_now: [() => "lead in my place", (_, to) => `hands the leadership to ${to}`],
-  install_snapshot: [() => "snapshot", (e, to) => `sends ${to} a copy of all data, up to revision ${e.index}`],
-  snapshot_reply: [() => "have it all", (_, to) => `tells ${to} that it has the copy`],
+  timeout_now: [() => "take over", (_, to) => `hands leadership to ${to}`],
+  install_snapshot: [() => "snapshot", (e, to) => `sends ${to} a snapshot up to revision ${e.index}`],
+  snapshot_reply: [() => "have the snapshot", (_, to) => `tells ${to} that it has the snapshot`],
 };
 
 const refusals = {
-  leader: (e) => `ignores ${e.peer}: the leader ${e.leader} is well`,
+  leader: (e) => `ignores ${e.peer}: the leader ${e.leader} is alive`,
   term: (e) => `refuses ${e.peer}: that term is over`,
   voted: (e) => `refuses ${e.peer}: it has voted for ${e.vote}`,
   log: (e) => `refuses ${e.peer}: its own log is newer`,
@@ -39,21 +39,21 @@ const refusals = {
 
 const roles = {
   leader: (e) => `leads term ${e.term}`,
-  candidate: (e) => `stands in term ${e.term}`,
+  candidate: (e) => `campaigns in term ${e.term}`,
   follower: (e) => (e.leader ? `follows ${e.leader}` : "has no leader"),
   learner: (e) => (e.leader ? `learns from ${e.leader}` : "has no leader"),
 };
 
 const marks = {
-  appended: [(e) => `new: ${range(e)}`, (e) => `puts revision ${range(e)} into its log`],
+  appended: [(e) => `new: ${range(e)}`, (e) => `appends revision ${range(e)} to its log`],
   saved: [() => "on disk", (e) => `has revision ${range(e)} on disk`],
   committed: [() => "committed", (e) => `commits revision ${e.last}: a majority has it on disk`],
   applied: [() => "applied", (e) => `applies revision ${range(e)}, so readers see it`],
   role: [(e) => roles[e.role](e), (e) => roles[e.role](e)],
   connected: [(e) => `reaches ${e.peer}`, (e) => `is connected to ${e.peer}`],
-  disconnected: [(e) => `lost ${e.peer}`, (e) => `has lost its connection with ${e.peer}`],
-  restored: [() => "has the copy", (e) => `goes on from the copy, at revision ${e.rev}`],
-  members: [() => "new members", (e) => `notes the members: ${e.members.map((m) => m.name).join(", ")}`],
+  disconnected: [(e) => `lost ${e.peer}`, (e) => `has lost its connection to ${e.peer}`],
+  restored: [() => "restored", (e) => `continues from the snapshot, at revision ${e.rev}`],
+  members: [() => "new members", (e) => `records the members: ${e.members.map((m) => m.name).join(", ")}`],
 };
 
 /** A few words for an arrow or a mark. */

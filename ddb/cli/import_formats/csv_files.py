@@ -18,7 +18,7 @@ from ddb.cli.import_formats.documents import Document, Entry, Refused, listed, s
 
 TITLE_LINES_MAX: Final = 100
 USUAL: Final = ",;\t|"
-EXAMPLE: Final = "Begin it with the line key,value and go on with lines like city,Oslo."
+EXAMPLE: Final = "Start the file with the line key,value and follow it with lines like city,Oslo."
 _SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)  # not YAML's, nor TOML's
 _HINT: Final = re.compile(r'"?sep=."?\s*', re.IGNORECASE)  # a first line by which Excel learns the separator
 
@@ -49,7 +49,7 @@ def read(text: str) -> Document:
     """Read `text`, whose line ends are as they were saved. Raises Refused."""
     heading = heading_of(text)
     if heading is None:
-        raise Refused(f"No row says which column has the keys, and which the values. {EXAMPLE}")
+        raise Refused(f"No header row names the key and value columns. {EXAMPLE}")
     if heading.cells.count("key") > 1 or heading.cells.count("value") > 1:
         raise Refused(f"Several columns are called key or value. {EXAMPLE}", heading.line)
     key_at, value_at = heading.cells.index("key"), heading.cells.index("value")
@@ -57,11 +57,11 @@ def read(text: str) -> Document:
     left_out: set[int] = set()
     for row, line in _rows(text, heading):
         if [cell.strip().lstrip("\ufeff").lower() for cell in row] == heading.cells:
-            document.notes.append(f"Line {line} repeats the heading, and was left out.")
+            document.notes.append(f"Line {line} repeats the header and was skipped.")
             continue
         if any(map(str.strip, row[len(heading.cells) :])):
             example = f'"a{heading.separator}b"'
-            raise Refused(f"The row has more cells than the heading. Put a cell like {example} in quotes.", line)
+            raise Refused(f"The row has more cells than the header. Put a cell like {example} in quotes.", line)
         if len(row) <= max(key_at, value_at) or not row[key_at].strip():
             example = heading.separator.join(("city", "Oslo"))
             raise Refused(f"The row {shown(row)} lacks its key or its value. Write it like {example}.", line)
@@ -84,7 +84,8 @@ def _title_notes(text: str, heading: Heading) -> list[str]:
         cells = [cell for cell in line.split(heading.separator) if cell.strip().strip('"')]
         if len(cells) > 1 and not _HINT.fullmatch(line):
             return [
-                f"All above line {heading.line} was left out as a title, also line {number}: {shown(line.strip())}."
+                f"Everything above line {heading.line} was skipped as a title, including line {number}: "
+                f"{shown(line.strip())}."
             ]
     return []
 
@@ -104,5 +105,5 @@ def _rows(text: str, heading: Heading) -> Iterator[tuple[list[str], int]]:
             line = heading.line + rows.line_num + 1
     except csv.Error:
         raise Refused(
-            'A quote is not closed where its cell ends. Write a quote in a cell as "a ""b"" c".', line
+            'A quoted cell is not closed properly. Double any quotes inside it, as in "a ""b"" c".', line
         ) from None

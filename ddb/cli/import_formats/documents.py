@@ -48,9 +48,9 @@ class Document:
             key = entry.record.get("key")
             first = seen.setdefault(key, entry) if isinstance(key, str) else entry
             if first is not entry and repr(first.record) != repr(entry.record):  # to Python, 1 equals true
-                also = f" (also in line {first.line})" if first.line else ""
+                also = f" (also on line {first.line})" if first.line else ""
                 raise Refused(
-                    f"The key {shown(key)} stands twice{also}, with different values. Remove one.", entry.line
+                    f"The key {shown(key)} appears twice{also}, with different values. Remove one.", entry.line
                 )
 
 

@@ -31,20 +31,18 @@ def read(text: str) -> Document:
             name = NAME.match(text, at)
             if name is None:
                 found = text[at : at + 100].partition("\n")[0]
-                raise Refused(f"{shown(found)} sets no variable. Write lines like CITY=Oslo.", line)
+                raise Refused(f"{shown(found)} does not set a variable. Write lines like CITY=Oslo.", line)
             value = _QUOTED.match(text, name.end()) or _BARE.match(text, name.end())
             end = value and _COMMENT.match(text, value.end())
             if value is None or end is None:
-                raise Refused(
-                    f'The quotes of {name[1]} don\'t end with its value. Write {name[1]}="a \\"b\\" c".', line
-                )
+                raise Refused(f'The value of {name[1]} has mismatched quotes. Write {name[1]}="a \\"b\\" c".', line)
             written = value[0].strip(" \t")
             document.entries.append(Entry({"key": name[1], "value": _unquoted(written)}, line))
             if not written.startswith("'") and _VARIABLE.search(written):
                 with_variables.append(name[1])
         line, at = line + text.count("\n", at, end.end()), end.end()
     if with_variables:
-        document.notes.append(f"Variables like $HOME were not expanded, in {listed(with_variables)}.")
+        document.notes.append(f"Variables like $HOME were not expanded in {listed(with_variables)}.")
     document.refuse_duplicates()
     return document
 

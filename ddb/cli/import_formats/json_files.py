@@ -27,6 +27,7 @@ from ddb.cli.import_formats.records import (
     lacks_text,
     origin_of,
 )
+from ddb.plural import plural
 from ddb.wire import DIGITS_MAX
 
 EXAMPLES: Final = '{"city":"Oslo"} or [{"key":"city","value":"Oslo"}]'
@@ -50,7 +51,7 @@ def read(text: str, asked: str | None) -> Document:
         raise Refused(f"The JSON has no keys. Write it like {EXAMPLES}.")
     if asked is None and (names := [name for name in first if name.lower() in ("key", "value")]):
         raise Refused(
-            f"The object has the name {shown(names[0])}, so it may be about one key, or have a key for each name. "
+            f"The object has a field {shown(names[0])}, so it could describe one key, or hold one key per field. "
             'For the first, write a line like {"key":"city","value":"Oslo"}. For the second, add --format json.'
         )
     return Document("json", [Entry({"key": name, "value": value}) for name, value in first.items()])
@@ -76,7 +77,7 @@ def _of_records(values: list[tuple[Any, int]], asked: str | None) -> Document:
     form = asked or next(iter(origins), None) or "json"
     if asked is None and form == "consul" and lacks_text(value for value, _ in values if isinstance(value, dict)):
         raise Refused(
-            'The entries have the fields of Consul, but no value is a text in base64, like "T3Nsbw==" for "Oslo". If '
+            'The entries have the fields of Consul, but no value is base64 text, like "T3Nsbw==" for "Oslo". If '
             "they are base64, add --format consul. If not, add --format json."
         )
     records, entries = Records(form), []
@@ -114,10 +115,12 @@ def _of_etcd(replies: list[dict[str, Any]], asked: str | None) -> Document:
     if records and asked is None and not any("value" in record for record in records):
         if len(records) > 1:
             raise Refused(
-                'No key has a value, as after --keys-only. Run `etcdctl get "" --prefix -w json` without that. '
+                'No key has a value, as after --keys-only. Run `etcdctl get "" --prefix -w json` without that option. '
                 "If all values are empty, add --format etcd."
             )
-        document.notes.append("The key has no value, so it gets an empty text. Was the file made with --keys-only?")
+        document.notes.append(
+            "The key has no value, so it is stored as empty text. Was the file made with --keys-only?"
+        )
     return document
 
 
@@ -127,7 +130,7 @@ def _in_pages(replies: list[dict[str, Any]], name: str) -> list[Any]:
     count = str(replies[0].get("count"))  # etcd's HTTP gateway writes numbers as strings
     if replies[-1].get("more") or (re.fullmatch("[0-9]{1,20}", count) and int(count) > len(records)):
         raise Refused(
-            f"The list has {len(records):,} keys, and says that there are more. Make it again without --limit. "
+            f"The list is truncated after {plural(len(records), 'key')}. Export it again without --limit. "
             f"To import only these keys: jq -c '.{name}[]' FILE | ddb import -"
         )
     return records
@@ -146,7 +149,7 @@ def _values(text: str) -> Iterator[tuple[Any, int]]:
             value, end = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
             if error.msg.startswith("Unterminated") or not text[error.pos :].strip():
-                raise Refused("The JSON is not complete. Was the file cut off?", error.lineno) from None
+                raise Refused("The JSON is incomplete. Was the file cut off?", error.lineno) from None
             cause = f"{error.msg.removesuffix(' at')} (character {error.colno})"
             raise Refused(f"This is not valid JSON: {cause}. Write it like {EXAMPLES}.", error.lineno) from None
         except RecursionError:
@@ -161,7 +164,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found) < len(pairs):
         for name, value in pairs:
             if repr(value) != repr(found[name]):
-                raise Refused(f"The name {shown(name)} stands twice in an object, with different values. Remove one.")
+                raise Refused(f"The name {shown(name)} appears twice in an object, with different values. Remove one.")
     return found
 
 

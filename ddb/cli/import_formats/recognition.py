@@ -22,7 +22,7 @@ FORMATS: Final = {
     "jsonl": "JSON lines",
     "json": "JSON",
     "etcd": "the output of etcdctl",
-    "consul": "an export of Consul",
+    "consul": "a Consul export",
     "toml": "TOML",
     "env": "a .env file",
     "csv": "CSV",
@@ -31,7 +31,7 @@ ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env",
 NO_TEXT: Final = {
     "\x1f\udc8b": "It is compressed. Unpack it: gunzip < FILE | ddb import -",
     "PK\x03\x04": "It is a workbook or an archive. Save the sheet as CSV UTF-8.",
-    "SQLite format 3": "It is a database. For a backup of ddb, use `ddb restore`.",
+    "SQLite format 3": "It is a database. For a ddb backup, use `ddb restore`.",
 }
 SAMPLE_LINES: Final = 100
 _LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')
@@ -101,12 +101,12 @@ def _by_name(name: str) -> str | None:
 def _refuse_other_bytes(text: str) -> None:
     for beginning, advice in NO_TEXT.items():
         if text.startswith(beginning):
-            raise Refused(f"This is no text. {advice}")
+            raise Refused(f"This is not a text file. {advice}")
     if "\0" in text[:4]:
-        raise Refused("This is no text, or UTF-16 without a byte order mark. Save it as UTF-8.")
+        raise Refused("This is either binary data or UTF-16 without a byte order mark. Save it as UTF-8.")
     if found := re.search("[\udc80-\udcff]", text):
         raise Refused(
-            f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8, and ddb can't know which character it means. Save the "
+            f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8, so ddb can't tell which character it means. Save the "
             "file as UTF-8 (in Excel: CSV UTF-8), or convert it: iconv -f windows-1252 -t utf-8 FILE | ddb import -",
             text.count("\n", 0, found.start()) + 1,
         )
@@ -133,7 +133,7 @@ def _likeliest(text: str) -> str:
     if env_files.NAME.match(first):
         return "toml" if " = " in first else "env"
     raise Refused(
-        f"ddb does not know a format with lines like {shown(first)}. It reads JSON like "
-        '{"city":"Oslo"}, CSV below the heading key,value, TOML, lines like CITY=Oslo, and what `ddb export`, '
-        "`etcdctl get -w json` and `consul kv export` write."
+        f"ddb does not recognize a format with lines like {shown(first)}. It reads JSON like "
+        '{"city":"Oslo"}, CSV with the header key,value, TOML, lines like CITY=Oslo, and the output of `ddb export`, '
+        "`etcdctl get -w json` and `consul kv export`."
     )

@@ -19,6 +19,7 @@ from typing import Any, Final
 from ddb.cli.export_data import is_about_export
 from ddb.cli.import_formats.documents import LISTED_MAX, Refused, listed, shown
 from ddb.client.results import to_wire
+from ddb.plural import plural
 
 ENCODED: Final = ("etcd", "consul")
 OURS: Final = ("key", "value", "deleted")
@@ -101,7 +102,7 @@ class Records:
                 return record
             origin = origin_of(record) if self._is_guessed else None
             if origin and origin != self._first_origin and _kind(origin, record) == "text":
-                raise Refused(f"This looks like base64 from {origin}, unlike what stands before it. {_AS_IT_IS}")
+                raise Refused(f"This looks like base64 from {origin}, unlike the records before it. {_AS_IT_IS}")
         plain = self._ours(record)
         if self._form == "etcd":
             plain["key"] = _text_or_bytes(_decoded(plain.get("key"), "key"))
@@ -122,7 +123,7 @@ class Records:
                 f"The lines have the fields of {origin}. If they are base64, import them with --format {origin}."
             )
         if self._leased:
-            notes.append(f"{self._leased:,} keys had a lease or a session. In ddb they stay until you delete them.")
+            notes.append(f"{plural(self._leased, 'key')} had a lease or a session. Imported keys never expire.")
         return notes
 
     def _ours(self, record: dict[str, Any]) -> dict[str, Any]:

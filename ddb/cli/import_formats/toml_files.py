@@ -37,5 +37,5 @@ def read(text: str) -> Document:
         raise Refused(f'This is not valid TOML: {error}. Write lines like city = "Oslo".') from None
     except ValueError:
         raise Refused("A number has too many digits. Put it in quotes.") from None
-    notes = [f"Dates and times became texts, in {listed(dict.fromkeys(dated))}."] if dated else []
+    notes = [f"Dates and times were stored as text in {listed(dict.fromkeys(dated))}."] if dated else []
     return Document("toml", entries, notes)
