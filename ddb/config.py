@@ -208,7 +208,7 @@ def registry_settings(arguments: list[str] | None) -> argparse.Namespace:
         "DDB_REGISTRY",
         8080,
         prog="ddb-registry",
-        description="Run the registry, which helps nodes find each other and lets exactly one of them create the cluster.",
+        description="Run the registry, which helps nodes find each other and lets exactly one create the cluster.",
         epilog="example:\n  ddb-registry --port 8080 --data-dir /var/lib/ddb-registry\n"
         "  ddb-node -ra 127.0.0.1:8080 --port 8050\n",
     )
@@ -229,7 +229,7 @@ def registry_settings(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--secure",
         action="store_true",
-        help="secure the cluster even on a loopback address (the default on all others)",
+        help="secure the cluster even on a loopback address; on any other address, this is the default",
     )
     return parser.read(arguments)
 

@@ -166,9 +166,8 @@ def restore(_: None, args: argparse.Namespace) -> int:
     if args.json:
         say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})
     else:
-        say(
-            f"Restored {plural(meta.count, 'key')} at revision {meta.applied} to {args.data_dir}. Now start a node on it."
-        )
+        keys = plural(meta.count, "key")
+        say(f"Restored {keys} at revision {meta.applied} to {args.data_dir}. Now start a node on it.")
     return OK
 
 
@@ -180,7 +179,7 @@ def restore(_: None, args: argparse.Namespace) -> int:
     json=False,
 )
 def recover(_: None, args: argparse.Namespace) -> int:
-    """Create a new cluster from one node's data after losing the majority for good.
+    """Create a new cluster from one node, if the majority is lost for good.
 
     Writes that only the lost nodes had are gone. Stop all surviving nodes, and run this on the most up-to-date one: the
     one with the highest term, then the highest revision. Start that node as before, and start the others with empty

@@ -220,6 +220,6 @@ class Load:
                 if time.perf_counter() >= end_s:  # only now, so that even a busy machine measures something
                     break
         except (ValueError, KeyError, TypeError):
-            raise DdbError(f"The reply from {address} does not follow ddb's protocol. Is it a ddb server?") from None
+            raise DdbError(f"The answer of {address} is not ddb's protocol. Is it a ddb server?") from None
         finally:
             writer.close()

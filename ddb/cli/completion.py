@@ -78,7 +78,6 @@ def completion(_: None, args: argparse.Namespace) -> int:
     """Print a script that completes commands, options and keys.
 
     For bash, add eval "$(ddb completion bash)" to ~/.bashrc.
-
     For zsh, add eval "$(ddb completion zsh)" to ~/.zshrc, after compinit.
     """
     if args.choice == "keys":

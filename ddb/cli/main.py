@@ -84,7 +84,7 @@ ddb {version}, a replicated key/value database
 
 {commands}
 
-`ddb COMMAND --help` explains a command. `ddb up` starts a local cluster to try them on.
+`ddb COMMAND --help` explains a command. `ddb up` starts a local cluster to try.
 `ddb registry` and `ddb node` run the servers of a real deployment.
 
 Commands connect to {server} unless you set --server or $DDB_SERVER. For a

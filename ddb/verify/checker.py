@@ -43,9 +43,10 @@ class Counterexample:
     def __str__(self) -> str:
         keys = ", ".join(self.keys[:5]) + (", …" if len(self.keys) > 5 else "")
         rows = [f"{key} {'absent' if row is None else row or 'a value nobody saw'}" for key, row in self.rows.items()]
+        operations = plural(len(self.operations), "operation")
         return (
-            f"No order of the {plural(len(self.operations), 'operation')} on {keys} explains this one: {self.culprit}. "
-            f"The earlier replies can be explained, and may have left {', '.join(rows[:5]) or 'nothing'}."
+            f"No order of the {operations} on {keys} up to this one explains it: {self.culprit}. "
+            f"What returned before can be explained, and may have left {', '.join(rows[:5]) or 'nothing'}."
         )
 
 

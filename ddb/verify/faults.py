@@ -51,7 +51,7 @@ class Nemesis:
     def __str__(self) -> str:
         if self._victim is None:
             return "all nodes up"
-        doing = {Fault.KILL: "killed", Fault.STOP: "frozen", Fault.RESTART: "told to shut down"}[self._fault]
+        doing = {Fault.KILL: "killed", Fault.STOP: "frozen", Fault.RESTART: "told to leave"}[self._fault]
         return f"{self._victim.name} {doing if self._faulty else 'on its way back'}"
 
     def tick(self) -> None:
@@ -120,18 +120,18 @@ class Nemesis:
             victim.process.send_signal(signal.SIGCONT)
             return
         if self._fault is Fault.RESTART and not left:
-            self._report(f"{victim.name} was told to shut down, but was still running after {LEAVE_TIMEOUT_S:g} s.")
+            self._report(f"{victim.name} was told to leave, and had not left after {LEAVE_TIMEOUT_S:g} s.")
             victim.process.kill()
             victim.process.wait()
         elif self._fault is Fault.RESTART and victim.process.returncode != 0:
-            self._report(f"{victim.name} was told to shut down, and exited {_how(victim)}: {victim.last_message()}")
+            self._report(f"{victim.name} was told to leave, and ended {_how(victim)}: {victim.last_message()}")
         victim.start()
 
     def _check_processes(self) -> None:
         for node in self._nodes:
             faulty = node is self._victim and self._faulty and self._fault is not Fault.STOP
             if not faulty and node.process.poll() is not None:
-                self._report(f"{node.name} exited unexpectedly {_how(node)}: {node.last_message()}")
+                self._report(f"{node.name} ended by itself, {_how(node)}: {node.last_message()}")
 
     def _report(self, trouble: str) -> None:
         self.trouble = self.trouble or trouble  # the first one explains most
@@ -139,7 +139,7 @@ class Nemesis:
 
 def _how(node: Child) -> str:
     status = node.process.returncode
-    return f"on {signal.Signals(-status).name}" if status < 0 else f"with exit code {status}"
+    return f"by {signal.Signals(-status).name}" if status < 0 else f"with exit code {status}"
 
 
 def _is_back(node: Child) -> bool:

@@ -66,7 +66,7 @@ def _against_the_clock(done: Sequence[Operation]) -> Iterator[Contradiction]:
             continue
         written, seen = written_at(operation), _whole_seen_at(operation)
         if written is not None and written <= highest[0]:
-            yield Contradiction("a later write does not have a higher revision", highest[1], operation)
+            yield Contradiction("a later write has no higher revision", highest[1], operation)
         elif seen is not None and seen < highest[0]:
             yield Contradiction("a later read saw an older state", highest[1], operation)
 
@@ -77,9 +77,7 @@ def _different_facts(done: Sequence[Operation]) -> Iterator[Contradiction]:
         for key, rev, name, value in _facts(operation):
             first, told_to = known.setdefault((key, rev, name), (value, operation))
             if first != value or isinstance(first, bool) is not isinstance(value, bool):
-                yield Contradiction(
-                    f"at revision {rev}, {key} has two different answers for its {name}", told_to, operation
-                )
+                yield Contradiction(f"at revision {rev}, {key} has two answers to its {name}", told_to, operation)
                 break
 
 

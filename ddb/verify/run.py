@@ -265,9 +265,7 @@ class _Run:
         if self._nemesis is not None:
             self._progress("waiting until all nodes are back")
             if not self._nemesis.heal(RETURN_S):
-                self._findings.fail(
-                    self._nemesis.trouble or f"The cluster has not recovered after {RETURN_S:g} s: {self._nemesis}."
-                )
+                self._findings.fail(self._nemesis.trouble or f"Not all is well after {RETURN_S:g} s: {self._nemesis}.")
 
     def _read_all(self) -> list[Operation]:
         """Read each key of the round, in turn at all nodes. A node that fails is asked again only if all have failed.

@@ -15,7 +15,7 @@ const plots = [
   ["Network", "round trip to the other members", (sample) => mean(Object.values(sample.latency_ms)), ms],
   ["Leaders", "changes since startup", (sample) => sample.leader_changes, (value) => value.toFixed(0)],
   ["Memory", "used by the process", (sample) => sample.memory_bytes, (value) => `${(value / 2 ** 20).toFixed(0)} MiB`],
-  ["Free disk", "space left for data", (sample) => sample.disk_free_bytes, (value) => `${(value / 2 ** 30).toFixed(1)} GiB`],
+  ["Free disk", "left for data", (sample) => sample.disk_free_bytes, (value) => `${(value / 2 ** 30).toFixed(1)} GiB`],
 ];
 
 /** Draw the plots, and again and again while they are seen. */

@@ -21,7 +21,7 @@ def test_recover_says_when_the_last_write_was_made_if_that_is_known(
     monkeypatch.setattr(recovery, "Recovery", lambda directory: found)
     for found.at_ms, end in (0, "2."), (86_400_000, "2. The last write was made at 1970-01-02 00:00:00 UTC."):
         assert main.main(["recover", "--data-dir", "n1", "--yes"]) == 0
-        assert capsys.readouterr().out.startswith(f"The data go up to revision 7 of term {end}\n")
+        assert capsys.readouterr().out.startswith(f"The data goes up to revision 7 of term {end}\n")
 
 
 def test_each_mistake_gets_a_sentence_and_changes_nothing(
@@ -37,7 +37,7 @@ def test_each_mistake_gets_a_sentence_and_changes_nothing(
         good = Path("good.db").read_bytes()
         Path("damaged.db").write_bytes(good.replace(b"milk", b"silk"))
         for words, code, sentence in (
-            ("backup notes.txt", 2, "notes.txt exists already. Choose another name, or replace it with --force."),
+            ("backup notes.txt", 2, "notes.txt already exists. Choose another name, or replace it with --force."),
             ("backup empty", 2, "empty is a directory; name a file."),
             ("backup nowhere/b.db", 2, "nowhere"),
             ("backup new.db --timeout 1", 5, node.address),

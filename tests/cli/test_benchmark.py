@@ -74,7 +74,7 @@ def test_a_real_cluster_is_measured_and_left_as_it_was(cluster: Cluster) -> None
         said = ddb(cluster.addresses, "bench", "--seconds", "0.5", "--clients", "4", "--keys", "250", "-o", "table")
         assert said.returncode == 0, said.stderr
         assert [line.split()[0] for line in said.stdout.splitlines()[1:5]] == ["ping", "put", "put", "get"]
-        assert " majority's disks took " in said.stdout.splitlines()[-1]
+        assert " for a majority of disks: " in said.stdout.splitlines()[-1]
         assert client.count() == 1
 
 

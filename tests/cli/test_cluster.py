@@ -68,7 +68,7 @@ def test_snapshot_brings_the_snapshot_of_the_asked_node_up_to_date(cluster: Clus
 
 
 def test_promote_asks_the_leader_and_shows_its_answer(cluster: Cluster) -> None:
-    assert re.fullmatch(r"n2 is a voter since revision \d+\n", ddb(cluster.addresses, "promote", "n2").stdout)
+    assert re.fullmatch(r"n2 is a voter as of revision \d+\n", ddb(cluster.addresses, "promote", "n2").stdout)
     refused = ddb(cluster.addresses, "promote", "n4")
     assert refused.returncode == 2 and "'n4'" in refused.stderr
     with FakeServer(lambda request: {"ok": True, "rev": 9}) as server:

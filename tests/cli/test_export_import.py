@@ -80,7 +80,7 @@ def test_it_goes_through_a_pipe(source: Client, target: Client) -> None:
     out = ddb(source, "export", "-", "--prefix", "user/", "-q")
     assert (out.returncode, out.stderr) == (0, b"")
     into = ddb(target, "import", "-", "--into", "old/", stdin=out.stdout)
-    assert (into.returncode, into.stderr.split(b" written")[0]) == (0, b"ddb: 1 keys")
+    assert (into.returncode, into.stderr.split(b" written")[0]) == (0, b"ddb: 1 key")
     assert rows(target) == {"old/user/1": "Ann"}
 
 
@@ -259,7 +259,7 @@ def test_another_file_under_the_same_name_is_noticed(target: Client, tmp_path: P
     file.write_bytes(export_data.put("b", 2) + export_data.put("c", 3))
     ran = ddb(target, "import", str(file))
     assert ran.returncode == 2
-    assert ran.stderr.endswith(b"To begin anew, add --restart.\n")
+    assert ran.stderr.endswith(b"To start over, add --restart.\n")
     assert ddb(target, "import", str(file), "--restart").returncode == 0
     assert rows(target) == {"a": 1, "b": 2, "c": 3}
 
@@ -298,10 +298,10 @@ def test_an_export_that_is_not_whole_is_said_to_be_so(source: Client, target: Cl
     lines = file.read_bytes().splitlines(keepends=True)
     file.write_bytes(b"".join(lines[:-1]))
     ran = ddb(target, "import", str(file))
-    assert ran.returncode == 1 and b"is not whole: its end is missing" in ran.stderr
+    assert ran.returncode == 1 and b"is incomplete: its last line is missing" in ran.stderr
     file.write_bytes(b"".join([*lines[:2], *lines[3:]]))
     ran = ddb(target, "import", str(file))
-    assert ran.returncode == 1 and b"has been changed since it was written" in ran.stderr
+    assert ran.returncode == 1 and b"has changed since it was exported" in ran.stderr
     file.write_bytes(b"".join([*lines, *lines[:2], b"nonsense\n"]))  # cat one two
     assert ddb(target, "import", str(file)).returncode == 2
     file.write_bytes(b"".join(lines + lines))
@@ -313,7 +313,7 @@ def test_a_file_that_is_there_is_not_overwritten(source: Client, tmp_path: Path)
     file = tmp_path / "out"
     file.write_text("precious")
     ran = ddb(source, "export", str(file))
-    assert ran.returncode == 2 and b"exists already" in ran.stderr
+    assert ran.returncode == 2 and b"already exists" in ran.stderr
     assert file.read_text() == "precious"
     assert ddb(source, "export", str(file), "--force").returncode == 0
     assert ddb(source, "export", str(tmp_path)).returncode == 2
@@ -397,7 +397,7 @@ def test_an_export_made_under_load_is_the_state_of_one_moment(
 
     out = io.BytesIO()
     said = export_data.Exporter(source, {}, 10.0, disturb).to_stream(out)
-    assert "changes made meanwhile" in said and "as of revision" in said
+    assert "concurrent changes" in said and "as of revision" in said
     assert pages > 4
     ran = ddb(target, "import", "-", stdin=out.getvalue())
     assert ran.returncode == 0, ran.stderr
@@ -420,7 +420,7 @@ def test_what_can_t_be_of_one_moment_says_between_which_it_lies(
     monkeypatch.setattr(source, "call", forgetful)
     out = io.BytesIO()
     said = export_data.Exporter(source, {}, 10.0, lambda text: source.put("k0", text) and None).to_stream(out)
-    assert "not the state of one moment: each key is as it was at some revision from" in said
+    assert "not a consistent snapshot: each key is as it was at some revision from" in said
     assert json.loads(out.getvalue().splitlines()[-1])["consistent"] is False
 
 
@@ -446,7 +446,7 @@ def test_an_export_that_is_too_old_to_resume_begins_anew(
     lines = (tmp_path / "all").read_bytes().splitlines()[1:-1]
     assert [export_data.read(line)["key"] for line in lines] == ["b", "c"]
     said = capsys.readouterr().err
-    assert "too old to resume" in said and "not the state of one moment" in said  # whatever --quiet says
+    assert "too old to resume" in said and "not a consistent snapshot" in said  # whatever --quiet says
 
 
 def test_a_line_tells_a_value_or_a_deletion() -> None:

@@ -206,7 +206,7 @@ def test_history_tells_who_wrote_what_and_when(client: Client) -> None:
     assert ddb(client, "history", "h/a", "--from", str(first)).stdout.count("\n") == 4
     ran = ddb(client, "history", "nothing/there")
     assert (ran.returncode, ran.stdout) == (0, "")
-    assert "There are no such changes since revision" in ran.stderr
+    assert "No matching changes since revision" in ran.stderr
 
 
 def test_history_goes_on_over_pages(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,7 +238,7 @@ def test_diff_shows_what_differs_and_nothing_else(client: Client) -> None:
     assert ddb(client, "diff", str(new), str(old)).returncode == 2
     for revision in (str(old), "99999999"):
         ran = ddb(client, "diff", revision, "99999999")
-        assert ran.returncode == 2 and ran.stderr.startswith("ddb: There is no revision 99999999 yet; the last one is ")
+        assert ran.returncode == 2 and ran.stderr.startswith("ddb: There is no revision 99999999 yet; the latest is ")
 
 
 def test_get_shows_a_key_as_it_was(client: Client) -> None:
@@ -439,7 +439,7 @@ def test_leases_are_granted_kept_listed_and_revoked(client: Client) -> None:
     assert listed[0] == ["LEASE", "TTL", "KEYS", "SECONDS", "LEFT"] and [lease, "60", "1"] in [
         row[:3] for row in listed
     ]
-    assert re.fullmatch(r"revoked at revision \d+, 1 keys deleted\n", ddb(client, "lease", "revoke", lease).stdout)
+    assert re.fullmatch(r"revoked at revision \d+, 1 key deleted\n", ddb(client, "lease", "revoke", lease).stdout)
     assert client.get("leased") is None
     for action in ("keepalive", "revoke"):
         ran = ddb(client, "lease", action, lease)

@@ -288,7 +288,7 @@ def test_nobody_there_is_5(server: FakeServer, ddb: Run) -> None:
         assert ran.code == 5
         assert ran.err == (
             f"ddb: No server answered: {server.address} can't be reached (connection refused). "
-            "The variable DDB_SERVER names these servers.\n"
+            "These addresses come from DDB_SERVER.\n"
         )
 
 
@@ -423,12 +423,14 @@ def test_json_is_one_document_however_many_pages_there_are(server: FakeServer, d
 def test_a_value_that_is_too_large_says_what_bytes_cost(server: FakeServer, ddb: Run) -> None:
     server.answer = lambda request: failure("too_large")
     assert ddb("put", "k", "v").err == "ddb: The fake server says too_large.\n"
-    assert ddb("put", "k", "v", "-t", "bytes").err.endswith(" Bytes grow by a third, because they travel as base64.\n")
+    assert ddb("put", "k", "v", "-t", "bytes").err.endswith(
+        " Bytes are sent as base64, which adds a third to their size.\n"
+    )
 
 
 def test_a_pattern_as_a_prefix_finds_nothing_and_says_why(server: FakeServer, ddb: Run) -> None:
     server.answer = lambda request: {"ok": True, "items": [], "more": False, "rev": 9}
-    said = "ddb: No key begins with 'user*'. A prefix is no pattern, so leave out the *.\n"
+    said = "ddb: No key begins with 'user*'. A prefix is not a pattern, so leave out the *.\n"
     assert ddb("scan", "user*") == Ran(0, "", said)
     assert ddb("scan", "user") == Ran(0, "", "")
 
@@ -464,7 +466,7 @@ def test_count_incr_and_the_cluster_commands_show_their_result(server: FakeServe
     assert ddb("incr", "n", "-3").out == "-2\n"
     assert server.requests[1]["by"] == -3
     outlook = "The cluster does not survive another failure.\n"
-    assert ddb("remove", "n3").out == f"n3 is no member any more, since revision 9\n{outlook}"
+    assert ddb("remove", "n3").out == f"n3 was removed at revision 9\n{outlook}"
     assert ddb("transfer").out == "the leader is n2 at h:2\n"
 
 
@@ -472,16 +474,16 @@ def test_a_member_that_runs_is_removed_only_if_the_user_agrees(server: FakeServe
     members = [voter(f"n{n}", "h:1") | {"alive": n > 1} for n in range(1, 6)]
     server.answer = lambda request: {"ok": True, "rev": 9, "members": members}
     for words, answer, said in (
-        (["n2"], "n", "n2 still runs. Without it, the cluster does not survive another failure."),
-        (["n2"], "y", "n2 is no member any more"),
-        (["n2", "--yes"], "", "n2 is no member any more"),
+        (["n2"], "n", "n2 is still running. Without it, the cluster does not survive another failure."),
+        (["n2"], "y", "n2 was removed at revision"),
+        (["n2", "--yes"], "", "n2 was removed at revision"),
         (["n1"], "", "The cluster survives 1 more failure."),
     ):
         server.requests.clear()
         argv = [sys.executable, "-m", "ddb", "--server", server.address, "remove", *words]
         with Terminal(argv, tmp_path, environment(), False) as terminal:
             if answer:
-                terminal.wait_for("Remove it for good? [y/N]")
+                terminal.wait_for("Remove it permanently? [y/N]")
                 terminal.type(answer + ENTER)
             terminal.wait_for("Nothing was changed." if answer == "n" else said)
             assert said in terminal.screen()
@@ -495,7 +497,7 @@ def test_incr_explains_that_a_number_was_stored_as_text(server: FakeServer, ddb:
     )
     ran = ddb("incr", "n")
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err.endswith("is not an integer. It is a text. To store a number: ddb put n 5 -t json\n")
+    assert ran.err.endswith("is not an integer. It is text. To store a number: ddb put n 5 -t json\n")
 
 
 def test_a_transaction_comes_from_the_argument_a_file_or_standard_input(
@@ -595,7 +597,7 @@ def test_without_a_majority_every_command_names_the_voters_to_start_again(server
         ran = ddb(*words, "--timeout", "1")
         assert (ran.code, ran.err) == (5, f"ddb: {reason}\n")
     server.answer = lambda request: status_of("n1", "candidate", 3, 3, members) if request["op"] == "status" else None
-    assert ddb("incr", "k", "--timeout", "1") == Ran(6, "", f"ddb: Nobody knows whether this was done. {reason}\n")
+    assert ddb("incr", "k", "--timeout", "1") == Ran(6, "", f"ddb: The outcome is unknown. {reason}\n")
 
 
 def test_lost_data_is_no_reason_to_wait(server: FakeServer, ddb: Run) -> None:
@@ -691,21 +693,21 @@ def test_the_overview_has_every_command_and_fits_a_terminal(ddb: Run) -> None:
         (["scan", "--limt", "3"], "`ddb scan` has no option --limt. Did you mean --limit?"),
         (
             ["put", "--limt"],
-            "`ddb put` has no option --limt. See `ddb put --help`. If --limt is a key or a value, write -- before it.",
+            "`ddb put` has no option --limt. See `ddb put --help`. If --limt is a key or a value, put -- before it.",
         ),
         (
             ["put", "k", "-x"],
-            "`ddb put` has no option -x. See `ddb put --help`. If -x is a key or a value, write -- before it.",
+            "`ddb put` has no option -x. See `ddb put --help`. If -x is a key or a value, put -- before it.",
         ),
         (["put", "k"], "VALUE is missing. Try: ddb put --help"),
-        (["put", "k", "two", "words"], "'words' is one argument too many. Quote a text that has blanks."),
+        (["put", "k", "two", "words"], "'words' is one argument too many. Quote text that contains spaces."),
         (["scan", "k", "|", "head"], "'|' is one argument too many. `ddb shell` has no pipes."),
         (["incr", "k", "9" * 4400], "BY: the number is too long."),
-        (["put", "k", "v", "-t", "jsn"], "--type: 'jsn' is none of text, json, bytes, base64."),
+        (["put", "k", "v", "-t", "jsn"], "--type: 'jsn' is not one of text, json, bytes, base64."),
         (["scan", "--limit"], "--limit needs a value: --limit N"),
         (["del", "--all=false"], "--all takes no value. Leave out =false."),
-        (["del", "--all", "--server", ""], "--server: the text is empty."),
-        (["transfer", ""], "NAME: the text is empty."),
+        (["del", "--all", "--server", ""], "--server: the value is empty."),
+        (["transfer", ""], "NAME: the value is empty."),
         (["lock", "--", "ls"], "LOCK is missing. Try: ddb lock --help"),
         (
             ["put", "k", "{nonsense}", "-t", "json"],
@@ -740,7 +742,7 @@ def test_the_commands_that_messages_name_exist() -> None:
 def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, ddb: Run) -> None:
     refused = {"ok": False, "error": "bad_request", "message": "`op` must be one of nodes, register."}
     server.answer = lambda request: refused
-    assert ddb("get", "k").err.endswith(f"If it is a registry, write --server registry={server.address}.\n")
+    assert ddb("get", "k").err.endswith(f"If it is a registry, use --server registry={server.address}.\n")
     with (
         FakeServer(lambda request: {"ok": True, "cluster": "c", "found": True, **item("k", "v")}) as node,
         FakeServer(lambda request: {"ok": True, "cluster": "another"}) as stranger,
@@ -751,7 +753,7 @@ def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, ddb: Run) ->
         assert stranger.ops == ["status"]
     server.answer = lambda request: {"ok": True, "role": "registry", "version": "5.0.0"}
     assert ddb("status") == Ran(
-        2, "", f"ddb: {server.address} is a registry. Write --server registry={server.address}.\n"
+        2, "", f"ddb: {server.address} is a registry. Use --server registry={server.address}.\n"
     )
 
 

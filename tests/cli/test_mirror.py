@@ -59,7 +59,7 @@ def test_a_cluster_that_is_no_copy_is_not_emptied_by_mistake(source: Client, tar
     target.put("jobs/1", 1)
     command = ("mirror", target.servers[0], "--once", "--quiet")
     refused = ddb(source.servers[0], *command)
-    assert refused.returncode == 2 and "replace or delete 1 keys" in refused.stderr
+    assert refused.returncode == 2 and "replace or delete 1 existing key." in refused.stderr
     assert rows(target) == {"jobs/1": 1}
     for words in ((*command, "--force"), command):  # the second time, it is a copy
         assert ddb(source.servers[0], *words).returncode == 0

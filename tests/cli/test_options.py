@@ -96,7 +96,7 @@ def test_a_stale_read_fails_at_a_node_that_lags_more_than_allowed(tmp_path: Path
 
 def test_a_lease_is_renewed_once(client: Client) -> None:
     lease = str(client.call({"op": "lease_grant", "ttl": 600})["lease"])
-    assert ddb(client, "lease", "keepalive", lease, "--once").stdout == f"lease {lease} lives for 600 s\n"
+    assert ddb(client, "lease", "keepalive", lease, "--once").stdout == f"lease {lease} renewed for 600 s\n"
     client.lease_revoke(int(lease))
     assert ddb(client, "lease", "keepalive", lease, "--once").returncode == 3
 

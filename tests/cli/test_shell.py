@@ -175,7 +175,7 @@ def test_a_script_that_was_cut_within_a_character_does_not_run_its_last_line(cli
 def test_input_that_ends_in_the_middle_of_a_command_runs_nothing(client: Client) -> None:
     ran = script(client, '# one\nget city\nput half \'{"a":\nget city\n')
     assert (ran.returncode, ran.stdout) == (2, "<city>\n")
-    assert ran.stderr == "ddb: A quote in line 3 is not closed, so nothing from there on was run.\n"
+    assert ran.stderr == "ddb: A quote on line 3 is not closed, so the rest of the script was not run.\n"
     assert client.get("half") is None
 
 
@@ -218,7 +218,7 @@ def test_json_needs_no_quotes_where_the_line_can_mean_nothing_else(line: str, wo
 def test_json_takes_as_many_lines_as_it_needs(client: Client) -> None:
     ran = script(client, 'txn {\n"then": [{"op": "put", "key": "j", "value": "#\\\\"}\n]}\ntxn {"then":\n')
     assert ran.stdout.startswith("succeeded") and script(client, "get j").stdout == "#\\\n"
-    assert ran.stderr == "ddb: A bracket in line 4 is not closed, so nothing from there on was run.\n"
+    assert ran.stderr == "ddb: A bracket on line 4 is not closed, so the rest of the script was not run.\n"
 
 
 def test_the_shell_keeps_a_format_until_another_one_is_chosen(client: Client) -> None:
@@ -235,7 +235,7 @@ def test_the_shell_keeps_a_format_until_another_one_is_chosen(client: Client) ->
     )
     ran = script(client, "\n".join(lines))
     assert ran.stdout.startswith('<city>{"ok":true,"count":5,') and ran.stdout.endswith("}\n<city>\n")
-    assert ran.stderr == "ddb: \\o can't be used like this. `help` shows how.\n"
+    assert ran.stderr == "ddb: \\o can't be used like this. See `help`.\n"
 
 
 def test_timing_is_switched_on_and_off(client: Client) -> None:
@@ -261,7 +261,7 @@ def test_help_is_that_of_the_program(client: Client) -> None:
     said = script(client, "help\nhelp put\nhelp nonsense\n")
     assert said.stdout.startswith(main.overview()) and "ddb put city Oslo" in said.stdout
     assert script(client, "?\n\\? put\n").stdout == said.stdout and r"\timing" in script(client, "help timing").stdout
-    assert said.stderr == "ddb: There is no command 'nonsense'. `ddb --help` lists all.\n"
+    assert said.stderr == "ddb: There is no command 'nonsense'. `ddb --help` lists them all.\n"
 
 
 def test_a_mistake_is_a_sentence_and_the_shell_goes_on(client: Client) -> None:
@@ -321,7 +321,7 @@ def test_the_shell_starts_where_nobody_answers(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "ddb", "--server", NOBODY, "--timeout", "0.2", "shell"]
     env = environment(XDG_STATE_HOME=str(tmp_path), HOME=str(tmp_path))
     with Terminal(argv, tmp_path, env, False) as terminal:
-        terminal.wait_for("No server answers yet")
+        terminal.wait_for("No server has answered yet")
         terminal.type("get us" + TAB + ENTER)
         terminal.wait_for("can't be reached")
         terminal.leave("ddb>")

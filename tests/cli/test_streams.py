@@ -159,7 +159,7 @@ def test_a_command_that_the_locale_can_t_name_is_a_sentence(server: FakeServer) 
     env = environment(LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0")
     script = "lock l -- true →\n"
     done = subprocess.run(argv, input=script.encode(), capture_output=True, env=env, timeout=30)
-    assert done.stderr.decode() == "ddb: true can't be run: this locale has no '→'.\n" and done.returncode == 126
+    assert done.stderr.decode() == "ddb: true can't be run: this locale can't encode '→'.\n" and done.returncode == 126
 
 
 @pytest.mark.parametrize("line", ["put k -", "put k @FILE -t bytes", "get -", "get @FILE", "txn -"])
@@ -174,7 +174,7 @@ def test_an_input_without_an_end_is_refused_before_it_fills_the_memory(
     assert (code, *capsys.readouterr()) == (
         2,
         "",
-        f"ddb: {name} has more than 3 MiB. Send it in smaller parts.\n",
+        f"ddb: {name} is larger than 3 MiB. Send it in smaller parts.\n",
     )
     assert not server.requests
 

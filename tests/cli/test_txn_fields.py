@@ -22,7 +22,7 @@ FREE = '{"key":"owner","exists":false}'
         (f'{{"if":[],"success":[{PUT}]}}', "field `success`, so nothing was done. Did you mean `then`?"),
         (f'{{"compare":[{FREE}],"success":[{PUT}]}}', "Did you mean `if`?"),
         (f'{{"then":[{PUT}],"failure":[]}}', "Did you mean `else`?"),
-        (f'{{"xyz":[{FREE}],"then":[{PUT}]}}', "It may have `if`, `then`, `else`."),
+        (f'{{"xyz":[{FREE}],"then":[{PUT}]}}', "Valid fields: `if`, `then`, `else`."),
         (f'{{"iff":[{FREE}],"then":[{PUT}]}}', "Did you mean `if`?"),
         (f'{{"if":[{FREE}],"if":[],"then":[{PUT}]}}', "`if` twice"),
         (f'{{"if":{{"key":"owner","mod_revision":0}},"then":[{PUT}]}}', "Did you mean `rev`?"),

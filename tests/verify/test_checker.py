@@ -324,7 +324,7 @@ def test_where_there_is_too_much_to_try_nothing_is_claimed() -> None:
     history = simulate(1, Load(200, 10, unknown=0.1))
     verdict = check(history, configurations_max=5)
     assert verdict.linearizable is None and not verdict.ok and verdict.counterexample is None
-    assert str(verdict) == f"Undecided: {verdict.judged} operations, and 5 configurations were not enough."
+    assert str(verdict) == f"Undecided: gave up on {verdict.judged} operations after 5 configurations."
 
 
 @pytest.mark.parametrize(

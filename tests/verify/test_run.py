@@ -143,7 +143,7 @@ def test_a_right_database_is_found_to_be_so_and_left_as_it_was(ddb_verify: Calla
         fake.database({"op": "put", "key": "city", "value": "Oslo"})
         ran = ddb_verify(fake, *BRIEF)
         assert (ran.code, ran.err) == (0, "")
-        assert re.match(r"Linearizable: \d[\d,]* operations judged, and all can be explained\.\n", ran.out)
+        assert re.match(r"Linearizable: \d[\d,]* operations checked, with no anomalies\.\n", ran.out)
         assert re.search(r"^seed +7$", ran.out, re.MULTILINE)
         assert fake.keys == ["city"]
         asked = {request["op"] for request in fake.server.requests}
@@ -164,7 +164,7 @@ def test_a_stale_read_is_found_and_shown_on_the_terminal_and_as_a_page(
     assert "◀ can't be explained" in ran.out and "▶" in ran.out
     assert f"was sent to {fake.server.address}." in ran.out or "was sent to the node" in ran.out
     assert "verify/" not in ran.out, "the prefix that all keys share says nothing"
-    assert ran.err == f"ddb: The picture is in {page}.\n"
+    assert ran.err == f"ddb: The diagram is in {page}.\n"
     assert_stands_alone(page.read_text(encoding="utf-8"))
 
 
@@ -455,7 +455,7 @@ def test_an_answer_that_makes_no_sense_is_one_sentence(
 
     with FakeDatabase(tamper) as fake:
         ran = ddb_verify(fake, *BRIEF)
-    assert ran.code == 1 and ran.out.startswith("Nothing was judged.\n")
+    assert ran.code == 1 and ran.out.startswith("Nothing was checked.\n")
     assert re.fullmatch(r"ddb: The cluster gave an answer that makes no sense: [^\n]+\n", ran.err)
 
 
@@ -666,7 +666,7 @@ def test_a_contradiction_refutes_also_what_is_too_hard_to_judge() -> None:
     found = Findings(7, "verify/x/")
     found.count(bad := [op("c1", 0, 1, "put a 1", rev=7), op("c2", 0, 1, "put b 1", rev=7)])
     found.judge(check(bad, configurations_max=0), 0.1)
-    assert next(found.lines()) == "Not linearizable: the revisions told contradict one another."
+    assert next(found.lines()) == "Not linearizable: the reported revisions contradict each other."
     assert found.refuted and found.linearizable is False  # so that the evidence stays
     assert "revisions contradict each other" in found.to_html()
 

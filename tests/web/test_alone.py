@@ -154,7 +154,7 @@ def test_the_list_of_keys_does_not_grow_without_limit(keys: Page) -> None:
 def test_a_page_whose_user_may_not_see_the_trace_stays_at_its_node(keys: Page) -> None:
     asked = keys.wait("fake.traced.length > 3 && fake.traced")
     assert len(set(asked)) == 1
-    keys.wait_text("#headline", "This page shows you only keys.")
+    keys.wait_text("#headline", "You can only see keys on this page.")
 
 
 def test_keyboard_and_screen_reader_are_told_what_concerns_them(browser: Browser, files: str, keys: Page) -> None:

@@ -50,7 +50,7 @@ def write(page: Page, key: str, value: str) -> int:
     page.type("#write [name=value]", value)
     page.run("document.querySelector('#write output').textContent = ''")
     page.click("#write button")
-    said = page.wait_text("#write output", "Done: it is revision")
+    said = page.wait_text("#write output", "Written as revision")
     return int(said.partition("revision ")[2].partition(".")[0])
 
 
@@ -63,8 +63,8 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
         page.wait_text("#story tbody", f"{node.name}\tapplies revision {rev}")
     lines = [line.partition("\t")[2] for line in page.text("#story tbody").splitlines()]
     way = [
-        f"{served_by}\tpasses a client's write on to {leader}, the leader",
-        f"{leader}\tputs revision {rev} into its log",
+        f"{served_by}\tforwards a client's write to {leader}, the leader",
+        f"{leader}\tappends revision {rev} to its log",
         f"{leader}\tsends revision {rev} to {served_by}",
         f"{served_by}\thas revision {rev} on disk",
         f"{served_by}\ttells {leader} that revision {rev} is on its disk",
@@ -142,7 +142,7 @@ def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
     new.kill()
     for one in (page, its_own):
         one.wait_text("#headline", "No majority: 1 of 3 answers.")
-        one.wait_text("#facts", f"Start {' and '.join(sorted([old.name, new.name]))} again.")
+        one.wait_text("#facts", f"Restart {' and '.join(sorted([old.name, new.name]))}.")
     other.kill()
     page.wait_text("#headline", "No member answers this page.")
     page.wait_text("#moment", "waiting")
@@ -177,7 +177,7 @@ def test_keys_are_found_and_edited_without_overwriting_what_others_wrote(
     page.type("#value", "not saved")
     page.run("(window.confirm = (text) => (window.asked = text, text.startsWith('Delete')), 0)")
     page.click("#list button")
-    assert page.run("window.asked") == "Your text is not saved. Leave it?"
+    assert page.run("window.asked") == "Discard your unsaved changes?"
     page.type("#value", "9007199254740993")
     assert page.text("#type") == "Stored as number. For text, put it in quotes."
     page.click("#editor .main")
@@ -216,9 +216,9 @@ def test_keys_are_found_and_edited_without_overwriting_what_others_wrote(
     page.click("#editor .main")
     page.wait_text("#past", "+ 2")
     assert db.get(several_lines).value == 2
-    page.wait_text("#told", "The key ends with its lease.")
+    page.wait_text("#told", "The key expires with its lease.")
     db.call({"op": "lease_revoke", "lease": lease})
-    page.wait_text("#told", "The lease of this key has ended")
+    page.wait_text("#told", "its lease has ended")
     assert not db.get(several_lines)
 
     page.type("#find", "many/4999")
@@ -306,7 +306,7 @@ def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Pa
         assert page.text("#tour h2") == f"Step {step} of 10"
         if step == 5:
             page.click("#members button")
-            assert "Nothing can be killed from here" in page.text("#member")
+            assert "You can't inject faults here" in page.text("#member")
             assert page.run("document.querySelector('#faults').hidden")
             page.click("#member [value=close]")
         page.click("#next")
