@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from ddb.client.results import Item
 from ddb.errors import BadRequest, TooLarge
+from ddb.plural import plural
 from ddb.state.commands import KEY_BYTES_MAX
 
 ROOT: Final = "ddb/"
@@ -49,7 +50,7 @@ def prefix_of(kind: str, name: str) -> str:
     except UnicodeEncodeError:
         raise BadRequest(f"The {whose}'s name holds an unpaired surrogate.") from None
     if bytes_more > 0:
-        raise TooLarge(f"The {whose}'s name is {bytes_more} bytes too long (a / or % in it counts as three).")
+        raise TooLarge(f"The {whose}'s name is {plural(bytes_more, 'byte')} too long (a / or % in it counts as three).")
     return prefix
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final, TextIO
 from ddb.client.generated.client import Client, connect
 from ddb.client.generated.core import known_ids
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
+from ddb.plural import plural
 
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
@@ -196,7 +197,7 @@ def _why_no_leader(views: Sequence[View]) -> str:
     silent = sorted(f"{m['name']} at {m['address']}" for m in missing if m["address"] not in used)
     emptied = sorted(f"{m['name']} at {m['address']}" for m in missing if m["address"] in used)
     verb = "doesn't" if len(missing) == 1 else "don't"
-    found = [f"There is no majority: {len(missing)} of {len(voters)} voters {verb} answer."]
+    found = [f"There is no majority: {len(missing)} of {plural(len(voters), 'voter')} {verb} answer."]
     if silent:
         found.append(f"Start {' and '.join(silent)} again.")
     if emptied:
@@ -279,7 +280,7 @@ def outlook(failures: int) -> str:
     """The end of a sentence about a cluster that survives so many more `failures`."""
     if failures < 1:
         return "does not survive another failure"
-    return f"survives {failures} more failure{'s' if failures > 1 else ''}"
+    return f"survives {plural(failures, 'more failure')}"
 
 
 def _role(view: View, leader: View | None, colour: bool) -> str:

@@ -31,6 +31,7 @@ from ddb.operations import cluster_status
 from ddb.operations.child import FAULTS, Child
 from ddb.operations.fault_injection import FaultInjector
 from ddb.operations.interrupts import Interrupts
+from ddb.plural import plural
 from ddb.security.credentials import ADMIN
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 
@@ -101,7 +102,7 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
         ports = _ports(settings, count)
         # Record the number of nodes now, in case this start is interrupted.
         (settings.directory / f"n{count}").mkdir(0o700, exist_ok=True)
-        say(f"Starting {count} node{'s' if count > 1 else ''} …")
+        say(f"Starting {plural(count, 'node')} …")
         children: list[Child] = []
         try:
             _start_all(settings, ports, children)

@@ -10,6 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from ddb.plural import plural
 from ddb.sim.faults import ALL_KINDS
 from ddb.sim.run import Options, Result, minimize, run
 
@@ -47,12 +48,12 @@ class Tally:
 
     def lines(self, timed: bool = True) -> Iterator[str]:
         """For people. Without `timed`, the same seeds give the same text on every machine."""
-        runs = "1 run" if self.runs == 1 else f"{self.runs:,} runs"
+        runs = plural(self.runs, "run")
         simulated = f"{self.simulated_s:,.1f} simulated seconds"
         if self.simulated_s >= 3600:
             simulated = f"{self.simulated_s / 3600:,.1f} simulated hours"
         speed = f"; {self.simulated_s / self.took_s:,.0f} times faster than real time" if timed and self.took_s else ""
-        yield f"{runs}, {self.steps:,} steps, {simulated}, {self.operations:,} operations{speed}"
+        yield f"{runs}, {plural(self.steps, 'step')}, {simulated}, {plural(self.operations, 'operation')}{speed}"
         faults = [f"{n:,} {e.removeprefix(FAULT)}" for e, n in sorted(self.events.items()) if e.startswith(FAULT)]
         events = [f"{n:,} {e}" for e, n in sorted(self.events.items()) if not e.startswith(FAULT)]
         yield f"faults: {', '.join(faults) or 'none'}"

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.errors import DdbError, InvariantError
+from ddb.plural import plural
 from ddb.sim.clock import Clock
 from ddb.sim.cluster import Cluster, Plan, draw_plan
 from ddb.sim.faults import Fault, draw_faults, strike
@@ -257,7 +258,7 @@ def minimize(options: Options, progress: Callable[[str], None]) -> Options:
             found = run(replace(options, keep=tuple(fewer))).violation
             if found is not None and found.invariant == first.violation.invariant:
                 keep = fewer
-                progress(f"{len(keep)} faults are left")
+                progress(f"{plural(len(keep), 'fault')} left")
             else:
                 position += size
         if size == 1:

@@ -21,6 +21,8 @@ import time
 from collections import deque
 from typing import Final
 
+from ddb.plural import plural
+
 WAITING_BYTES_MAX: Final = 1 << 20
 PIECE_BYTES: Final = 4096  # a pipe on Linux takes so much at once, without mixing in what other processes write
 ENDING_S: Final = 3.0
@@ -94,7 +96,8 @@ class LineWriter(io.TextIOBase):
         untold, self._untold = self._untold, 0
         if not untold:
             return piece
-        gap = f"{untold} lines of this log were dropped here, because standard error was not read in time"
+        lines = plural(untold, "line", commas=False)
+        gap = f"{lines} of this log had to be dropped here, because standard error was not read in time"
         return f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 WARNING {gap}\n".encode() + piece
 
 

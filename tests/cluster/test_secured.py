@@ -89,7 +89,7 @@ def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(clust
 def test_the_only_administrator_stays(cluster: Cluster) -> None:
     for words in (["remove", "admin"], ["allow", "admin", "--allow", "a/:r"]):
         done = processes.run("ddb.cli.main", "--server", cluster.nodes[0].socket, "user", *words)
-        assert done.returncode == 2 and b"admin is the only administrator. First make another" in done.stderr
+        assert done.returncode == 2 and b"admin is the only administrator. Add another first" in done.stderr
 
 
 def test_status_and_doctor_at_a_unix_socket_tell_what_that_node_knows(cluster: Cluster) -> None:

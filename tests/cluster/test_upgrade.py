@@ -241,7 +241,7 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
         wait(lambda: sentence in ddb(n4.address, "status").stderr, what=sentence)
 
         for _ in range(2):  # the second time, there is nothing left to do
-            assert at(n1, "upgrade") == "the cluster uses all that its version brings\n"
+            assert at(n1, "upgrade") == "all features of this version are enabled\n"
         assert {node.status()["level"] for node in nodes} == {3}
         wait(lambda: len(n1.status()["members"]) == 4, what="n4 joins by itself")
         agree("upgraded")

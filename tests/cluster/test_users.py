@@ -144,7 +144,7 @@ def user(cluster: Cluster, directory: Path, name: str, *allow: str) -> Path:
     path = directory / f"{name}.ddb"
     options = [word for right in allow for word in ("--allow", right)]
     done = command(cluster, "add", name, "--file", str(path), *options)
-    assert done == f"{path} has the credentials of {name}\n"
+    assert done == f"saved the credentials of {name} to {path}\n"
     return path
 
 

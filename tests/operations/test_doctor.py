@@ -128,7 +128,7 @@ def test_it_says_so_if_there_is_nobody_to_examine(
 ) -> None:
     registry = three.registry.address
     address, code, sentence = {
-        "registry": (f"{three.nodes[0].address},{registry}", 2, f"Write --server registry={registry}"),
+        "registry": (f"{three.nodes[0].address},{registry}", 2, f"Use --server registry={registry}"),
         "nowhere": ("127.0.0.1:1", 5, "127.0.0.1:1"),
     }[place]
     assert main.main(["doctor", "--server", address]) == code
