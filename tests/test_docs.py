@@ -28,6 +28,11 @@ from tests.support.processes import REPOSITORY, environment
 
 DOCUMENTS = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
 DOCUMENTED_PORTS = [8049, 8050, 8051, 8052]
+LINKED = [
+    *sorted(REPOSITORY.glob("*.md")),
+    *sorted((REPOSITORY / "docs").rglob("*.md")),
+    REPOSITORY / "bench/README.md",
+]
 READY = "Ctrl-C stops all of it."
 COMMAND_TIMEOUT_S = 30
 
@@ -113,9 +118,10 @@ class Translation:
 
 
 def blocks(text: str, language: str) -> Iterator[tuple[int, str]]:
-    """The line numbers and contents of the fenced blocks in `language`."""
-    for found in re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-        yield text.count("\n", 0, found.start()) + 2, found[1]
+    """The line numbers and contents of the fenced blocks in `language`, including those indented under a step."""
+    for found in re.finditer(rf"^( *)```{language}\n(.*?)^\1```$", text, re.MULTILINE | re.DOTALL):
+        indent, content = found.groups()
+        yield text.count("\n", 0, found.start()) + 2, re.sub(rf"^{indent}", "", content, flags=re.MULTILINE)
 
 
 def examples(text: str) -> Iterator[Example]:
@@ -158,9 +164,16 @@ class Shell:
 
     def __init__(self, directory: Path, env: dict[str, str]) -> None:
         self._process = subprocess.Popen(
-            ["bash", "--norc"], cwd=directory, env=env, text=True, encoding="utf-8",
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-        )  # fmt: skip
+            ["bash", "--norc"],
+            cwd=directory,
+            env=env,
+            text=True,
+            encoding="utf-8",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
 
     def run(self, command: str) -> str:
         """What `command` prints, on either stream."""
@@ -290,13 +303,66 @@ def _pids(text: str) -> list[str]:
     return re.findall(r"kill -9 (\d+)", text)
 
 
+def prose(document: Path) -> str:
+    """The text of `document` without its fenced blocks."""
+    return re.sub(r"^ *```.*?^ *```$", "", document.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
+
+
+def anchors(document: Path) -> set[str]:
+    """The anchors that GitHub gives to the headings of `document`."""
+    headings = re.findall(r"^#+ (.*)$", prose(document), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("document", LINKED, ids=lambda path: str(path.relative_to(REPOSITORY)))
+def test_every_link_leads_to_a_file_and_a_heading_that_exist(document: Path) -> None:
+    for link in re.findall(r"\]\(([^):]+)\)", prose(document)):
+        name, _, anchor = link.partition("#")
+        target = document.parent / name if name else document
+        assert target.exists(), f"{document.name} links to {link}"
+        assert not anchor or anchor in anchors(target), f"{document.name} links to {link}"
+
+
+def test_every_page_that_the_code_names_exists() -> None:
+    for file in [*(REPOSITORY / "ddb").rglob("*.py"), *(REPOSITORY / "systemd").iterdir()]:
+        for page in re.findall(r"\bdocs/[\w/]+\.md", file.read_text(encoding="utf-8")):
+            assert (REPOSITORY / page).exists(), f"{file.name} names {page}"
+
+
 @pytest.mark.parametrize("document", [*DOCUMENTS, REPOSITORY / "CONTRIBUTING.md"], ids=lambda path: path.name)
-def test_every_link_and_program_named_is_there(document: Path) -> None:
-    text = document.read_text(encoding="utf-8")
-    for target in re.findall(r"\]\(([^)#:]+)\)", text):
-        assert (document.parent / target).exists(), f"{document.name} links to {target}"
-    for program in re.findall(r"^ {4}\./(\S+)", text, re.MULTILINE):
+def test_every_program_named_is_there(document: Path) -> None:
+    for program in re.findall(r"^ {4}\./(\S+)", document.read_text(encoding="utf-8"), re.MULTILINE):
         assert os.access(REPOSITORY / program, os.X_OK), program
+
+
+def test_the_readme_lists_every_page_of_the_manual() -> None:
+    index = prose(REPOSITORY / "README.md").partition("## The manual")[2]
+    for page in (REPOSITORY / "docs").glob("*.md"):
+        assert f"(docs/{page.name})" in index
+
+
+def test_the_readme_sends_nobody_to_the_node_that_it_has_killed() -> None:
+    text = (REPOSITORY / "README.md").read_text(encoding="utf-8")
+    killed = re.search(r"^n\d +unreachable +- +(\S+)", text, re.MULTILINE)
+    assert killed is not None
+    assert killed[1] not in text[killed.end() :]
+
+
+def test_the_servers_of_the_readme_can_share_a_host() -> None:
+    text = (REPOSITORY / "README.md").read_text(encoding="utf-8")
+    registry, node = re.findall(r"^ {4}python3 -m ddb\.\w+ .*--data-dir (\S+)", text, re.MULTILINE)
+    assert registry != node
+    assert f"--credentials {registry}/admin.ddb" in text
+
+
+def test_the_readme_shows_the_figures_of_the_page_on_performance() -> None:
+    table = re.findall(
+        r"^\|.*", prose(REPOSITORY / "README.md").partition("## Performance")[2].partition("##")[0], re.MULTILINE
+    )
+    figures = re.findall(r"\| (\d[\d,.]*(?: m?s)?) (?=\|)", "\n".join(table))
+    assert len(figures) == 9
+    for figure in figures:
+        assert figure in prose(REPOSITORY / "docs" / "performance.md")
 
 
 def test_every_option_of_a_server_that_the_readme_shows_exists() -> None:

@@ -1,4 +1,4 @@
-"""The commands of docs/operations.md do what it promises: three hosts, users, replacements, an upgrade.
+"""The commands of the operators' pages do what they promise: install, restore, recover, replace a node, upgrade.
 
 Each host has an address, and a directory that stands for its root. The files of systemd/ say how its servers run.
 """
@@ -12,7 +12,8 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import partial
+from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -20,12 +21,12 @@ import pytest
 
 from ddb.client.generated.client import connect
 from ddb.errors import DdbError
-from tests.support.harness import ask, wait
+from tests.support.harness import wait
 from tests.support.netns import Namespace, Unavailable
 from tests.support.processes import REPOSITORY, environment
 from tests.test_docs import Shell, blocks, matches
 
-GUIDE = (REPOSITORY / "docs" / "operations.md").read_text(encoding="utf-8")
+PAGES = ["install.md", "security.md", "monitoring.md", "backup.md", "operations.md", "upgrade.md"]
 HOSTS = {f"host{number}": f"10.0.0.{number}" for number in range(1, 5)}
 
 
@@ -43,20 +44,34 @@ class Host:
 
     def run(self, command: str) -> str:
         """The output of `command`."""
-        if found := re.fullmatch(r"systemctl (enable --now|restart) (ddb-\w+)", command):
+        if found := re.fullmatch(r"systemctl (enable --now|start|restart|stop) (ddb-\w+)", command):
             self.stop(found[2])
-            self.start(found[2])
+            if found[1] != "stop":
+                self.start(found[2])
             return ""
+        if command == "systemctl enable --now ddb-backup.timer":  # as on a Monday. test_recovery.py runs its unit
+            command = "ddb --credentials /etc/ddb-backup.ddb backup /var/backups/ddb/1.db > /dev/null"
         command = command.replace("useradd --system ddb", "true").replace("-o ddb ", "")
         return self.shell.run(self.here(command)).replace(str(self.root), "")
 
-    def shows(self, command: str, expected: str) -> bool:
-        """Whether `command` prints what is expected."""
-        return matches(expected, self.run(command))
+    def run_until(self, command: str, expected: str) -> str:
+        """Repeat `command` until it prints what is expected, because nodes take time to join. Returns its last output."""
+        outputs: list[str] = []
+
+        def is_as_expected() -> bool:
+            outputs.append(self.run(command))
+            return matches(expected, outputs[-1])
+
+        try:
+            wait(is_as_expected, 30, f"{command} prints\n{expected}")
+        except AssertionError:
+            print(outputs[-1])
+            raise
+        return outputs[-1]
 
     def here(self, text: str) -> str:
         """`text` with the paths of this host."""
-        return re.sub(r"(?<![\w.])/(?=etc/|usr/local/|var/lib/)", f"{self.root}/", text)
+        return re.sub(r"(?<![\w.])/(?=etc/|usr/local/|var/lib/|var/backups/)", f"{self.root}/", text)
 
     def start(self, unit: str) -> None:
         """Do what systemd does with a unit."""
@@ -68,9 +83,12 @@ class Host:
         log = self.home / f"{unit}.log"
         with log.open("wb") as output:
             self.servers[unit] = subprocess.Popen(
-                ["bash", "-c", f"exec {command}"], cwd="/", stdout=output, stderr=output,
+                ["bash", "-c", f"exec {command}"],
+                cwd="/",
+                stdout=output,
+                stderr=output,
                 env={**self.variables, **dict(setting.split("=", 1) for setting in settings)},
-            )  # fmt: skip
+            )
         wait(lambda: "listening on" in log.read_text(), 15, f"{unit} starts")
 
     def stop(self, unit: str) -> None:
@@ -100,12 +118,56 @@ def hosts() -> Iterator[dict[str, Host]]:
         pytest.skip(str(error))
 
 
-def sessions() -> Iterator[tuple[str, str, str, str]]:
-    """Each command with the heading above it, its host, and what it prints."""
-    for line, block in blocks(GUIDE, "shell-session"):
-        heading = re.findall(r"^## (.*)$", "\n".join(GUIDE.splitlines()[:line]), re.MULTILINE)[-1]
-        for host, command, expected in re.findall(r"^(host\d)\$ (.*)\n((?:(?!host\d\$).*\n)*)", block, re.MULTILINE):
-            yield heading, host, command, expected
+@dataclass(frozen=True)
+class Step:
+    """One command of the guide, where it stands, where it runs, and what it prints."""
+
+    page: str
+    heading: str
+    prompt: str  # a host's name, or "all"
+    command: str
+    expected: str
+
+
+def steps() -> Iterator[Step]:
+    """The commands of all `shell-session` blocks, in the order of PAGES."""
+    for page in PAGES:
+        text = (REPOSITORY / "docs" / page).read_text(encoding="utf-8")
+        for line, block in blocks(text, "shell-session"):
+            heading = re.findall(r"^## (.*)$", "\n".join(text.splitlines()[:line]), re.MULTILINE)[-1]
+            for prompt, command, expected in re.findall(r"^(\w+)\$ (.*)\n((?:(?!\w+\$ ).*\n)*)", block, re.MULTILINE):
+                yield Step(page, heading, prompt, command, expected)
+
+
+def prepare(heading: str, hosts: dict[str, Host]) -> None:
+    """Bring about the situation that the section under `heading` starts from."""
+    first = hosts["host1"]
+    if heading == "Restore a backup":
+        first.run("ddb put config/city 'a mistake'")
+    elif heading == "Recover from a lost majority":
+        for name in ("host2", "host3"):
+            hosts[name].stop("ddb-node")  # after a kill, the registry would wait for a minute
+            shutil.rmtree(hosts[name].root / "var/lib/ddb")
+    elif heading == "Replace a node":
+        hosts["host3"].stop("ddb-node")
+    elif heading == "The registry is lost":
+        for file in ("authority.pem", "codes.json", "registry.json"):
+            shutil.copy(first.root / "var/lib/ddb-registry" / file, hosts["host2"].home)
+        first.stop("ddb-registry")
+
+
+def hosts_of(step: Step) -> list[str]:
+    """Where `step` runs. host4 gets the files with the others, but has no node until it replaces host3."""
+    if step.prompt != "all":
+        return [step.prompt]
+    if step.page == "install.md" and not step.command.startswith("systemctl"):
+        return list(HOSTS)
+    return ["host1", "host2", "host3"]
+
+
+def test_every_page_with_commands_for_hosts_is_run() -> None:
+    pages = (REPOSITORY / "docs").glob("*.md")
+    assert {page.name for page in pages if "```shell-session" in page.read_text(encoding="utf-8")} == set(PAGES)
 
 
 @pytest.mark.slow
@@ -119,27 +181,21 @@ def test_the_commands_of_the_guide_do_what_it_says(hosts: dict[str, Host]) -> No
         for file in (first.home / "ddb.pyz", *(REPOSITORY / "systemd").iterdir()):
             if file.parent != host.home:
                 shutil.copy(file, host.home)
-    before = code = ""
-    for heading, name, command, expected in sessions():
-        if heading != before:
-            before = heading
-            if heading == "Replace a node":
-                hosts["host3"].stop("ddb-node")
-            elif heading == "The registry is lost":
-                for file in ("authority.pem", "codes.json", "registry.json"):
-                    shutil.copy(first.root / "var/lib/ddb-registry" / file, hosts["host2"].home)
-                first.stop("ddb-registry")
-        if "CODE" in command and not heading.startswith("Install"):
-            code = ask(f"{first.root}/var/lib/ddb-registry/ddb.sock", op="invite")["code"]
-        command = command.replace("CODE", code)
-        command, expected = (re.sub(r"\bID\b", "1" * 36, text) for text in (command, expected))
-        is_for_all = heading.startswith("Install") and command.startswith(("install", "useradd"))
-        for host in hosts.values() if is_for_all else [hosts[name]]:
-            if command == "ddb status":  # the last node may not have joined yet
-                wait(partial(host.shows, command, expected), 15, "all nodes have joined")
-                continue
-            said = host.run(command)
-            assert matches(expected, said), f"{name}$ {command}\nsays\n{said}"
-            code = said.split()[-1] if "--uses" in command else code
+    copied: dict[str, str] = {}  # what the reader copies from one command's output into the next command
+    for heading, section in groupby(steps(), key=lambda step: step.heading):
+        prepare(heading, hosts)
+        for step in section:
+            command = re.sub(r"\b(CODE|ID)\b", lambda found: copied[found[0]], step.command)
+            expected = re.sub(r"\bID\b", "…", step.expected)
+            for name in hosts_of(step):
+                said = (
+                    hosts[name].run_until(command, expected)
+                    if command.endswith(" status")
+                    else hosts[name].run(command)
+                )
+                assert matches(expected, said), f"{step.page}: {name}$ {command}\nsays\n{said}"
+                for placeholder, option in (("CODE", "--join"), ("ID", "--cluster-of")):
+                    if found := re.search(rf"{option} ([\w-]+)", said):
+                        copied[placeholder] = found[1]
     with connect("10.0.0.2:8050") as db, pytest.raises(DdbError, match="only encrypted connections"):
         db.get("config/city")

@@ -1,4 +1,4 @@
-"""The alerts of docs/operations.md fire when they should. Prometheus's own promtool judges, if it is installed."""
+"""The alerts of docs/monitoring.md fire when they should. Prometheus's own promtool judges, if it is installed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ddb.tracing import prometheus
 from tests.support.processes import REPOSITORY
 from tests.test_docs import blocks
 
-GUIDE = (REPOSITORY / "docs" / "operations.md").read_text(encoding="utf-8")
+GUIDE = (REPOSITORY / "docs" / "monitoring.md").read_text(encoding="utf-8")
 MINUTES = 90
 
 

@@ -1,0 +1,92 @@
+"""The table in docs/limits.md shows the numbers that the code uses."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from ddb import config, registry, wire
+from ddb.engine import backup_copy, checkpoints, lease_expiry
+from ddb.net import client_connection, http, server
+from ddb.security import credentials, joining
+from ddb.service import handlers
+from ddb.state import commands, history, kv, leases, sessions, users
+from ddb.storage import log_writer, sqlite_snapshot
+from tests.support.processes import REPOSITORY
+
+UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "days": 24 * 3600}
+NODE = config.NodeSettings(Path())
+SERVER = server.Limits()
+
+# For each row, the numbers in its column "value", in their order. Sizes are in bytes, and times in seconds.
+LIMITS: dict[str, list[float]] = {
+    "Key size": [commands.KEY_BYTES_MAX],
+    "Write size": [commands.ENTRY_BYTES_MAX],
+    "Integer size": [wire.DIGITS_MAX],
+    "Counter size for `incr`": [kv.COUNTER_DIGITS_MAX],
+    "Request size": [NODE.frame_bytes_max],
+    "JSON nesting": [wire.DEPTH_MAX],
+    "JSON separators": [wire.VALUES_MAX],
+    "Request `id`": [client_connection.ID_BYTES_MAX],
+    "Request `timeout`": [handlers.TIMEOUT_S, handlers.TIMEOUT_MAX_S],
+    "HTTP head": [http.HEAD_BYTES_MAX, http.HEADERS_MAX],
+    "`scan` page": [commands.SCAN_LIMIT, commands.SCAN_LIMIT_MAX, kv.SCAN_BYTES_MAX],
+    "`history` page": [history.HISTORY_LIMIT, history.HISTORY_LIMIT_MAX],
+    "`lease_list` page": [commands.SCAN_LIMIT, commands.SCAN_LIMIT_MAX],
+    "`backup` piece": [backup_copy.PIECE_BYTES],
+    "Operations or conditions": [commands.OPERATIONS_MAX],
+    "Ranges": [commands.RANGES_MAX],
+    "Data examined by conditions": [kv.TXN_ROWS_MAX, kv.COMPARED_BYTES_MAX],
+    "Keys examined by a `txn`": [kv.TXN_ROWS_MAX],
+    "Results of a `txn`": [kv.TXN_ROWS_MAX // kv.SCANNED_ROW_WORK, kv.REPLY_BYTES_MAX],
+    "`delete_range` in a `txn`": [kv.DELETED_ROWS_MAX, kv.DELETED_BYTES_MAX],
+    "History kept": [NODE.policy.retain_entries, NODE.policy.retain_bytes],
+    "`scan` or `count` at a past revision": [history.LOOKED_AT_MAX],
+    "Sessions": [sessions.SESSIONS_MAX],
+    "Idle session": [NODE.session_unused_s, lease_expiry.SESSION_UNUSED_CROWDED_S, sessions.SESSIONS_MAX * 9 // 10],
+    "Replies kept per session": [sessions.REPLIES_MAX, sessions.REPLIES_BYTES_MAX],
+    "Reply size in a session": [sessions.REPLY_BYTES_MAX],
+    "Leases": [leases.LEASES_MAX],
+    "Keys per lease": [leases.KEYS_MAX],
+    "Lease `ttl`": [0.001, commands.TTL_MS_MAX / 1000],
+    "Users": [users.USERS_MAX],
+    "User name": [commands.USER_NAME_MAX],
+    "Prefixes in one change of rights": [commands.PREFIXES_MAX],
+    "Connections": [SERVER.connections_max, server.RESERVED_MAX],
+    "Pipelined requests": [SERVER.in_flight_max],
+    "Unread replies": [SERVER.output_bytes_max],
+    "Buffers of all connections": [SERVER.held_bytes_max],
+    "Stalled connection": [SERVER.idle_message_s],
+    "Queued writes": [NODE.bounds.writes_waiting_max, NODE.bounds.writes_waiting_bytes_max],
+    "Queued reads": [NODE.bounds.reads_waiting_max],
+    "Silent leader": [NODE.timing.election_timeout_s],
+    "Silent voter": [NODE.replace_after_s],
+    "Nodes per registry": [registry.NODES_MAX],
+    "Join code": [joining.VALID_S, credentials.USES_MAX],
+    "Names and addresses per certificate": [joining.HOSTS_MAX],
+    "Cache": [NODE.cache_bytes_max],
+    "Changes between checkpoints": [NODE.policy.entries, NODE.policy.bytes, checkpoints.REMOVED_DUE],
+    "Disk reserve": [NODE.ballast_bytes],
+    "Stalled fsync": [log_writer.STALLED_S],
+    "Path of the database file": [sqlite_snapshot.PATH_BYTES_MAX],
+    "Interrupted backup": [backup_copy.KEPT_S],
+}
+
+
+def values() -> dict[str, str]:
+    """The column "value" of the table, by the name of each limit."""
+    text = (REPOSITORY / "docs" / "limits.md").read_text(encoding="utf-8")
+    return dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|", text, re.MULTILINE))
+
+
+def numbers(text: str) -> list[float]:
+    """The numbers in `text`, in bytes or seconds if they have a unit. The 8 of UTF-8 is none."""
+    found = re.findall(r"(?<![\w-])(\d+(?:,\d{3})*(?:\.\d+)?)(?: (KiB|MiB|days))?", text)
+    return [float(digits.replace(",", "")) * UNITS[unit] for digits, unit in found]
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_the_table_shows_the_limit_that_the_code_has(name: str) -> None:
+    assert numbers(values()[name]) == LIMITS[name]
