@@ -9,7 +9,7 @@ import pytest
 
 from ddb import config, registry, wire
 from ddb.engine import backup_copy, checkpoints, lease_expiry
-from ddb.net import client_connection, http, server
+from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
 from ddb.service import handlers
 from ddb.state import commands, history, kv, leases, sessions, users
@@ -18,7 +18,7 @@ from tests.support.processes import REPOSITORY
 
 UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "days": 24 * 3600}
 NODE = config.NodeSettings(Path())
-SERVER = server.Limits()
+SERVER = limits.Limits()
 
 # For each row, the numbers in its column "value", in their order. Sizes are in bytes, and times in seconds.
 LIMITS: dict[str, list[float]] = {
@@ -54,7 +54,7 @@ LIMITS: dict[str, list[float]] = {
     "Users": [users.USERS_MAX],
     "User name": [commands.USER_NAME_MAX],
     "Prefixes in one change of rights": [commands.PREFIXES_MAX],
-    "Connections": [SERVER.connections_max, server.RESERVED_MAX],
+    "Connections": [SERVER.connections_max, limits.RESERVED_MAX],
     "Pipelined requests": [SERVER.in_flight_max],
     "Unread replies": [SERVER.output_bytes_max],
     "Buffers of all connections": [SERVER.held_bytes_max],
