@@ -1,4 +1,4 @@
-"""The commands of docs/operations.md bring data back: from a backup, and from the one node that is left."""
+"""The commands of docs/backup.md bring data back: from a backup, and from the one node that is left."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.processes import REPOSITORY, environment, run
 
-GUIDE = (REPOSITORY / "docs" / "operations.md").read_text(encoding="utf-8")
+GUIDE = (REPOSITORY / "docs" / "backup.md").read_text(encoding="utf-8")
 HOSTILE = {'"\\\n': "\x00\u2028", "😀": [10**30, {"": None}], "a": "", "b/ ": -0.5}
 
 
@@ -27,8 +27,9 @@ def give_away(directory: Path) -> int:
 
 
 def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
-    guide = GUIDE.partition("## Status says that writes may be lost")[0]  # test_true_status.py has that
-    commands = iter(re.findall(r"^ {4}((?:ddb|sqlite3) .*)", guide, re.MULTILINE))
+    # test_guide.py follows the numbered steps. Here, their main commands meet hostile data and mistakes.
+    shown = r"^ +(?:host1\$ )?(?:echo no \| )?((?:sqlite3|ddb restore|ddb node --data-dir|ddb recover) .*)(?<!--yes)$"
+    commands = iter(re.findall(shown, GUIDE, re.MULTILINE))
     backups = tmp_path / "backups"
     backups.mkdir()
 
@@ -63,7 +64,7 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         db = cluster.client()
         for key, value in HOSTILE.items():
             db.put(key, value)
-        (timer,) = re.findall(r"^ExecStart=(.*)$", GUIDE, re.MULTILINE)
+        (timer,) = re.findall(r"^ *ExecStart=(.*)$", GUIDE, re.MULTILINE)
         words = shlex.split(timer.replace("%%", "%").replace("/var/backups/ddb", str(backups)))
         path = f"{REPOSITORY / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         subprocess.run(words, env=environment(PATH=path, DDB_CREDENTIALS=credentials), check=True, timeout=30)

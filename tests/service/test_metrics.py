@@ -71,7 +71,7 @@ def test_requests_are_counted_where_they_arrive_by_operation_and_error(three: Cl
 
 
 def test_the_metrics_in_the_documentation_exist(three: Cluster) -> None:
-    text = (REPOSITORY / "docs" / "operations.md").read_text(encoding="utf-8")
+    text = (REPOSITORY / "docs" / "monitoring.md").read_text(encoding="utf-8")
     assert three.registry is not None
     servers = three.leader(), three.registry
     shown = {name.partition("{")[0] for server in servers for name in samples(scrape(server))}

@@ -97,7 +97,7 @@ def test_a_node_does_not_start_with_an_sqlite_that_is_too_old(tmp_path: Path) ->
     assert "damaged" not in done.stderr and "Traceback" not in done.stderr
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/operations.md"])
+@pytest.mark.parametrize("document", ["README.md", "docs/install.md"])
 def test_the_documents_name_the_oldest_sqlite(document: str) -> None:
     major, minor = sqlite_snapshot.SQLITE_OLDEST
     assert re.search(rf"SQLite\s{major}\.{minor}\b", (REPOSITORY / document).read_text(encoding="utf-8"))
