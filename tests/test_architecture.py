@@ -7,6 +7,7 @@ import ast
 import re
 import sys
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -18,45 +19,35 @@ PACKAGE = REPOSITORY / "ddb"
 FILES = sorted(PACKAGE.rglob("*.py"))
 SHIPPED = [*FILES, *sorted((REPOSITORY / "bench").rglob("*.py")), *sorted((REPOSITORY / "bin").glob("ddb*"))]
 
-VOCABULARY = {"errors", "wire", "messages", "codec", "config", "histogram", "clock", "text", "__version__"}
-CONSENSUS = {"election", "raft", "raftlog", "replication", "reads", "membership", "digests"}
 LAYERS = (
-    "vocabulary",
-    "consensus",
-    "net",
+    "version unix_only errors plural clock text histogram wire foreign_fields messages codec config protocol waiter",
+    "election raftlog raft_state replication raft membership digests replica_state",
+    "net web",
     "state",
-    "storage",
+    "storage store",
+    "bootstrap operating_system security",
     "client",
-    "security",
+    "cluster",
+    "reads writes replica",
+    "engine",
     "tracing",
-    "web",
-    "core",
+    "service",
+    "node registry",
     "operations",
     "verify",
     "sim",
     "cli",
+    "__init__ __main__ aio",
 )
-"""Each may import from those before it. `core` is the top of ddb/, without the vocabulary and consensus."""
-LOWER = {
-    "security/certificates": "vocabulary",
-    "security/credentials": "vocabulary",
-    "security/tls": "net",
-    "security/rights": "state",
-    "security/users": "state",
-    "security/secured_registry": "core",
-    "operations/upgrades": "consensus",
-    "operations/administration": "core",
-    "operations/backup_copy": "core",
-    "operations/metrics": "core",
-    "operations/node_status": "core",
-    "operations/repair": "core",
-}
-"""Lower layers need these files, so they belong there and not to the layer of their package."""
+"""The files and packages at the top of ddb/. Each may import from its own line, and from those before it."""
 
 PURE = (
     "election",
     "raft",
     "raftlog",
+    "raft_state",
+    "replica_state",
+    "protocol",
     "replication",
     "reads",
     "writes",
@@ -81,12 +72,10 @@ def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), str(path))
 
 
-@cache
-def imports(path: Path) -> list[str]:
-    """The full names of what a file imports, those inside functions included, those for types alone not."""
+def imports_in(tree: ast.AST) -> list[str]:
+    """The full names of all that `tree` imports, also inside functions and for types alone."""
     found: list[str] = []
-    body = [n for n in parsed(path).body if not (isinstance(n, ast.If) and ast.unparse(n.test) == "TYPE_CHECKING")]
-    for node in ast.walk(ast.Module(body, [])):
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -95,17 +84,50 @@ def imports(path: Path) -> list[str]:
     return found
 
 
-def layer(parts: tuple[str, ...]) -> str:
-    """The layer of the module with these names below ddb/."""
-    if (lower := LOWER.get("/".join(parts[:2]))) is not None:
-        return lower
-    if (PACKAGE / parts[0]).is_dir():
-        return parts[0]
-    if parts[0] in VOCABULARY:
-        return "vocabulary"
-    if parts[0] == "store":  # the whole of what is in state/ and storage/
-        return "storage"
-    return "consensus" if parts[0] in CONSENSUS else "core"
+def imports(path: Path) -> list[str]:
+    return imports_in(parsed(path))
+
+
+def file_of(name: str) -> Path:
+    """The file of ddb that is imported with the full `name` of a module, or of something in one."""
+    path = REPOSITORY.joinpath(*name.split("."))
+    candidates = (
+        path.with_suffix(".py"),
+        path / "__init__.py",
+        path.parent.with_suffix(".py"),
+        path.parent / "__init__.py",
+    )
+    return next(file for file in candidates if file in FILES)
+
+
+def imported_files(tree: ast.AST) -> set[Path]:
+    return {file_of(name) for name in imports_in(tree) if name.split(".")[0] == "ddb"}
+
+
+@cache
+def import_graph() -> dict[Path, set[Path]]:
+    """The files of ddb that each one imports."""
+    return {path: imported_files(parsed(path)) for path in FILES}
+
+
+def top_of(path: Path) -> str:
+    """The name of the file or package at the top of ddb/ that holds `path`."""
+    return path.relative_to(PACKAGE).with_suffix("").parts[0]
+
+
+def layer(path: Path) -> int:
+    found = [number for number, names in enumerate(LAYERS) if top_of(path) in names.split()]
+    assert len(found) == 1, f"give {top_of(path)} its place in LAYERS"
+    return found[0]
+
+
+def cycle_in(graph: dict[Path, set[Path]]) -> list[str]:
+    """The files of one import cycle, or none."""
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return [name_of(path) for path in error.args[1]]
+    return []
 
 
 def name_of(path: Path) -> str:
@@ -114,12 +136,39 @@ def name_of(path: Path) -> str:
 
 @pytest.mark.parametrize("path", FILES, ids=name_of)
 def test_packages_import_in_one_direction(path: Path) -> None:
-    if path.name in ("__main__.py", "aio.py"):  # the doors for users
-        return
-    here = LAYERS.index(layer(path.relative_to(PACKAGE).with_suffix("").parts))
-    for name in imports(path):
-        if name.startswith("ddb."):
-            assert LAYERS.index(layer(tuple(name.split(".")[1:]))) <= here, f"{name_of(path)} imports {name}"
+    for imported in import_graph()[path]:
+        assert layer(imported) <= layer(path), f"{name_of(path)} imports {name_of(imported)}"
+
+
+def test_there_is_no_import_cycle() -> None:
+    assert cycle_in(import_graph()) == []
+
+
+@pytest.mark.parametrize(
+    "planted",
+    [
+        "from ddb.raft import Raft",
+        "from ddb import raft",
+        "import ddb.raft",
+        "if TYPE_CHECKING:\n    from ddb.raft import Raft",
+        "def later():\n    from ddb.raft import Raft",
+    ],
+)
+def test_a_cycle_is_found_wherever_its_import_hides(planted: str) -> None:
+    graph = {**import_graph(), PACKAGE / "replication.py": imported_files(ast.parse(planted))}
+    assert set(cycle_in(graph)) == {"ddb/raft.py", "ddb/replication.py"}
+
+
+def test_the_cluster_knows_no_keys() -> None:
+    """Not even through what it imports. tests/cluster/test_without_keys.py runs it so."""
+    reached = {path for path in FILES if top_of(path) == "cluster"}
+    while more := set().union(*(import_graph()[path] for path in reached)) - reached:
+        reached |= more
+    assert not {top_of(path) for path in reached} & {"state", "store", "reads", "writes", "replica", "client"}
+
+
+def test_no_statement_is_squeezed_past_the_formatter() -> None:
+    assert [name_of(path) for path in FILES if "# fmt: skip" in path.read_text(encoding="utf-8")] == []
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=name_of)

@@ -4,8 +4,10 @@ returns."""
 from __future__ import annotations
 
 import contextlib
+import gc
 import socket
 import threading
+import types
 from pathlib import Path
 
 import pytest
@@ -42,6 +44,14 @@ def test_a_node_without_a_name_is_called_after_its_host_and_port(tmp_path: Path)
         assert node.identity.name == f"{host[:40]}-{port}-{node.identity.id[:4]}"
         names.add(node.identity.name)
     assert len(names) == 2
+
+
+def test_no_part_holds_the_node(tmp_path: Path) -> None:
+    """They get some of its methods, and nothing else of it."""
+    node = Node(NodeSettings(tmp_path, port=0))
+    holders = {type(holder) for holder in gc.get_referrers(node)}
+    node.close()
+    assert holders - {types.FrameType} == {types.MethodType}
 
 
 def test_status_warns_of_a_turn_that_was_longer_than_the_election_timeout(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from ddb.security.credentials import USES_MAX
         "--cluster-of ID",
         "switch the registry to this node's cluster, after a restore, a recovery or losing registry.json",
     ),
-    examples=("ddb invite --data-dir /var/lib/ddb", "ddb invite --uses 3 > join.txt"),
+    examples=("ddb invite --data-dir /var/lib/ddb-registry", "ddb invite --uses 3 > join.txt"),
     online=False,
 )
 def invite(_: None, args: argparse.Namespace) -> int:

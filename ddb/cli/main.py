@@ -14,7 +14,6 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import ddb
 from ddb.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
@@ -50,6 +49,7 @@ from ddb.client.servers import using
 from ddb.config import USAGE
 from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable
 from ddb.operations import cluster_status
+from ddb.version import __version__
 
 UNREACHABLE_S: Final = 1.0
 REASON_S: Final = 0.5  # of the time-out, to find out why there was no answer
@@ -138,7 +138,7 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
     own = words[: words.index("--")] if "--" in words else words
     wants_help = "--help" in own or "-h" in own
     if not name and (wants_help or "--version" in own):
-        say(overview() if wants_help else f"ddb {ddb.__version__}")
+        say(overview() if wants_help else f"ddb {__version__}")
         return OK
     if not name:
         sys.stderr.write(f"{overview()}\n")
@@ -222,4 +222,4 @@ def overview() -> str:
     groups = [
         "\n".join(f"  {name:12}{find(name).summary}" for names in group.values() for name in names) for group in GROUPS
     ]
-    return OVERVIEW.format(version=ddb.__version__, commands="\n\n".join(groups), server=DEFAULT_SERVER)
+    return OVERVIEW.format(version=__version__, commands="\n\n".join(groups), server=DEFAULT_SERVER)

@@ -284,10 +284,11 @@ def _welcome(settings: Settings, children: list[Child], colour: bool) -> Iterato
     views = cluster_status.ask_all([node.address for node in nodes])
     leader = cluster_status.leader_of(views)
     leading = next((node for node in nodes if leader and node.name == leader.name), nodes[0])
+    watched = next((node for node in nodes if node is not leading), leading)  # the reader is about to kill the leader
     yield from cluster_status.status_lines(views, colour)
     yield ""
     yield f"The registry is at {registry.address}; data and logs are in {settings.directory}."
-    yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{nodes[0].address}/"
+    yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{watched.address}/"
     yield "In another terminal, try:"
     yield ""
     yield f"  export DDB_SERVER={','.join(node.address for node in nodes)}"

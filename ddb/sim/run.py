@@ -133,9 +133,16 @@ class Simulation:
         cluster, clock = self.cluster, self.clock
         state = [repr(cluster.hosts[name]) for name in cluster.nodes]
         return Result(
-            self.options, self.plan, self.faults, self.events,
-            clock.steps, clock.now, len(cluster.operations), state, violation,
-        )  # fmt: skip
+            self.options,
+            self.plan,
+            self.faults,
+            self.events,
+            clock.steps,
+            clock.now,
+            len(cluster.operations),
+            state,
+            violation,
+        )
 
     @property
     def _is_over(self) -> bool:

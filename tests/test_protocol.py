@@ -1,0 +1,49 @@
+"""The table of operations agrees with the handlers, the commands, the rights and the documentation."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from ddb.errors import Forbidden
+from ddb.protocol import OPERATIONS, Action, Ordering, Retry, Who, properties
+from ddb.state.commands import WRITES
+from ddb.state.rights import Rights
+from tests.support.processes import REPOSITORY
+from tests.support.secured import Talk
+from tests.support.simulated import Simulated
+
+
+def test_the_writes_are_those_that_have_a_command() -> None:
+    assert {op for op, operation in OPERATIONS.items() if operation.action is Action.WRITE} == WRITES
+
+
+@pytest.mark.parametrize("op", OPERATIONS)
+def test_the_properties_of_an_operation_fit_together(op: str) -> None:
+    operation = OPERATIONS[op]
+    is_write = operation.action is Action.WRITE
+    assert is_write is (operation.ordering in (Ordering.WRITE, Ordering.RANGE_DELETE))
+    assert is_write or not operation.on_full_disk
+    assert is_write or operation.retry is not Retry.IN_SESSION
+    assert not (is_write and operation.between_members), "writes go to the leader in batches"
+    assert operation.takes_user or operation.who not in (Who.BY_KEYS, Who.OWNER), "only its handler can check that"
+    assert not (operation.without_leader and operation.who is Who.ADMINISTRATORS), "the right may have been taken away"
+
+
+@pytest.mark.parametrize("op", OPERATIONS)
+def test_each_operation_is_documented(op: str) -> None:
+    assert re.search(rf'[`"]{op}[`"]', (REPOSITORY / "docs/protocol.md").read_text(encoding="utf-8"))
+
+
+@pytest.mark.parametrize("op", ["of_a_later_version", "nodes", "", None, 7, ["get"], {"op": "get"}])
+def test_a_node_refuses_an_operation_that_is_not_declared(op: object) -> None:
+    one = Simulated(1)
+    one.settle()
+    assert Talk(one, one.leader, "").ask(op=op)["error"] == "bad_request"
+
+
+def test_an_operation_that_is_not_declared_is_never_repeated_nor_allowed() -> None:
+    assert {properties(op).retry for op in ("of_a_later_version", None, ["get"])} == {Retry.NEVER}
+    with pytest.raises(Forbidden, match="no rule"):
+        Rights({"": "rw"}).check(["of_a_later_version"])
