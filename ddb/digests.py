@@ -3,8 +3,8 @@
 The leader's heartbeats carry a question: an index, and the digest of the leader's state there. Each member answers with
 its own digest at that index. Then the majority of the voters decides, not the leader:
 
-- If a majority has one digest, a member with another distrusts its state, the leader too. It takes a snapshot from the
-  others.
+- If a majority has one digest, a member with another marks its data corrupt, the leader too. It gets a snapshot from
+  the others.
 - If no majority has one, as with two voters, nobody discards anything, and `status` warns.
 """
 

@@ -1,13 +1,14 @@
-"""Elections: who stands for leader, and who gets a vote.
+"""Elections: who campaigns, and who gets a vote.
 
-A member that hears no leader for `election_timeout_s` asks the others whether it may stand. The question changes no
-term and no vote (PreVote, Raft dissertation §9.6). One of two strategies decides when to ask, answer and stand:
+A member that hears no leader for `election_timeout_s` holds a *pre-vote*: it asks the others whether it may campaign.
+That changes no term and no vote (Raft dissertation §9.6). One of two strategies decides when to hold a pre-vote, how to
+answer one, and when to campaign:
 
 - `Bully` (Garcia-Molina 1982): the highest-ranking member that is alive goes first.
-- `RandomTimeouts` (Raft §5.2): the member whose random time-out ends first goes first.
+- `RandomTimeouts` (Raft §5.2): the member whose random timeout ends first goes first.
 
-Standing is not winning. A majority must vote for the candidate, and `decide_vote` says who gets a vote. So a strategy
-can cost time, but never safety: there is at most one leader in a term, and it has every committed entry.
+Campaigning is not winning. A majority must vote for the candidate, and `decide_vote` says who gets a vote. So a
+strategy can cost time, but never safety: there is at most one leader in a term, and it has every committed entry.
 
 The caller passes in the time and the random numbers, so a seed replays an election.
 """
@@ -58,13 +59,13 @@ Rank = tuple[int, int, str, str]
 class Move(enum.Enum):
     """What a strategy wants its member to do now."""
 
-    ASK = "ask"  # ask every other voter whether this member may stand
-    ASK_AGAIN = "ask again"  # the same question, so that a late answer to the first one still counts
-    STAND = "stand"  # become a candidate in the next term
+    PRE_VOTE = "pre-vote"  # ask every other voter whether this member may campaign
+    REPEAT_PRE_VOTE = "repeat pre-vote"  # with the same id, so that a late answer to the first one still counts
+    CAMPAIGN = "campaign"  # become a candidate in the next term
 
 
 class Answer(enum.Enum):
-    """The answer to a member that asks whether it may stand."""
+    """The answer to a pre-vote."""
 
     LEADER = "leader"  # no: there is a leader
     ALIVE = "alive"  # no: the one that answers ranks higher
@@ -78,9 +79,9 @@ class View:
     id: str
     rank: Rank
     voters: tuple[str, ...]
-    reachable: frozenset[str]  # members with which a connection stands
+    reachable: frozenset[str]  # members to which there is a connection
     hears_leader: bool
-    may_stand: bool = True  # learners may not, nor members that could not serve as leader
+    may_campaign: bool = True  # learners may not, nor members that could not serve as leader
 
     def is_quorum(self, ids: set[str]) -> bool:
         """Whether the voters among `ids` are a majority."""
@@ -88,41 +89,40 @@ class View:
 
 
 class Election(ABC):
-    """A strategy. `timeout_s`: for how long a silent leader is trusted, at least. `now` is a steady clock in
-    seconds."""
+    """A strategy. It trusts a silent leader for at least `timeout_s`. `now` is a monotonic clock in seconds."""
 
     name: ClassVar[str]
     """What the option `--election` calls it."""
 
     ROUND_TIMEOUTS: Final = 3.0
-    """After so many time-outs, the answers to a question are too old to be counted together."""
+    """After so many timeouts, the answers to a pre-vote are too old to be counted together."""
 
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self.due_at = 0.0  # `tick` does nothing before this time
         self._timeout_s = timeout_s
         self._rng = rng
-        self._asked_at = 0.0
+        self._pre_vote_at = 0.0
         self._answers: dict[str, Answer] = {}
 
     @abstractmethod
     def heard_leader(self, now: float) -> None:
-        """The leader spoke: do nothing for a full time-out."""
+        """The leader spoke: do nothing for a full timeout."""
 
     @abstractmethod
     def suspect_leader(self, now: float) -> None:
-        """The connection to the leader broke: do not wait for the time-out."""
+        """The connection to the leader broke: do not wait for the timeout."""
 
     @abstractmethod
     def tick(self, now: float, view: View) -> Move | None:
         """Time has passed."""
 
     @abstractmethod
-    def asked(self, now: float, view: View, rank: Rank) -> Answer:
-        """A member with `rank` asks whether it may stand."""
+    def on_pre_vote(self, now: float, view: View, rank: Rank) -> Answer:
+        """A member with `rank` asks whether it may campaign."""
 
     @abstractmethod
-    def answered(self, now: float, view: View, src: str, answer: Answer) -> Move | None:
-        """`src` answered the latest question."""
+    def on_pre_vote_reply(self, now: float, view: View, src: str, answer: Answer) -> Move | None:
+        """`src` answered this member's latest pre-vote."""
 
     @abstractmethod
     def voted(self, now: float, candidate: str) -> None:
@@ -130,19 +130,19 @@ class Election(ABC):
 
     @abstractmethod
     def lost(self, now: float) -> None:
-        """This member stood for leader and did not win."""
+        """This member campaigned and did not win."""
 
 
 class _Phase(enum.Enum):
     IDLE = "idle"
-    ASKING = "asking"
+    PRE_VOTING = "pre-voting"
     WAITING = "waiting"  # for a higher-ranking member to win
-    STANDING = "standing"
-    ASIDE = "aside"  # it stood and lost, so the others go first for one round
+    CAMPAIGNING = "campaigning"
+    BACKING_OFF = "backing off"  # it campaigned and lost, so the others go first for one round
 
 
 class Bully(Election):
-    """The bully election: ask everybody, defer to a higher-ranking member that is alive, and else stand.
+    """The bully election: ask everybody, defer to a higher-ranking member that is alive, and otherwise campaign.
 
     The rank is the order in which voters judge logs, and only then the name. So the member that the others defer to is
     one that they would vote for.
@@ -151,8 +151,8 @@ class Bully(Election):
     its links work in one direction only. Three rules prevent that:
 
     - A member waits for another's victory for a limited time. If it waited in vain, it no longer defers to that member.
-    - A candidate that did not win stands aside for one round.
-    - These waits are random. Otherwise members that wait for the same one would wake, stand and fail together.
+    - A candidate that did not win backs off for one round.
+    - These waits are random. Otherwise members that wait for the same one would campaign and fail together.
     """
 
     name = "bully"
@@ -165,7 +165,7 @@ class Bully(Election):
 
     def heard_leader(self, now: float) -> None:
         self._failed.clear()
-        # A little randomness, or two members with the same time-out would ask in the same instant.
+        # A little randomness, or two members with the same timeout would ask in the same instant.
         self._enter(_Phase.IDLE, now + self._timeout_s * (1.0 + 0.1 * self._rng.random()))
 
     def suspect_leader(self, now: float) -> None:
@@ -173,37 +173,37 @@ class Bully(Election):
             self.due_at = now
 
     def tick(self, now: float, view: View) -> Move | None:
-        if now < self.due_at or not view.may_stand:
+        if now < self.due_at or not view.may_campaign:
             return None
-        if self._phase is _Phase.ASKING and now < self._asked_at + self.ROUND_TIMEOUTS * self._timeout_s:
+        if self._phase is _Phase.PRE_VOTING and now < self._pre_vote_at + self.ROUND_TIMEOUTS * self._timeout_s:
             move = self._decide(now, view)
-            if move is None and self._phase is _Phase.ASKING:
+            if move is None and self._phase is _Phase.PRE_VOTING:
                 self.due_at = now + self._timeout_s * (0.2 + 0.2 * self._rng.random())
-                return Move.ASK_AGAIN
+                return Move.REPEAT_PRE_VOTE
             return move
-        if self._phase is _Phase.STANDING:
+        if self._phase is _Phase.CAMPAIGNING:
             self.lost(now)
             return None
         if self._phase is _Phase.WAITING:
             self._failed |= self._awaited
-        self._enter(_Phase.ASKING, now + self._timeout_s / 5)
-        self._asked_at = now
+        self._enter(_Phase.PRE_VOTING, now + self._timeout_s / 5)
+        self._pre_vote_at = now
         self._answers = {view.id: Answer.YIELD}
-        return self._decide(now, view) or Move.ASK
+        return self._decide(now, view) or Move.PRE_VOTE
 
-    def asked(self, now: float, view: View, rank: Rank) -> Answer:
+    def on_pre_vote(self, now: float, view: View, rank: Rank) -> Answer:
         if view.hears_leader:
             return Answer.LEADER
-        if view.may_stand and view.rank > rank and self._phase is not _Phase.ASIDE:
+        if view.may_campaign and view.rank > rank and self._phase is not _Phase.BACKING_OFF:
             if self._phase is _Phase.IDLE:
                 self.due_at = now  # a member that outranks the one that asks holds an election of its own
             return Answer.ALIVE
-        if self._phase in (_Phase.IDLE, _Phase.ASKING) and rank[3] not in self._failed:
+        if self._phase in (_Phase.IDLE, _Phase.PRE_VOTING) and rank[3] not in self._failed:
             self._await(now, {rank[3]})
         return Answer.YIELD
 
-    def answered(self, now: float, view: View, src: str, answer: Answer) -> Move | None:
-        if self._phase is not _Phase.ASKING:
+    def on_pre_vote_reply(self, now: float, view: View, src: str, answer: Answer) -> Move | None:
+        if self._phase is not _Phase.PRE_VOTING:
             return None
         self._answers[src] = answer
         return self._decide(now, view)
@@ -212,23 +212,23 @@ class Bully(Election):
         self._await(now, {candidate})
 
     def lost(self, now: float) -> None:
-        self._enter(_Phase.ASIDE, now + self._timeout_s * (0.5 + 0.5 * self._rng.random()))
+        self._enter(_Phase.BACKING_OFF, now + self._timeout_s * (0.5 + 0.5 * self._rng.random()))
 
     def _decide(self, now: float, view: View) -> Move | None:
-        """Stand, defer, or wait for more answers."""
+        """Campaign, defer, or wait for more answers."""
         answers = self._answers
         if Answer.LEADER in answers.values():
-            # The leader is well, and only the connection to it is broken. To ask again soon does no harm.
+            # The leader is well, and only the connection to it is broken. Another pre-vote does no harm.
             self._enter(_Phase.IDLE, now + self._timeout_s / 8)
             return None
         if higher := {id for id, answer in answers.items() if answer is Answer.ALIVE} - self._failed:
             self._await(now, higher)
             return None
         all_answered = view.reachable.intersection(view.voters) <= answers.keys()
-        time_is_up = now >= self._asked_at + self._timeout_s / 5
+        time_is_up = now >= self._pre_vote_at + self._timeout_s / 5
         if view.is_quorum(set(answers)) and (all_answered or time_is_up):
-            self._enter(_Phase.STANDING, now + self._timeout_s)
-            return Move.STAND
+            self._enter(_Phase.CAMPAIGNING, now + self._timeout_s)
+            return Move.CAMPAIGN
         return None
 
     def _await(self, now: float, victors: set[str]) -> None:
@@ -241,41 +241,41 @@ class Bully(Election):
 
 
 class RandomTimeouts(Election):
-    """Raft's own election, with PreVote. Each time-out is drawn anew from [1, 2) times `timeout_s`, so that one member
+    """Raft's own election, with pre-votes. Each timeout is drawn anew from [1, 2) times `timeout_s`, so that one member
     is usually far ahead of the others (§5.2)."""
 
     name = "raft"
 
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         super().__init__(timeout_s, rng)
-        self._asking = False
+        self._pre_voting = False
 
     def heard_leader(self, now: float) -> None:
-        self._asking = False
+        self._pre_voting = False
         self.due_at = now + self._timeout_s * (1.0 + self._rng.random())
 
     def suspect_leader(self, now: float) -> None:
-        if not self._asking:  # random, too: members that lost the same leader should not all ask at once
+        if not self._pre_voting:  # random, too: members that lost the same leader should not all ask at once
             self.due_at = min(self.due_at, now + self._timeout_s / 10 * self._rng.random())
 
     def tick(self, now: float, view: View) -> Move | None:
-        if now < self.due_at or not view.may_stand:
+        if now < self.due_at or not view.may_campaign:
             return None
         self.due_at = now + self._timeout_s / 4 * (1.0 + self._rng.random())
-        if self._asking and now < self._asked_at + self.ROUND_TIMEOUTS * self._timeout_s:
-            return Move.ASK_AGAIN
-        self._asking = True
-        self._asked_at = now
+        if self._pre_voting and now < self._pre_vote_at + self.ROUND_TIMEOUTS * self._timeout_s:
+            return Move.REPEAT_PRE_VOTE
+        self._pre_voting = True
+        self._pre_vote_at = now
         self._answers = {view.id: Answer.YIELD}
-        return self._decide(now, view) or Move.ASK
+        return self._decide(now, view) or Move.PRE_VOTE
 
-    def asked(self, now: float, view: View, rank: Rank) -> Answer:
+    def on_pre_vote(self, now: float, view: View, rank: Rank) -> Answer:
         if view.hears_leader:
             return Answer.LEADER
         return Answer.ALIVE if view.rank[:2] > rank[:2] else Answer.YIELD
 
-    def answered(self, now: float, view: View, src: str, answer: Answer) -> Move | None:
-        if not self._asking:
+    def on_pre_vote_reply(self, now: float, view: View, src: str, answer: Answer) -> Move | None:
+        if not self._pre_voting:
             return None
         self._answers[src] = answer
         return self._decide(now, view)
@@ -284,15 +284,15 @@ class RandomTimeouts(Election):
         self.heard_leader(now)
 
     def lost(self, now: float) -> None:
-        # The votes were split. The next time-out may be short, because to ask again changes no term.
+        # The votes were split. The next timeout may be short, because a pre-vote changes no term.
         self.due_at = now + self._timeout_s / 2 * self._rng.random()
 
     def _decide(self, now: float, view: View) -> Move | None:
         if not view.is_quorum({id for id, answer in self._answers.items() if answer is Answer.YIELD}):
             return None
-        self._asking = False
+        self._pre_voting = False
         self.due_at = now + self._timeout_s / 2 * (1.0 + self._rng.random())
-        return Move.STAND
+        return Move.CAMPAIGN
 
 
 STRATEGIES: Final[dict[str, type[Election]]] = {strategy.name: strategy for strategy in (Bully, RandomTimeouts)}

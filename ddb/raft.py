@@ -4,7 +4,7 @@ Every input is a method call: a message, the time, a finished save, a client's w
 done because of them. The caller does it in this order: send, save, apply, answer. Messages that depend on the save are
 sent after it.
 
-Who stands and who gets a vote is decided in `election.py`. What a leader does is in `replication.py` and `reads.py`.
+Who campaigns and who gets a vote is decided in `election.py`. What a leader does is in `replication.py`.
 
 Invariants:
 - A term has at most one leader, because a member votes once in a term (§5.2).
@@ -18,7 +18,6 @@ One thing goes beyond the paper: entries are appended, sent and committed in who
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Final
 
 from ddb import codec
@@ -32,7 +31,6 @@ from ddb.messages import (
     Batch,
     Command,
     Configuration,
-    Digest,
     ElectionReply,
     ElectionRequest,
     HardState,
@@ -47,24 +45,9 @@ from ddb.messages import (
     VoteReply,
     VoteRequest,
 )
+from ddb.raft_state import RaftState, Ready
 from ddb.raftlog import RaftLog
 from ddb.replication import Leadership, Progress
-
-
-@dataclass(slots=True)
-class Ready:
-    """The work that is due now. The `messages` are sent first, and the rest follows in the order of the fields."""
-
-    reset: tuple[int, int] | None = None  # save: a snapshot of this (index, term) replaces the log
-    hard_state: HardState | None = None  # save
-    batches: list[Batch] = field(default_factory=list)  # save; the first one may overwrite the end of the log
-    messages: list[RaftMessage] = field(default_factory=list)  # send at once
-    after_save: list[RaftMessage] = field(default_factory=list)  # send when everything handed out so far is on disk
-    committed: list[Batch] = field(default_factory=list)  # apply
-    reads: list[tuple[int, int]] = field(default_factory=list)  # (ticket, index): answer once `index` is applied
-    needs_snapshot: list[str] = field(default_factory=list)  # members that need more than the log still has
-    chunks: list[InstallSnapshot | SnapshotReply] = field(default_factory=list)  # parts of snapshots, and their answers
-
 
 NOTHING: Final = Ready()
 """The shared empty `Ready`. Never mutate it."""
@@ -81,12 +64,12 @@ LOST: Final = "Acknowledged writes may be lost."
 """A member's reason to give up its data begins with this if nobody else has them."""
 
 
-class Raft:
+class Raft(RaftState):
     """One member's part in the consensus.
 
     `log` and `hard_state` are what its disk remembers. `applied` is the index of its snapshot, and `config` the
-    configuration there. `now` is a steady clock in seconds. `first_ask` should be a number that no earlier life of this
-    member has used, because answers to that one may still arrive.
+    configuration there. `now` is a monotonic clock in seconds. `first_pre_vote_id` should be a number that no earlier
+    life of this member has used, because answers to that one may still arrive.
     """
 
     def __init__(
@@ -101,39 +84,28 @@ class Raft:
         applied: int = 0,
         timing: Timing | None = None,
         bounds: Bounds | None = None,
-        first_ask: int = 0,
+        first_pre_vote_id: int = 0,
     ) -> None:
-        self.id = id
+        super().__init__(id, log, hard_state, config, applied, timing or Timing(), bounds or Bounds())
         self.name = name
         self.election = election
-        self.timing = timing or Timing()
-        self.bounds = bounds or Bounds()
-        self.term = hard_state.term  # currentTerm in figure 2 of the paper
-        self.vote = hard_state.vote  # votedFor
-        self.log = log
-        self.commit = max(applied, log.base_index)  # commitIndex
+        self.vote = hard_state.vote  # votedFor in figure 2 of the paper
         self._committed_before = hard_state.commit  # as far as an earlier life of this member knew
         self._applying = self.commit  # lastApplied, or rather how far entries were handed out for applying
-        self.durable = log.last_index  # up to here, the log is on disk
         self._saving = hard_state  # the term and vote that were last handed out for saving
-        self._saved = hard_state  # and those that are on disk
         self.role = Role.FOLLOWER
         self.leader: str | None = None
-        self.may_stand = True  # False while this member could not serve as leader, for example because its disk is full
+        self.may_campaign = True  # False while this member could not serve as leader, as with a full disk
         self.suspects_loss = False  # another member has lost data, and this log was not compared with a leader's since
         self.may_apply = True  # False while committed entries must wait, because there is no memory for their changes
-        self.digest: Digest | None = None  # for heartbeats and the answers to them (digests.py)
-        self._configs = [(log.base_index, config)]  # where each begins; a new leader may undo those after `commit`
-        self._configs += [(b.first, b.config) for b in log.batches() if b.config]
         self._connected: set[str] = set()
         self._heard_leader_at = float("-inf")
         self._ticked_at = now
-        self._ask = first_ask  # the number of the latest question whether this member may stand
+        self._pre_vote_id = first_pre_vote_id  # of this member's latest pre-vote
         self._votes: set[str] = set()  # for this candidate: sets, so that a repeated vote counts once
         self._refusals: set[str] = set()
         self._leadership: Leadership | None = None  # while this member leads
         self._ack: AppendReply | None = None  # for the appends since the last `ready`
-        self._out = Ready()
         election.heard_leader(now)
         if self.config.voters == (id,):
             election.suspect_leader(now)  # nobody else could lead
@@ -152,7 +124,7 @@ class Raft:
         return self.role
 
     def hears_leader(self, now: float) -> bool:
-        """Whether a leader spoke within the election time-out. A leader hears itself."""
+        """Whether a leader spoke within the election timeout. A leader hears itself."""
         if self.role is Role.LEADER:
             return True
         return self.leader is not None and now - self._heard_leader_at < self.timing.election_timeout_s
@@ -198,10 +170,10 @@ class Raft:
         """Take in a message of another member. Raises BadRequest if it contradicts itself; then nothing has changed."""
         if type(m) is Append:
             _check_order(m)
-        elif type(m) is ElectionRequest:  # changes no term, on either side
+        elif type(m) is ElectionRequest:  # a pre-vote changes no term, on either side
             self._on_election_request(m, now)
             return
-        if (m.term > self.term or type(m) in _FROM_LEADERS) and self.is_stranger(m.src, now):
+        if (m.term > self.term or type(m) in _FROM_LEADERS) and self.ignores(m.src, now):
             return
         if m.term > self.term + TERM_LEAP_MAX:
             raise BadRequest(f"{m.src} speaks of term {m.term} in term {self.term}, which no election can have reached")
@@ -235,14 +207,14 @@ class Raft:
             self._check_snapshot(m)
             self._out.chunks.append(m)
         elif type(m) is SnapshotRequest and self._leadership is not None:
-            self._leadership.distrusts_state(m.src)
+            self._leadership.snapshot_requested(m.src)
         elif type(m) is SnapshotReply and self._leadership is not None:
             self._leadership.heard(m.src, now)
             self._out.chunks.append(m)
 
-    def is_stranger(self, src: str, now: float) -> bool:
-        """Whether `src` is no member, while the leader is well. Without a leader, this member listens to everybody: all
-        members that it knows may have been replaced while it was away."""
+    def ignores(self, src: str, now: float) -> bool:
+        """Whether `src` is a non-member, and the leader is well. Without a leader, this member listens to everybody:
+        all members that it knows may have been replaced while it was away."""
         members = self.config.members
         return src != self.leader and bool(members) and self.config.member(src) is None and self.hears_leader(now)
 
@@ -273,10 +245,11 @@ class Raft:
 
     def tick(self, now: float) -> None:
         """Time has passed. To be called every `tick_s` or so."""
-        stood_still_s = now - self._ticked_at
-        before, self._ticked_at = self._ticked_at, now
-        stalled = stood_still_s >= self.timing.election_timeout_s
-        was_busy = stood_still_s > self.timing.heartbeat_s  # messages that arrived meanwhile are not read yet
+        paused_s = now - self._ticked_at
+        before = self._ticked_at
+        self._ticked_at = now
+        stalled = paused_s >= self.timing.election_timeout_s
+        was_busy = paused_s > self.timing.heartbeat_s  # messages that arrived meanwhile are not read yet
         if self._leadership is not None and (stalled or not was_busy):
             self._check_quorum(self._leadership, now, stalled)
         if self._leadership is not None:
@@ -304,43 +277,53 @@ class Raft:
             self.leader = None
             self.election.suspect_leader(now)
 
+    def forget_leader(self) -> None:
+        """The leader has said that it no longer leads. No leader is known until the next one speaks."""
+        self.leader = None
+
     # --- elections (§5.2) ---------------------------------------------------------------------------------------
 
     def _view(self, now: float) -> View:
         rank = (*self.log.last_entry, self.name, self.id)
         return View(
             self.id, rank, self.config.voters, frozenset(self._connected), self.hears_leader(now), self._is_eligible
-        )  # fmt: skip
+        )
 
     @property
     def _is_eligible(self) -> bool:
         """Whether this member may lead. A voter may, and so may one whose removal is not committed yet, because its log
         may be needed to commit that (diss. §4.2.2)."""
         removing = self.config_index > self.commit and len(self._configs) > 1 and self.id in self._configs[-2][1].voters
-        return self.may_stand and (removing or self.id in self.config.voters)
+        return self.may_campaign and (removing or self.id in self.config.voters)
 
     def _move(self, move: Move | None, now: float) -> None:
         if not self._is_eligible:
             return
-        if move is Move.STAND:
-            self._stand(transfer=False)
+        if move is Move.CAMPAIGN:
+            self._campaign(transfer=False)
         elif move is not None:
-            self._ask += move is Move.ASK
-            for voter in self.config.voters:
-                if voter != self.id:
-                    self.send(ElectionRequest(self.id, voter, self.term, *self.log.last_entry, self.name, self._ask))
+            if move is Move.PRE_VOTE:
+                self._pre_vote_id += 1
+            self._send_pre_votes()
+
+    def _send_pre_votes(self) -> None:
+        """Ask the other voters whether this member may campaign (diss. §9.6)."""
+        for voter in self.config.voters:
+            if voter != self.id:
+                request = ElectionRequest(self.id, voter, self.term, *self.log.last_entry, self.name, self._pre_vote_id)
+                self.send(request)
 
     def _on_election_request(self, m: ElectionRequest, now: float) -> None:
-        answer = self.election.asked(now, self._view(now), (m.last_term, m.last_index, m.name, m.src))
+        answer = self.election.on_pre_vote(now, self._view(now), (m.last_term, m.last_index, m.name, m.src))
         self.send(ElectionReply(self.id, m.src, self.term, answer.value, m.ask))
 
     def _on_election_reply(self, m: ElectionReply, now: float) -> None:
-        if m.ask == self._ask and self.role is not Role.LEADER and m.src in self.config.voters:
-            self._move(self.election.answered(now, self._view(now), m.src, Answer(m.answer)), now)
+        if m.ask == self._pre_vote_id and self.role is not Role.LEADER and m.src in self.config.voters:
+            self._move(self.election.on_pre_vote_reply(now, self._view(now), m.src, Answer(m.answer)), now)
 
-    def _stand(self, transfer: bool) -> None:
+    def _campaign(self, transfer: bool) -> None:
         """Become a candidate in the next term. The requests leave when the candidate's vote for itself is on disk."""
-        invariant(self._is_eligible, "only a voter stands")
+        invariant(self._is_eligible, "only a voter campaigns")
         self.term += 1
         self.vote = self.id
         self._ack = None
@@ -397,7 +380,7 @@ class Raft:
         self._append(codec.encode_batch(self.log.last_index + 1, self.term, 0, [b'["noop"]'], [NOOP]))
 
     def _check_quorum(self, leadership: Leadership, now: float, stalled: bool) -> None:
-        """Step down if no majority has answered within the election time-out: it may follow another leader (diss.
+        """Step down if no majority has answered within the election timeout: it may follow another leader (diss.
         §6.2). If this process was frozen, old answers still wait to be read. They look fresh, and are not."""
         oldest = now if stalled else now - self.timing.election_timeout_s
         if leadership.is_followed(oldest):
@@ -407,7 +390,7 @@ class Raft:
             self.election.heard_leader(now)
 
     def transfer(self, to: str, now: float) -> None:
-        """Hand the leadership to the voter `to` (diss. §3.10). Until that one leads, or an election time-out has
+        """Hand the leadership to the voter `to` (diss. §3.10). Until that one leads, or an election timeout has
         passed, nothing is proposed here. Raises NoLeader or BadRequest."""
         if self._leadership is None:
             raise NoLeader("This node does not lead (any more); ask the leader.")
@@ -418,7 +401,7 @@ class Raft:
     def _on_timeout_now(self, now: float) -> None:
         """The leader hands over to this member."""
         if self.role is Role.FOLLOWER and self._is_eligible:
-            self._stand(transfer=True)
+            self._campaign(transfer=True)
             self.election.voted(now, self.id)
 
     def resign(self) -> None:
@@ -434,7 +417,7 @@ class Raft:
             self._hand_over(self._leadership)
 
     def _hand_over(self, leadership: Leadership) -> None:
-        """Tell the voter with the longest log to stand, and step down."""
+        """Tell the voter with the longest log to campaign, and step down."""
         leadership.send_appends(float("inf"))  # the commit index, a last time
         best = leadership.most_advanced()
         if best is not None:
@@ -489,7 +472,8 @@ class Raft:
         """The logs differ before the entries of `m`. Tell the leader where the term of the entry there begins."""
         log = self.log
         if m.prev_index > log.last_index:
-            hint_index, hint_term = log.last_index + 1, 0
+            hint_term = 0
+            hint_index = log.last_index + 1
         else:
             hint_term = log.term_at(m.prev_index) or 0
             hint_index = log.term_begin(m.prev_index)
@@ -595,20 +579,6 @@ class Raft:
 
     # --- membership (diss. §4) ----------------------------------------------------------------------------------
 
-    @property
-    def config(self) -> Configuration:
-        """The newest configuration in the log. It is in force before it is committed (diss. §4.1)."""
-        return self._configs[-1][1]
-
-    @property
-    def config_index(self) -> int:
-        """The index of the newest configuration."""
-        return self._configs[-1][0]
-
-    def config_at(self, index: int) -> Configuration:
-        """The configuration in force at `index`, for a snapshot there."""
-        return next(config for at, config in reversed(self._configs) if at <= index)
-
     def change(self, config: Configuration, at_ms: int) -> Batch:
         """Append `config` as the new configuration, and return its batch.
 
@@ -620,7 +590,8 @@ class Raft:
             raise NoLeader("This node does not lead (any more); ask the leader.")
         if not self.has_committed_in_term or self.config_index > self.commit:
             raise Overloaded("Another change of membership is under way; try again in a moment.")
-        old, new = set(self.config.voters), set(config.voters)
+        old = set(self.config.voters)
+        new = set(config.voters)
         if len(old ^ new) > 1:
             raise BadRequest("Only one voter may be added or removed at a time.")
         if not new:
@@ -631,10 +602,12 @@ class Raft:
 
     def bootstrap(self, config: Configuration, at_ms: int, last: int = 1) -> None:
         """Begin the cluster of `config`, with an entry up to `last`. It goes on with this log, if there is one."""
-        log, term = self.log, 1
+        log = self.log
+        term = 1
         invariant(len(config.members) == 1 or log.last_index == 0, "no other founder knows this log")
         if log.last_index > 0:
-            self.vote, term = None, max(self.term, log.last_term) + 1
+            self.vote = None
+            term = max(self.term, log.last_term) + 1
         self.term = max(self.term, term)  # perhaps a crash has spared it, and not the entry
         self._append(codec.encode_config(log.last_index + 1, term, at_ms, config, last))
         self.election.suspect_leader(float("-inf"))
@@ -675,37 +648,17 @@ class Raft:
 
     # --- reads (diss. §6.4), see reads.py -----------------------------------------------------------------------
 
-    def read(self, ticket: int) -> bool:
-        """Ask for a read index. `Ready.reads` will have the answer under `ticket`. False if no leader is known."""
+    def read(self, request_id: int) -> bool:
+        """Ask for a read index. `Ready.reads` will have the answer under `request_id`. False if no leader is known."""
         if self._leadership is not None:
-            self._leadership.reads.ask(self.id, ticket, self._ticked_at)
+            self._leadership.reads.ask(self.id, request_id, self._ticked_at)
         elif self.leader is not None:
-            self.send(ReadRequest(self.id, self.leader, self.term, ticket))
+            self.send(ReadRequest(self.id, self.leader, self.term, request_id))
         else:
             return False
         return True
 
-    def read_confirmed(self, ticket: int, index: int) -> None:
-        """This member's reads under `ticket` may be answered once `index` is applied."""
-        self._out.reads.append((ticket, index))
-
     # --- output -------------------------------------------------------------------------------------------------
-
-    def need_snapshot(self, peer: str) -> None:
-        """The log can't help `peer`."""
-        self._out.needs_snapshot.append(peer)
-
-    @property
-    def term_is_durable(self) -> bool:
-        """Whether the term is on disk, so that others may hear of it."""
-        return self._saved.term == self.term
-
-    def send(self, message: RaftMessage, durable: bool = False) -> None:
-        """Send `message`: after the next save if it is `durable` or if its term is not on disk yet, else at once."""
-        if durable or not self.term_is_durable:
-            self._out.after_save.append(message)
-        else:
-            self._out.messages.append(message)
 
     def ready(self, now: float) -> Ready:
         """What has to be done because of all inputs since the last call. Most often that is NOTHING."""
@@ -713,10 +666,19 @@ class Raft:
             self._leadership.send_appends(now)
         out = self._out
         new_state = self._saving.term != self.term or self._saving.vote != self.vote
-        if not (
-            out.messages or out.after_save or out.batches or self._ack or out.reads or self.has_more
-            or new_state or out.chunks or out.needs_snapshot or out.reset
-        ):  # fmt: skip
+        has_work = (
+            out.messages
+            or out.after_save
+            or out.batches
+            or self._ack
+            or out.reads
+            or self.has_more
+            or new_state
+            or out.chunks
+            or out.needs_snapshot
+            or out.reset
+        )
+        if not has_work:
             return NOTHING
         self._out = Ready()
         if self._ack is not None:
@@ -741,8 +703,10 @@ class Raft:
 
 def _check_order(m: Append) -> None:
     """Raises BadRequest if no leader would send `m`: its batches must adjoin, and their terms never go back."""
-    index, term = m.prev_index, m.prev_term
+    index = m.prev_index
+    term = m.prev_term
     for batch in m.batches:
         if batch.first != index + 1 or not term <= batch.term <= m.term:
             raise BadRequest(f"an append after {index}@{term} in term {m.term} can't hold the {batch!r}")
-        index, term = batch.last, batch.term
+        index = batch.last
+        term = batch.term

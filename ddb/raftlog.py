@@ -24,7 +24,7 @@ class RaftLog:
     """The batches after the entry (`base_index`, `base_term`).
 
     `fetch(first)` reads the bytes of the batch that begins at `first` from the disk. About `bytes_max` are kept in
-    memory, and none of those up to the index `let_go`.
+    memory, and none of those up to `evicted_index`.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class RaftLog:
         base_term: int = 0,
         batches: Iterable[Batch] = (),
         bytes_max: int = HELD_BYTES_MAX,
-        let_go: int = 0,
+        evicted_index: int = 0,
     ) -> None:
         self.base_index = self.last_index = base_index
         self.base_term = self.last_term = base_term
@@ -45,7 +45,7 @@ class RaftLog:
         self._bytes_held = 0
         for batch in batches:
             self.append(batch)
-        self._oldest_held = bisect_right(self._firsts, let_go)  # the position of the first batch with bytes in memory
+        self._oldest_held = bisect_right(self._firsts, evicted_index)  # the first batch with bytes in memory
 
     # --- changes ------------------------------------------------------------------------------------------------
 
@@ -64,7 +64,8 @@ class RaftLog:
         position = self._position(first)
         invariant(self._firsts[position] == first, "a suffix is cut between two batches")
         self._bytes_held -= sum(len(b.data) for b in self._batches[max(position, self._oldest_held) :])
-        del self._batches[position:], self._firsts[position:]
+        del self._batches[position:]
+        del self._firsts[position:]
         self._oldest_held = min(self._oldest_held, position)
         self._set_last()
 
@@ -77,8 +78,10 @@ class RaftLog:
             return
         base = self._batches[position - 1]
         self._bytes_held -= sum(len(b.data) for b in self._batches[self._oldest_held : position])
-        self.base_index, self.base_term = base.last, base.term
-        del self._batches[:position], self._firsts[:position]
+        self.base_index = base.last
+        self.base_term = base.term
+        del self._batches[:position]
+        del self._firsts[:position]
         self._oldest_held = max(0, self._oldest_held - position)
 
     def reset(self, index: int, term: int) -> None:
@@ -86,7 +89,8 @@ class RaftLog:
         self._batches.clear()
         self._firsts.clear()
         self._bytes_held = self._oldest_held = 0
-        self.base_index, self.base_term = index, term
+        self.base_index = index
+        self.base_term = term
         self._set_last()
 
     def release(self, durable_index: int) -> None:
@@ -171,7 +175,7 @@ class RaftLog:
         return found
 
     @property
-    def let_go(self) -> int:
+    def evicted_index(self) -> int:
         """Up to this index, the bytes are on disk only."""
         return self._batches[self._oldest_held - 1].last if self._oldest_held else self.base_index
 

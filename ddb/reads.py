@@ -6,7 +6,7 @@ takes three steps (ReadIndex, Raft dissertation §6.4):
 
 1. The member that received the read asks the leader for a *read index*.
 2. The leader notes its commit index. Then it asks the others whether they still follow it. When a majority has said so,
-   it replies with that index.
+   it replies with that index (`ReadIndex` in replication.py).
 3. The member waits until it has applied the log up to that index. Then it answers from its own state.
 
 This costs no log entry and no disk write, and one exchange serves all reads that wait. A *stale* read skips the first
@@ -17,21 +17,21 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb import wire
 from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
 from ddb.histogram import Histogram
-from ddb.messages import Command, ReadReply
+from ddb.messages import Command
+from ddb.replica_state import ReplicaState
+from ddb.state.kv import StateMachine
+from ddb.state.table import Table
+from ddb.waiter import Waiter
 
-if TYPE_CHECKING:
-    from ddb.raft import Raft
-    from ddb.replica import Replica
-    from ddb.replication import Leadership
-    from ddb.state.table import Table
-    from ddb.waiter import Waiter
+Read = tuple[Command, Waiter]
 
-    Read = tuple[Command, Waiter]
+LookUp = Callable[[Table, Command, int], bytes]
+"""`look_up(table, command, applied)` returns the reply to a read: from the table, or from the history."""
 
 TURN_S: Final = 0.01
 """For so long one turn of the loop answers reads. The others wait for the next turn."""
@@ -41,7 +41,7 @@ LARGE_REPLY_BYTES: Final = 1 << 16
 CONFIRMED_MAX: Final = 1000
 """So many answers of the leader are kept while nothing is applied here."""
 BYTES_UNCHECKED: Final = 1 << 20
-"""In each turn, replies of this size in total are given out before anybody checks whether their readers have room."""
+"""In each turn, replies of this size in total are given out before backpressure from their readers counts."""
 
 NOTHING: Final[Command] = ["count", {"start": "", "end": ""}]
 """A read that looks at nothing."""
@@ -77,30 +77,39 @@ class Then:
 class Reads:
     """The reads that clients sent to one member: steps 1 and 3.
 
-    `first_ticket` should be one that no earlier life of this member used, because the leader may still answer that one.
+    `mark_corrupt` is called if a read finds the table damaged. `clock` only says when a turn has taken too long.
+    No earlier life of this member should have used `first_request_id`, because the leader may still answer that one.
     """
 
     def __init__(
-        self, replica: Replica, look_up: Callable[[Table, Command, int], bytes], first_ticket: int = 0
+        self,
+        state: ReplicaState,
+        machine: StateMachine,
+        look_up: LookUp,
+        mark_corrupt: Callable[[str], None],
+        clock: Callable[[], float],
+        first_request_id: int,
     ) -> None:
-        self.look_up = look_up  # finds what a command reads: in the table, or in the history (state/history.py)
-        # Only says when a turn has taken too long. In the simulator, no time passes in a turn.
-        self.clock: Callable[[], float] = lambda: 0.0
-        self.confirm_times = Histogram()  # from the question to the leader until its reads could be answered
-        self.waiting: list[Read] = []  # for the next question to the leader
-        self._replica = replica
-        # By ticket: when the leader was asked, and for which reads. Then the same with the read index that it gave.
+        self.confirm_times = Histogram()  # from the request to the leader until its reads could be answered
+        self.waiting: list[Read] = []  # for the next request to the leader
+        self._state = state
+        self._bounds = state.raft.bounds
+        self._machine = machine
+        self._look_up = look_up
+        self._mark_corrupt = mark_corrupt
+        self._clock = clock
+        # By request id: when the leader was asked, and for which reads. Then the same with the read index that it gave.
         self._asked: dict[int, tuple[float, list[Read]]] = {}
         self._confirmed: deque[tuple[int, float, list[Read]]] = deque()
         self._deferred: list[Read] = []  # could be answered, but their readers have not taken earlier replies yet
         self._retry_deferred = False
-        self._tickets = first_ticket
+        self._request_id = first_request_id
         self._asked_at = float("-inf")
         self._fresh_at = float("-inf")  # the state here has all that was committed by then
 
     def linearizable(self, command: Command, reader: Waiter) -> None:
         """Answer `command` from a state that has all writes acknowledged before now."""
-        if len(self.waiting) >= self._replica.bounds.reads_waiting_max:
+        if len(self.waiting) >= self._bounds.reads_waiting_max:
             reader.fail(Overloaded("Too many reads are waiting on this node; try again in a moment."))
             return
         self.waiting.append((command, reader))
@@ -123,26 +132,26 @@ class Reads:
 
     def ask_leader(self, now: float) -> None:
         """Ask for one read index for all reads that wait. They go on waiting if no leader is known."""
-        self._tickets += 1
-        if self._replica.raft.read(self._tickets):
+        self._request_id += 1
+        if self._state.raft.read(self._request_id):
             self._asked_at = now
-            self._asked[self._tickets] = (now, self.waiting)
+            self._asked[self._request_id] = (now, self.waiting)
             self.waiting = []
 
     def tick(self, now: float) -> None:
         """Ask now and then even if nobody reads. The reply tells how old the state is, which stale reads report, and
         the leader's clock, which forwarded writes need."""
         self._retry_deferred = True
-        if now - self._asked_at < self._replica.patience_s:
+        if now - self._asked_at < self._state.reply_timeout_s:
             return
         if not self._asked:
             self.ask_leader(now)
-        elif not self._replica.is_leader:
-            self._asked_at = now  # the question or its answer was lost
-            self._replica.raft.read(next(reversed(self._asked)))
+        elif not self._state.is_leader:
+            self._asked_at = now  # the request or its answer was lost
+            self._state.raft.read(next(reversed(self._asked)))
 
     def connected(self) -> None:
-        """A connection is new, and questions may have been lost with the old one."""
+        """A connection is new, and requests may have been lost with the old one."""
         self._asked_at = float("-inf")
 
     def leader_changed(self, now: float) -> None:
@@ -155,9 +164,9 @@ class Reads:
 
     # --- step 3: answer, once the read index is applied ---------------------------------------------------------
 
-    def confirmed(self, ticket: int, index: int) -> None:
-        """The leader answered the question `ticket` with the read index `index`. It answers earlier questions, too."""
-        while ticket in self._asked:
+    def confirmed(self, request_id: int, index: int) -> None:
+        """The leader answered `request_id` with the read index `index`. That answers earlier requests, too."""
+        while request_id in self._asked:
             first = next(iter(self._asked))
             self._confirmed.append((index, *self._asked.pop(first)))
         if len(self._confirmed) > CONFIRMED_MAX:  # those without reads only say how fresh the state would be
@@ -166,19 +175,19 @@ class Reads:
     @property
     def has_more(self) -> bool:
         """Whether reads that can be answered wait for another turn."""
-        is_applied = bool(self._confirmed) and self._confirmed[0][0] <= self._replica.machine.applied
+        is_applied = bool(self._confirmed) and self._confirmed[0][0] <= self._machine.applied
         return is_applied or (self._retry_deferred and bool(self._deferred))
 
     def answer(self) -> None:
         """Answer the reads whose index is applied here, as many as one turn has time for."""
-        leader = b"" if self._replica.is_leader else self._replica.leader_field
+        leader = b"" if self._state.is_leader else self._state.leader_field
         if self._deferred and self._retry_deferred:
             self._answer_deferred(leader)
         confirmed = self._confirmed
         if not confirmed:
             return
-        applied = self._replica.machine.applied
-        began_at = self.clock()
+        applied = self._machine.applied
+        began_at = self._clock()
         ends_at = began_at + TURN_S
         answered_bytes = 0
         while confirmed and confirmed[0][0] <= applied:
@@ -193,15 +202,16 @@ class Reads:
                 size = self._answer(command, reader, leader)
                 answered_bytes += size
                 is_slow = size > LARGE_REPLY_BYTES or not position % GETS_UNTIMED or command[0] != "get"
-                if is_slow and self.clock() > ends_at:
+                if is_slow and self._clock() > ends_at:
                     confirmed.appendleft((index, asked_at, reads[position:]))
                     return
 
     def _answer_deferred(self, leader: bytes) -> None:
         """Answer the deferred reads whose readers have room now, as many as one turn has time for. The later state
         serves them as well."""
-        deferred, self._deferred = self._deferred, []
-        ends_at = self.clock() + TURN_S
+        deferred = self._deferred
+        self._deferred = []
+        ends_at = self._clock() + TURN_S
         for position, (command, reader) in enumerate(deferred, 1):
             if reader.done:
                 continue
@@ -209,24 +219,24 @@ class Reads:
                 self._deferred.append((command, reader))
                 continue
             self._answer(command, reader, leader)
-            if self.clock() > ends_at:
+            if self._clock() > ends_at:
                 self._deferred += deferred[position:]
                 return
         self._retry_deferred = False
 
     def _answer(self, command: Command, waiter: Waiter, field: bytes) -> int:
         """Answer one read from the state as it is, with `field` added to the reply. Returns the size of the reply."""
-        replica = self._replica
-        if replica.diverged:
+        machine = self._machine
+        if self._state.corrupt:
             waiter.fail(NoLeader("This node's data is being replaced by the leader's; ask another node."))
             return 0
         try:
             if command[0] == "as":  # for a user, who asked for something else if the keys are many
                 _, user, asked, command = command
-                replica.machine.users.require(user).rights.check(asked)
-            body = self.look_up(replica.machine.table, command, replica.machine.applied)
+                machine.users.require(user).rights.check(asked)
+            body = self._look_up(machine.table, command, machine.applied)
         except CorruptStore as error:
-            replica.distrust(error.message)
+            self._mark_corrupt(error.message)
             return self._answer(command, waiter, field)
         except DdbError as error:
             waiter.fail(error)
@@ -236,8 +246,9 @@ class Reads:
 
     # --- when the state is replaced, and when time runs out -----------------------------------------------------
 
-    def restored(self) -> None:
-        """A snapshot has replaced the state. Nobody knows when that was fresh."""
+    def restored(self, machine: StateMachine) -> None:
+        """`machine` has replaced the state machine, with a snapshot. Nobody knows when that was fresh."""
+        self._machine = machine
         self._fresh_at = float("-inf")
         self.waiting += self._deferred  # it may be older than the state that could answer these
         self._deferred = []
@@ -246,65 +257,20 @@ class Reads:
     def idle(self) -> bool:
         """Whether nobody waits for a read."""
         return not (
-            self.waiting or self._deferred
-            or any(reads for _, reads in self._asked.values()) or any(reads for _, _, reads in self._confirmed)
-        )  # fmt: skip
+            self.waiting
+            or self._deferred
+            or any(reads for _, reads in self._asked.values())
+            or any(reads for _, _, reads in self._confirmed)
+        )
 
     def expire(self, now: float) -> None:
         """Answer the reads whose time is up."""
         unconfirmed = NoLeader("No leader could be confirmed in time; try again, ask another node, or read stale.")
-        no_room = Overloaded("The replies before this one were not taken in time; read them, then ask again.")
+        not_taken = Overloaded("The replies before this one were not taken in time; read them, then ask again.")
         asked = [reads for _, reads in self._asked.values()]
         confirmed = [reads for _, _, reads in self._confirmed]
         for reads in (self.waiting, *asked, *confirmed, self._deferred):
             for _, reader in reads:
                 if reader.deadline <= now and not reader.done:
-                    reader.fail(no_room if reads is self._deferred else unconfirmed)
+                    reader.fail(not_taken if reads is self._deferred else unconfirmed)
             reads[:] = [read for read in reads if not read[1].done]
-
-
-class ReadIndex:
-    """The leader's half: step 2.
-
-    Each append carries the number of the latest round of confirmations, and each reply repeats it. So a reply shows
-    that its sender still followed this leader after the round began. One round is under way at a time. A read that
-    arrives meanwhile waits for the next one, because it may have to see a write that a new leader has committed since.
-    """
-
-    def __init__(self, leadership: Leadership, raft: Raft) -> None:
-        self.round = 0
-        self._leadership = leadership
-        self._raft = raft
-        self._waiting: list[tuple[str, int, float]] = []  # the member that asks, its ticket, and when it asked
-        self._confirming: list[tuple[str, int, float]] = []
-        self._index = 0  # the commit index when the round began
-
-    def ask(self, member: str, ticket: int, now: float) -> None:
-        """`member` asks for a read index, for its reads under `ticket`."""
-        if len(self._waiting) < self._raft.bounds.reads_waiting_max:
-            self._waiting.append((member, ticket, now))
-
-    def start_round(self) -> None:
-        """Begin a round if anybody waits for one. A new leader must have committed an entry first, or it does not know
-        how far the log is committed."""
-        if not self._waiting or self._confirming or not self._leadership.has_committed:
-            return
-        self.round += 1
-        self._index = self._raft.commit
-        self._confirming, self._waiting = self._waiting, []
-        self.finish_round()  # a single voter needs nobody's answer
-
-    def finish_round(self) -> None:
-        """Reply to all that wait for this round, if a majority has confirmed it."""
-        if not self._confirming or not self._leadership.is_majority(lambda _, progress: progress.round >= self.round):
-            return
-        raft = self._raft
-        for member, ticket, asked_at in self._confirming:
-            if member == raft.id:
-                raft.read_confirmed(ticket, self._index)
-                continue
-            progress = self._leadership.progress.get(member)
-            if progress is not None and progress.commit_sent < self._index:
-                self._leadership.send_heartbeat(member, progress)  # so that it applies the log up to the index now
-            raft.send(ReadReply(raft.id, member, raft.term, ticket, self._index, int(1000 * asked_at)))
-        self._confirming = []

@@ -7,6 +7,8 @@ For each member the leader keeps a `Progress`, as etcd does. First it *probes*, 
 knows where the two logs meet. Then it *replicates*: several appends are under way at once. If the log no longer reaches
 back to what the member needs, the member must install a *snapshot* first.
 
+Appends also confirm that the leader still leads, which linearizable reads wait for (`ReadIndex`).
+
 Invariants:
 - Only entries of the leader's own term are committed by counting, and those before them with them (Raft §5.4.2).
 - Only voters count, the leader itself only if it is one, and only for what is on their disks.
@@ -20,14 +22,11 @@ import enum
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb.errors import BadRequest
-from ddb.messages import Append, AppendReply, Batch, TimeoutNow
-from ddb.reads import ReadIndex
-
-if TYPE_CHECKING:
-    from ddb.raft import Raft
+from ddb.messages import Append, AppendReply, Batch, ReadReply, TimeoutNow
+from ddb.raft_state import RaftState
 
 LARGE_BYTES: Final = 1 << 20
 LARGE_BYTES_PER_S: Final = 8 << 20
@@ -53,7 +52,7 @@ class Progress:
     sending: Sending = Sending.PROBE
     in_flight: deque[int] = field(default_factory=deque)  # the last index of each append that is not acknowledged yet
     commit_sent: int = 0  # the newest commit index that it was told
-    round: int = 0  # the latest round of read confirmations that it answered (reads.py)
+    round: int = 0  # the latest round of read confirmations that it answered (`ReadIndex`)
     round_sent: int = 0
     sent_at: float = float("-inf")
     heard_at: float = 0.0  # when it last answered, or when this leader was elected
@@ -63,18 +62,52 @@ class Progress:
     busy_until: float = 0.0  # it may be silent until then, because it was sent a large entry
 
 
+class ReadIndex:
+    """The requests for a read index at the leader: step 2 of a linearizable read (reads.py, dissertation §6.4).
+
+    Each append carries the number of the latest round of confirmations, and each reply repeats it. So a reply shows
+    that its sender still followed this leader after the round began. One round is under way at a time. A read that
+    arrives meanwhile waits for the next one, because it may have to see a write that a new leader has committed since.
+    """
+
+    def __init__(self, waiting_max: int) -> None:
+        self.round = 0
+        self.index = 0  # the commit index when the round began
+        self.waiting: list[tuple[str, int, float]] = []  # the member that asks, its request id, and when it asked
+        self.confirming: list[tuple[str, int, float]] = []  # those that the present round answers
+        self._waiting_max = waiting_max
+
+    def ask(self, member: str, request_id: int, now: float) -> None:
+        """`member` asks for a read index, for its reads under `request_id`."""
+        if len(self.waiting) < self._waiting_max:
+            self.waiting.append((member, request_id, now))
+
+    def start_round(self, commit: int) -> None:
+        """Begin a round for all that wait. If a majority confirms it, their read index is `commit`."""
+        self.round += 1
+        self.index = commit
+        self.confirming = self.waiting
+        self.waiting = []
+
+    def finish_round(self) -> list[tuple[str, int, float]]:
+        """A majority has confirmed the round. Returns the requests that it answers."""
+        confirmed = self.confirming
+        self.confirming = []
+        return confirmed
+
+
 class Leadership:
     """The time for which `raft` leads in one term, beginning at `now`."""
 
-    def __init__(self, raft: Raft, now: float) -> None:
+    def __init__(self, raft: RaftState, now: float) -> None:
         self.progress: dict[str, Progress] = {}
-        self.reads = ReadIndex(self, raft)
+        self.reads = ReadIndex(raft.bounds.reads_waiting_max)
         self.transfer_to: str | None = None
         self.term_begin = raft.log.last_index + 1  # the first entry of this leader's own term
         self._raft = raft
         self._now = now
         self._transfer_deadline = 0.0
-        self._told_to_stand = False
+        self._told_to_campaign = False
         self._spread_commit = False
         self._digest_due: set[str] = set()  # members whose next heartbeat asks for their digest
         self.follow_config(now)
@@ -98,7 +131,7 @@ class Leadership:
         for new in members - self.progress.keys():
             self.progress[new] = Progress(self._raft.log.last_index + 1, heard_at=now)
         self.progress = dict(sorted(self.progress.items()))  # the same order in every process
-        self.reads.finish_round()  # which may have waited for a member that is gone now
+        self._finish_read_round()  # which may have waited for a member that is gone now
 
     def tick(self, now: float) -> None:
         """Time has passed."""
@@ -119,7 +152,8 @@ class Leadership:
 
     def is_majority(self, agrees: Callable[[str, Progress], bool]) -> bool:
         """Whether a majority of the voters agrees. The leader itself does."""
-        voters, own_id = self._raft.config.voters, self._raft.id
+        voters = self._raft.config.voters
+        own_id = self._raft.id
         agreed = sum(1 for voter in voters if voter == own_id or agrees(voter, self.progress[voter]))
         return 2 * agreed > len(voters)
 
@@ -148,7 +182,7 @@ class Leadership:
     def send_appends(self, now: float) -> None:
         """Send every member the entries that it lacks, or a heartbeat if one is due."""
         self._now = now
-        self.reads.start_round()
+        self._start_read_round()
         last_index = self._raft.log.last_index
         for peer, progress in self.progress.items():
             sent = False
@@ -157,7 +191,7 @@ class Leadership:
             due = now - progress.sent_at >= self._raft.timing.heartbeat_s
             behind = self._spread_commit and progress.commit_sent < self._raft.commit
             if not sent and (due or behind or progress.round_sent < self.reads.round):
-                self.send_heartbeat(peer, progress)
+                self._send_heartbeat(peer, progress)
                 sent = True
             if sent:
                 progress.sent_at = now
@@ -185,12 +219,12 @@ class Leadership:
             progress.next = batches[-1].last + 1
         return True
 
-    def send_heartbeat(self, peer: str, progress: Progress) -> None:
+    def _send_heartbeat(self, peer: str, progress: Progress) -> None:
         """Send an append without entries."""
         prev = progress.next - 1
         prev_term = None if progress.sending is Sending.SNAPSHOT else self._raft.log.term_at(prev)
         if prev_term is None:
-            prev, prev_term = 0, 0  # nothing is known of what the member has, so claim nothing
+            prev = prev_term = 0  # nothing is known of what the member has, so claim nothing
         self._raft.send(self._append_message(peer, progress, prev, prev_term, ()))
 
     def _append_message(
@@ -209,9 +243,19 @@ class Leadership:
         is_probe = progress.sending is Sending.PROBE and prev > raft.log.base_index
         prev_at_ms = raft.log.batch_at(prev).at_ms if is_probe else None
         return Append(
-            raft.id, peer, raft.term, prev, prev_term, raft.commit, self.reads.round, batches,
-            digest, acknowledged, spare, prev_at_ms,
-        )  # fmt: skip
+            raft.id,
+            peer,
+            raft.term,
+            prev,
+            prev_term,
+            raft.commit,
+            self.reads.round,
+            batches,
+            digest,
+            acknowledged,
+            spare,
+            prev_at_ms,
+        )
 
     # --- answers ------------------------------------------------------------------------------------------------
 
@@ -236,7 +280,7 @@ class Leadership:
             return
         if m.round > progress.round:
             progress.round = m.round
-            self.reads.finish_round()
+            self._finish_read_round()
         progress.has_applied |= m.digest is not None and m.digest[0] + APPLIED_ENTRIES > self._raft.commit
         if not m.ok:
             self._back_up(m, progress)
@@ -281,10 +325,35 @@ class Leadership:
         progress.in_flight.clear()
         progress.next = following
 
+    # --- read indexes (dissertation §6.4) -----------------------------------------------------------------------
+
+    def _start_read_round(self) -> None:
+        """Begin a round if anybody waits for one. A new leader must have committed an entry first, or it does not know
+        how far the log is committed."""
+        if not self.reads.waiting or self.reads.confirming or not self.has_committed:
+            return
+        self.reads.start_round(self._raft.commit)
+        self._finish_read_round()  # a single voter needs nobody's answer
+
+    def _finish_read_round(self) -> None:
+        """Reply to all that wait for this round, if a majority has confirmed it."""
+        reads = self.reads
+        if not reads.confirming or not self.is_majority(lambda _, progress: progress.round >= reads.round):
+            return
+        raft = self._raft
+        for member, request_id, asked_at in reads.finish_round():
+            if member == raft.id:
+                raft.read_confirmed(request_id, reads.index)
+                continue
+            progress = self.progress.get(member)
+            if progress is not None and progress.commit_sent < reads.index:
+                self._send_heartbeat(member, progress)  # so that it applies the log up to the index now
+            raft.send(ReadReply(raft.id, member, raft.term, request_id, reads.index, int(1000 * asked_at)))
+
     # --- snapshots (§7) -----------------------------------------------------------------------------------------
 
-    def distrusts_state(self, peer: str) -> None:
-        """`peer` asks for a snapshot in the place of its state, which is wrong."""
+    def snapshot_requested(self, peer: str) -> None:
+        """`peer` asks for a snapshot, because its data is corrupt."""
         if progress := self.progress.get(peer):
             progress.has_applied = False
             self._raft.need_snapshot(peer)
@@ -303,17 +372,17 @@ class Leadership:
     # --- transfer of the leadership (dissertation §3.10) --------------------------------------------------------
 
     def transfer(self, to: str, now: float) -> None:
-        """Bring the voter `to` up to date, then tell it to stand. Give up after an election time-out."""
+        """Bring the voter `to` up to date, then tell it to campaign. Give up after an election timeout."""
         self.transfer_to = to
         self._transfer_deadline = now + self._raft.timing.election_timeout_s
-        self._told_to_stand = False
+        self._told_to_campaign = False
         self._finish_transfer()
 
     def _finish_transfer(self) -> None:
-        if self.transfer_to is None or self._told_to_stand:
+        if self.transfer_to is None or self._told_to_campaign:
             return
         if self.progress[self.transfer_to].match == self._raft.log.last_index:
-            self._told_to_stand = True
+            self._told_to_campaign = True
             self._raft.send(TimeoutNow(self._raft.id, self.transfer_to, self._raft.term))
 
     def most_advanced(self) -> str | None:

@@ -22,17 +22,16 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb import codec, wire
 from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Timeout
 from ddb.histogram import Histogram
 from ddb.messages import Batch, Command, Configuration, Forward, ForwardReply, Room
+from ddb.replica_state import ReplicaState
 from ddb.state.commands import cost, removes, well_formed
+from ddb.state.kv import StateMachine
 from ddb.waiter import Waiter
-
-if TYPE_CHECKING:
-    from ddb.replica import Replica
 
 log = logging.getLogger(__name__)
 
@@ -50,22 +49,33 @@ Write = tuple[bytes, Command, Waiter, int]
 class Writes:
     """The writes of one member: those of its own clients, and at the leader also those that others forward.
 
-    `wall_ms` is the time that a leader stamps into entries. `first_ticket` should be one that no earlier life of this
-    member used, because the leader may still answer that one.
+    `holds_writes(now)` says whether a leader should propose nothing just now. `wall_ms` is the time that a leader
+    stamps into entries. No earlier life of this member should have used `first_request_id`, because the leader may
+    still answer that one.
     """
 
-    def __init__(self, replica: Replica, wall_ms: Callable[[], int], first_ticket: int) -> None:
+    def __init__(
+        self,
+        state: ReplicaState,
+        machine: StateMachine,
+        holds_writes: Callable[[float], bool],
+        wall_ms: Callable[[], int],
+        first_request_id: int,
+    ) -> None:
         self.commit_times = Histogram()  # of the batches that this member proposed
-        self._replica = replica
+        self._state = state
+        self._raft = state.raft
+        self._bounds = state.raft.bounds
+        self._machine = machine
+        self._holds_writes = holds_writes
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
         self._queue_bytes = 0  # the `_size` of the writes in it
         self._count = 0  # of the writes that ever came
         self._shares: dict[int, float] | None = None  # of each user in the queue, at the last tick, if that matters
         self._proposed: deque[tuple[int, int, float, list[Write]]] = deque()  # (first index, term, when, writes)
-        self._forwarded: dict[int, tuple[str, list[Write], int]] = {}  # by ticket: to whom, what, and its size
-        self._tickets = first_ticket
-        self.led_since = 0.0  # when the leader last changed or was lost, as far as this member knows
+        self._forwarded: dict[int, tuple[str, list[Write], int]] = {}  # by request id: to whom, what, and its size
+        self._request_id = first_request_id
         self._settling = False  # the leader has changed, and the fate of earlier writes may not be known yet
 
     @property
@@ -77,18 +87,21 @@ class Writes:
 
     def add(self, entry: bytes, command: Command, waiter: Waiter) -> None:
         """Have `entry`, which encodes `command`, committed, and `waiter` told the outcome."""
-        queue_max, bytes_max = self._replica.bounds.writes_waiting_max, self._replica.bounds.writes_waiting_bytes_max
-        is_half_full = 2 * len(self._queue) >= queue_max or 2 * self._queue_bytes >= bytes_max
-        if is_half_full and not self._has_room(entry, command):
+        bounds = self._bounds
+        is_half_full = (
+            2 * len(self._queue) >= bounds.writes_waiting_max
+            or 2 * self._queue_bytes >= bounds.writes_waiting_bytes_max
+        )
+        if is_half_full and not self._admits(entry, command):
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
         self._count += 1
         self._queue.append((entry, command, waiter, self._count))
         self._queue_bytes += _size(entry, command)
 
-    def _has_room(self, entry: bytes, command: Command) -> bool:
+    def _admits(self, entry: bytes, command: Command) -> bool:
         """Whether the queue, which is half full, takes another write. One user may have half of it."""
-        bounds = self._replica.bounds
+        bounds = self._bounds
         if len(self._queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
             return False
         if command[0] != "as":
@@ -108,8 +121,14 @@ class Writes:
     def leader_changed(self, now: float) -> None:
         """The members that forwarded writes to this one get them back."""
         self._settling = True
-        waiting, self._queue, self._queue_bytes = self._queue, deque(), 0
-        self._queue_again(waiting)
+        self._queue_again(self._take_all())
+
+    def _take_all(self) -> deque[Write]:
+        """Empty the queue, and return what was in it."""
+        waiting = self._queue
+        self._queue = deque()
+        self._queue_bytes = 0
+        return waiting
 
     def _queue_again(self, writes: Iterable[Write]) -> None:
         """`writes` were not done. Those of this member's clients go back to their places in the queue. The others go
@@ -137,33 +156,31 @@ class Writes:
             if self._proposed or self._forwarded:
                 return  # some of these may have to be sent again, before what came later
             self._settling = False
-        replica = self._replica
-        raft = replica.raft
-        if replica.is_leader:
-            if replica.diverged:
+        state = self._state
+        raft = self._raft
+        if state.is_leader:
+            if state.corrupt:
                 return  # it leads only for a moment
-            if raft.transfer_to is None and replica.room_for_writes is not Room.EVERYTHING:
-                self._refuse(replica.room_for_writes)
-            if replica.checkpoints is not None and replica.checkpoints.holds_writes(now):
+            if raft.transfer_to is None and state.space_for_writes is not Room.EVERYTHING:
+                self._refuse(state.space_for_writes)
+            if self._holds_writes(now):
                 return
             while self._queue and raft.accepts_writes:
                 self._propose(now)
-        elif raft.leader is not None and replica.reaches(raft.leader) and replica.leader_ahead_s is not None:
+        elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             self._forward(raft.leader, now)
 
-    def _refuse(self, room: Room) -> None:
-        """Refuse the writes for which some disks have no room. They have `room` for the others."""
-        replica = self._replica
-        members = [replica.raft.config.member(id) for id in replica.full_members]
+    def _refuse(self, space: Room) -> None:
+        """Refuse the writes that some disks are too full for. `space` says which writes they still take."""
+        members = [self._raft.config.member(id) for id in self._state.full_members]
         names = ", ".join(sorted(member.name for member in members if member is not None))
-        way_out = "free some space there, or delete keys" if room is Room.REMOVALS else "free some space there"
+        way_out = "free some space there, or delete keys" if space is Room.REMOVALS else "free some space there"
         refusal = ReadOnly(f"The disk of {names} is full: {way_out}. Reads still work.")
-        self._fail_waiting(lambda write: None if room is Room.REMOVALS and removes(write[1]) else refusal)
+        self._fail_waiting(lambda write: None if space is Room.REMOVALS and removes(write[1]) else refusal)
 
     def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
         """Fail the writes of the queue for which `why` gives a reason. They were surely not done."""
-        waiting, self._queue, self._queue_bytes = self._queue, deque(), 0
-        for write in waiting:
+        for write in self._take_all():
             error = why(write)
             if error is None:
                 self._queue.append(write)
@@ -173,9 +190,11 @@ class Writes:
 
     def _take(self, now: float) -> list[Write]:
         """The next writes of the queue that fit in one batch: at least one, if any still has time."""
-        queue, bounds = self._queue, self._replica.bounds
+        queue = self._queue
+        bounds = self._bounds
         taken: list[Write] = []
-        size = cost_of_all = 0
+        size = 0
+        cost_of_all = 0
         while queue and cost_of_all < bounds.batch_cost_max:
             write = queue[0]
             size += len(write[0])
@@ -194,37 +213,39 @@ class Writes:
         """`cost`, with the keys that go with a lease."""
         while command[0] in ("once", "as"):
             command = command[-1]
-        leases = self._replica.machine.leases
+        leases = self._machine.leases
         return 1 + leases.key_count(command[1]) if command[0] == "lease_revoke" else cost(command)
 
     def _propose(self, now: float) -> None:
         writes = self._take(now)
         if writes:
             entries = [write[0] for write in writes]
-            batch = self._replica.raft.propose(entries, [write[1] for write in writes], self._wall_ms())
+            batch = self._raft.propose(entries, [write[1] for write in writes], self._wall_ms())
             self._proposed.append((batch.first, batch.term, now, writes))
 
     def change(self, config: Configuration, waiter: Waiter, now: float) -> None:
         """Make `config` the configuration, and tell `waiter` when it is committed. Raises what Raft.change raises."""
-        batch = self._replica.raft.change(config, self._wall_ms())
+        batch = self._raft.change(config, self._wall_ms())
         self._proposed.append((batch.first, batch.term, now, [(b"", CONFIGURATION, waiter, 0)]))
 
     def _forward(self, leader: str, now: float) -> None:
-        replica = self._replica
+        state = self._state
+        raft = self._raft
         under_way = sum([size for *_, size in self._forwarded.values()])
         while under_way < FORWARDED_BYTES_MAX and (writes := self._take(now)):
-            self._tickets += 1
+            self._request_id += 1
             entries = tuple([write[0] for write in writes])
-            self._forwarded[self._tickets] = (leader, writes, size := sum(map(len, entries)))
+            size = sum(map(len, entries))
+            self._forwarded[self._request_id] = (leader, writes, size)
             under_way += size
-            deadlines_ms = tuple([replica.leaders_ms(write[2].deadline) for write in writes])
-            replica.send(Forward(replica.raft.id, leader, replica.raft.term, self._tickets, deadlines_ms, entries))
+            deadlines_ms = tuple([state.leaders_ms(write[2].deadline) for write in writes])
+            state.send(Forward(raft.id, leader, raft.term, self._request_id, deadlines_ms, entries))
 
     def on_forward(self, m: Forward) -> None:
         """A follower forwards writes of its clients."""
-        raft = self._replica.raft
-        group = _ForwardedGroup(self._replica, m)
-        is_meant = self._replica.is_leader and m.term == raft.term
+        raft = self._raft
+        group = _ForwardedGroup(self._state, m)
+        is_meant = self._state.is_leader and m.term == raft.term
         commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
             part = _ForwardedPart(group, position, m.deadlines_ms[position] / 1000)
@@ -233,7 +254,13 @@ class Writes:
             elif well_formed(entry, command):
                 self.add(entry, codec.with_text(command, entry), part)
             else:
-                log.error("%r: %s forwards a write that can't be applied: %.200r", self._replica, m.src, entry)
+                log.error(
+                    "%r applied=%d: %s forwards a write that can't be applied: %.200r",
+                    raft,
+                    self._machine.applied,
+                    m.src,
+                    entry,
+                )
                 part.fail(BadRequest("The leader does not know this kind of write; is it of another version?"))
 
     # --- answer -------------------------------------------------------------------------------------------------
@@ -247,7 +274,7 @@ class Writes:
                 self.commit_times.add(now - proposed_at)
                 for write, body in zip(writes, replies, strict=True):
                     write[2].reply(body)
-            else:  # a later leader's entry stands there, or before: these were never done, and never will be
+            else:  # a later leader's entry is there, or before: these were never done, and never will be
                 self._queue_again(writes)
 
     def on_forward_reply(self, m: ForwardReply) -> None:
@@ -258,7 +285,7 @@ class Writes:
         if len(m.replies) != len(writes):
             raise BadRequest("a peer answered other writes than those that it was sent")
         del self._forwarded[m.ticket]
-        raft, field = self._replica.raft, self._replica.leader_field
+        field = self._state.leader_field
         again: list[Write] = []
         for write, body in zip(writes, m.replies, strict=True):
             if body == NOT_DONE:
@@ -267,19 +294,24 @@ class Writes:
                 write[2].reply(wire.splice(body, field) if field else body)
         if again:
             self._queue_again(again)
-            if raft.leader == leader and not self._settling:
-                raft.leader = None  # it leads no more, and its successor has not spoken yet
+            if self._raft.leader == leader and not self._settling:
+                self._raft.forget_leader()  # its successor has not spoken yet
 
     # --- if nobody can know the outcome, or time runs out -------------------------------------------------------
 
     def disconnected(self, peer: str) -> None:
         """The writes that were forwarded to `peer` may have been done, or not."""
-        for ticket in [t for t, (leader, *_) in self._forwarded.items() if leader == peer]:
-            for _, _, waiter, _ in self._forwarded.pop(ticket)[1]:
+        for request_id in [id for id, (leader, *_) in self._forwarded.items() if leader == peer]:
+            for _, _, waiter, _ in self._forwarded.pop(request_id)[1]:
                 waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))
 
-    def restored(self) -> None:
-        """A snapshot has replaced the state, and nobody knows what came of the entries that it covers."""
+    def restored(self, machine: StateMachine) -> None:
+        """`machine` has replaced the state machine, with a snapshot."""
+        self._machine = machine
+        self.fail_proposed()
+
+    def fail_proposed(self) -> None:
+        """A snapshot replaces the state, so nobody here will learn what came of the entries that it covers."""
         for *_, writes in self._proposed:
             for _, _, waiter, _ in writes:
                 waiter.fail(Timeout("This node's data are replaced; the write may have been done or not."))
@@ -297,15 +329,15 @@ class Writes:
         """A leader that hands over still answers soon. A leader that is frozen or cut off keeps its connection, and its
         writes would wait until their deadlines, so they are given up once the next leader is settled. That may be the
         same member, and its reply lost."""
-        has_leader = self._replica.raft.leader is not None and now - self.led_since > self._replica.patience_s
-        for ticket, (_, writes, _) in list(self._forwarded.items()):
+        has_leader = self._raft.leader is not None and now - self._state.led_since > self._state.reply_timeout_s
+        for request_id, (_, writes, _) in list(self._forwarded.items()):
             if has_leader and self._settling:
                 for _, _, waiter, _ in writes:
                     waiter.fail(
                         Timeout("The leader was replaced while it worked on the write; it may have been done or not.")
                     )
             if self._expire_all(writes, now):
-                del self._forwarded[ticket]
+                del self._forwarded[request_id]
 
     def _expire_all(self, writes: list[Write], now: float) -> bool:
         """Answer those of `writes` whose time is up. Returns whether nobody waits any more."""
@@ -317,7 +349,7 @@ class Writes:
         return waiter.done
 
     def _why_not(self) -> DdbError:
-        if self._replica.raft.leader is None:
+        if self._raft.leader is None:
             return NoLeader("No leader is known here now, so nothing was done; try again, or ask another node.")
         return Overloaded("The write waited too long for its turn and was not done; try again later.")
 
@@ -337,10 +369,10 @@ def _size(entry: bytes, command: Command) -> int:
 class _ForwardedGroup:
     """The writes of one Forward at the leader. They are answered together."""
 
-    __slots__ = ("bytes_left", "missing", "replica", "replies", "request")
+    __slots__ = ("bytes_left", "missing", "replies", "request", "state")
 
-    def __init__(self, replica: Replica, request: Forward) -> None:
-        self.replica = replica
+    def __init__(self, state: ReplicaState, request: Forward) -> None:
+        self.state = state
         self.request = request
         self.replies = [b""] * len(request.entries)
         self.missing = len(request.entries)
@@ -356,7 +388,7 @@ class _ForwardedGroup:
         self.missing -= 1
         if not self.missing:
             m = self.request
-            self.replica.send(ForwardReply(m.dst, m.src, m.ticket, tuple(self.replies)))
+            self.state.send(ForwardReply(m.dst, m.src, m.ticket, tuple(self.replies)))
 
 
 class _ForwardedPart:

@@ -72,7 +72,7 @@ def strategy(election: str, seed: int = 1) -> Election:
 def asking(election: str, view: View) -> Election:
     """A strategy that has heard nobody for 10 s, and has just asked."""
     made = strategy(election)
-    assert made.tick(10.0, view) is Move.ASK
+    assert made.tick(10.0, view) is Move.PRE_VOTE
     return made
 
 
@@ -91,7 +91,7 @@ def moves(election: Election, view: View, start: float, seconds: float) -> Itera
 @pytest.mark.parametrize("seed", range(20))
 def test_a_heard_leader_is_trusted_for_a_time_out_and_no_more_than_two(election: str, seed: int) -> None:
     when, move = next(moves(strategy(election, seed), view_of("a"), 0.0, 10.0))
-    assert move is Move.ASK
+    assert move is Move.PRE_VOTE
     assert TIMEOUT_S <= when <= 2 * TIMEOUT_S + TICK_S
 
 
@@ -115,59 +115,59 @@ def test_every_message_of_the_leader_begins_a_new_time_out(election: str) -> Non
 
 @both
 def test_a_single_voter_stands_without_asking(election: str) -> None:
-    assert strategy(election).tick(10.0, view_of("a", voters=("a",))) is Move.STAND
+    assert strategy(election).tick(10.0, view_of("a", voters=("a",))) is Move.CAMPAIGN
 
 
 @both
 def test_a_member_that_may_not_stand_only_answers(election: str) -> None:
-    quiet, view = strategy(election), view_of("e", may_stand=False)
+    quiet, view = strategy(election), view_of("e", may_campaign=False)
     assert list(moves(quiet, view, 1.0, 10.0)) == []
-    assert quiet.asked(11.0, view, rank("a")) in (Answer.YIELD, Answer.ALIVE)
-    assert quiet.asked(11.0, replace(view, hears_leader=True), rank("a")) is Answer.LEADER
+    assert quiet.on_pre_vote(11.0, view, rank("a")) in (Answer.YIELD, Answer.ALIVE)
+    assert quiet.on_pre_vote(11.0, replace(view, hears_leader=True), rank("a")) is Answer.LEADER
 
 
 @both
 def test_a_member_that_hears_a_leader_says_so_to_any_rank(election: str) -> None:
     listener, view = strategy(election), view_of("a", hears_leader=True)
-    assert [listener.asked(0.1, view, rank(id, (9, 9))) for id in "be"] == [Answer.LEADER, Answer.LEADER]
+    assert [listener.on_pre_vote(0.1, view, rank(id, (9, 9))) for id in "be"] == [Answer.LEADER, Answer.LEADER]
 
 
 @both
 def test_a_member_with_the_better_log_does_not_yield(election: str) -> None:
     member, view = strategy(election), view_of("a", (2, 5))
-    assert member.asked(0.1, view, rank("e", (2, 4))) is Answer.ALIVE
-    assert member.asked(0.1, view, rank("e", (1, 9))) is Answer.ALIVE
-    assert member.asked(0.1, view, rank("e", (2, 6))) is Answer.YIELD
+    assert member.on_pre_vote(0.1, view, rank("e", (2, 4))) is Answer.ALIVE
+    assert member.on_pre_vote(0.1, view, rank("e", (1, 9))) is Answer.ALIVE
+    assert member.on_pre_vote(0.1, view, rank("e", (2, 6))) is Answer.YIELD
 
 
 @both
 def test_a_majority_must_yield(election: str) -> None:
     view = view_of("e", reachable=frozenset("ab"))
     asker = asking(election, view)
-    assert asker.answered(10.01, view, "a", Answer.YIELD) is None
-    assert asker.answered(10.02, view, "b", Answer.YIELD) is Move.STAND
+    assert asker.on_pre_vote_reply(10.01, view, "a", Answer.YIELD) is None
+    assert asker.on_pre_vote_reply(10.02, view, "b", Answer.YIELD) is Move.CAMPAIGN
 
 
 @both
 def test_half_is_no_majority(election: str) -> None:
     view = view_of("d", voters=("a", "b", "c", "d"), reachable=frozenset("ab"))
     asker = asking(election, view)
-    assert asker.answered(10.01, view, "a", Answer.YIELD) is None
-    assert asker.answered(10.02, view, "b", Answer.YIELD) is Move.STAND
+    assert asker.on_pre_vote_reply(10.01, view, "a", Answer.YIELD) is None
+    assert asker.on_pre_vote_reply(10.02, view, "b", Answer.YIELD) is Move.CAMPAIGN
 
 
 @both
 def test_a_repeated_answer_counts_once(election: str) -> None:
     view = view_of("e", reachable=frozenset("a"))
     asker = asking(election, view)
-    assert [asker.answered(10.01, view, "a", Answer.YIELD) for _ in range(5)] == [None] * 5
+    assert [asker.on_pre_vote_reply(10.01, view, "a", Answer.YIELD) for _ in range(5)] == [None] * 5
 
 
 @both
 def test_the_answer_of_no_voter_counts_for_nothing(election: str) -> None:
     view = view_of("e", reachable=frozenset("axyz"))
     asker = asking(election, view)
-    assert [asker.answered(10.01, view, id, Answer.YIELD) for id in "axyz"] == [None] * 4
+    assert [asker.on_pre_vote_reply(10.01, view, id, Answer.YIELD) for id in "axyz"] == [None] * 4
 
 
 @both
@@ -175,7 +175,7 @@ def test_an_answer_to_an_election_that_is_over_counts_for_nothing(election: str)
     view = view_of("e")
     asker = asking(election, view)
     asker.heard_leader(10.0)
-    assert [asker.answered(10.01, view, id, Answer.YIELD) for id in "abcd"] == [None] * 4
+    assert [asker.on_pre_vote_reply(10.01, view, id, Answer.YIELD) for id in "abcd"] == [None] * 4
 
 
 @both
@@ -204,8 +204,8 @@ def test_no_member_waits_for_ever(election: str) -> None:
             "heard_leader": lambda now, who, answer: member.heard_leader(now),
             "suspect_leader": lambda now, who, answer: member.suspect_leader(now),
             "tick": lambda now, who, answer: member.tick(now, view),
-            "asked": lambda now, who, answer: member.asked(now, view, rank(who)),
-            "answered": lambda now, who, answer: member.answered(now, view, who, answer),
+            "asked": lambda now, who, answer: member.on_pre_vote(now, view, rank(who)),
+            "answered": lambda now, who, answer: member.on_pre_vote_reply(now, view, who, answer),
             "voted": lambda now, who, answer: member.voted(now, who),
             "lost": lambda now, who, answer: member.lost(now),
         }
@@ -389,97 +389,97 @@ def test_a_highest_name_that_can_be_pinged_but_not_win_blocks_nobody(seed: int) 
 
 def test_a_higher_rank_answers_alive_and_asks_itself() -> None:
     bully, view = strategy("bully"), view_of("c")
-    assert bully.asked(0.1, view, rank("b")) is Answer.ALIVE
-    assert bully.tick(0.1, view) is Move.ASK
+    assert bully.on_pre_vote(0.1, view, rank("b")) is Answer.ALIVE
+    assert bully.tick(0.1, view) is Move.PRE_VOTE
 
 
 def test_a_lower_rank_yields_and_waits_for_the_victory() -> None:
     bully, view = strategy("bully"), view_of("c")
     bully.suspect_leader(0.1)
-    assert bully.asked(0.1, view, rank("d")) is Answer.YIELD
+    assert bully.on_pre_vote(0.1, view, rank("d")) is Answer.YIELD
     when, move = next(moves(bully, view, 0.1, 10.0))
-    assert move is Move.ASK
+    assert move is Move.PRE_VOTE
     assert TIMEOUT_S / 2 <= when - 0.1 <= TIMEOUT_S + TICK_S
 
 
 def test_the_name_is_the_last_word_and_the_id_behind_it() -> None:
     bully = strategy("bully")
-    assert bully.asked(0.1, view_of("c"), (1, 1, "c", "b")) is Answer.ALIVE
-    assert bully.asked(0.1, view_of("c"), (1, 1, "c", "d")) is Answer.YIELD
-    assert bully.asked(0.1, view_of("c"), (1, 2, "a", "a")) is Answer.YIELD
+    assert bully.on_pre_vote(0.1, view_of("c"), (1, 1, "c", "b")) is Answer.ALIVE
+    assert bully.on_pre_vote(0.1, view_of("c"), (1, 1, "c", "d")) is Answer.YIELD
+    assert bully.on_pre_vote(0.1, view_of("c"), (1, 2, "a", "a")) is Answer.YIELD
 
 
 def test_a_higher_rank_that_is_alive_is_awaited_though_all_others_yield() -> None:
     view = view_of("d")
     bully = asking("bully", view)
-    assert [bully.answered(10.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3
-    assert bully.answered(10.0, view, "e", Answer.ALIVE) is None
+    assert [bully.on_pre_vote_reply(10.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3
+    assert bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE) is None
     when, move = next(moves(bully, view, 10.0, 10.0))
-    assert move is Move.ASK
+    assert move is Move.PRE_VOTE
     assert TIMEOUT_S / 2 <= when - 10.0 <= TIMEOUT_S + TICK_S
 
 
 def test_a_member_that_did_not_win_in_time_is_not_awaited_again() -> None:
     view = view_of("d")
     bully = asking("bully", view)
-    bully.answered(10.0, view, "e", Answer.ALIVE)
-    assert bully.tick(11.0, view) is Move.ASK
-    assert bully.answered(11.0, view, "e", Answer.ALIVE) is None
-    assert [bully.answered(11.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.STAND]
+    bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE)
+    assert bully.tick(11.0, view) is Move.PRE_VOTE
+    assert bully.on_pre_vote_reply(11.0, view, "e", Answer.ALIVE) is None
+    assert [bully.on_pre_vote_reply(11.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.CAMPAIGN]
 
 
 def test_nobody_makes_way_again_for_a_member_that_did_not_win_in_time() -> None:
     view = view_of("d")
     bully = asking("bully", view)
-    bully.answered(10.0, view, "e", Answer.ALIVE)
-    assert bully.tick(11.0, view) is Move.ASK
-    assert bully.asked(11.0, view, rank("e")) is Answer.YIELD, "it may try, but nobody holds back for it"
-    bully.answered(11.0, view, "e", Answer.ALIVE)
-    assert [bully.answered(11.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.STAND]
+    bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE)
+    assert bully.tick(11.0, view) is Move.PRE_VOTE
+    assert bully.on_pre_vote(11.0, view, rank("e")) is Answer.YIELD, "it may try, but nobody holds back for it"
+    bully.on_pre_vote_reply(11.0, view, "e", Answer.ALIVE)
+    assert [bully.on_pre_vote_reply(11.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.CAMPAIGN]
 
 
 def test_after_a_leader_was_heard_every_member_is_awaited_again() -> None:
     view = view_of("d")
     bully = asking("bully", view)
-    bully.answered(10.0, view, "e", Answer.ALIVE)
-    assert bully.tick(11.0, view) is Move.ASK
+    bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE)
+    assert bully.tick(11.0, view) is Move.PRE_VOTE
     bully.heard_leader(11.0)
-    assert bully.tick(20.0, view) is Move.ASK
-    assert bully.answered(20.0, view, "e", Answer.ALIVE) is None
-    assert [bully.answered(20.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3, "waiting for e again"
+    assert bully.tick(20.0, view) is Move.PRE_VOTE
+    assert bully.on_pre_vote_reply(20.0, view, "e", Answer.ALIVE) is None
+    assert [bully.on_pre_vote_reply(20.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3, "waiting for e again"
 
 
 def test_the_answer_of_a_connected_voter_is_awaited_but_not_for_long() -> None:
     """A voter that is connected and doesn't answer may be the one that outranks: a fifth of a time-out is for it."""
     view = view_of("d")
     bully = asking("bully", view)
-    assert [bully.answered(10.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3
-    assert next(moves(bully, view, 10.0, 10.0)) == (pytest.approx(10.0 + TIMEOUT_S / 5, abs=TICK_S), Move.STAND)
+    assert [bully.on_pre_vote_reply(10.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3
+    assert next(moves(bully, view, 10.0, 10.0)) == (pytest.approx(10.0 + TIMEOUT_S / 5, abs=TICK_S), Move.CAMPAIGN)
 
 
 def test_the_answer_of_an_unreachable_voter_is_not_awaited() -> None:
     view = view_of("d", reachable=frozenset("abc"))
     bully = asking("bully", view)
-    assert [bully.answered(10.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.STAND]
+    assert [bully.on_pre_vote_reply(10.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.CAMPAIGN]
 
 
 def test_a_member_that_is_told_of_a_leader_asks_again_soon() -> None:
     view = view_of("d")
     bully = asking("bully", view)
     for id in "abc":
-        bully.answered(10.0, view, id, Answer.LEADER)
+        bully.on_pre_vote_reply(10.0, view, id, Answer.LEADER)
     when, move = next(moves(bully, view, 10.0, 10.0))
-    assert (when, move) == (pytest.approx(10.0 + TIMEOUT_S / 8, abs=TICK_S), Move.ASK)
+    assert (when, move) == (pytest.approx(10.0 + TIMEOUT_S / 8, abs=TICK_S), Move.PRE_VOTE)
 
 
 def test_a_candidate_that_lost_stands_aside_for_a_round() -> None:
     bully, view = strategy("bully"), view_of("e")
     bully.lost(1.0)
-    assert bully.asked(1.1, view, rank("a")) is Answer.YIELD, "though it outranks the asker"
+    assert bully.on_pre_vote(1.1, view, rank("a")) is Answer.YIELD, "though it outranks the asker"
     when, move = next(moves(bully, view, 1.1, 10.0))
-    assert move is Move.ASK
+    assert move is Move.PRE_VOTE
     assert TIMEOUT_S / 2 <= when - 1.0 <= TIMEOUT_S + TICK_S
-    assert bully.asked(when, view, rank("a")) is Answer.ALIVE, "in the next round it is what it was"
+    assert bully.on_pre_vote(when, view, rank("a")) is Answer.ALIVE, "in the next round it is what it was"
 
 
 def test_suspicion_hurries_only_an_idle_member() -> None:
@@ -495,11 +495,11 @@ def test_suspicion_hurries_only_an_idle_member() -> None:
 def test_a_candidate_that_hears_nothing_has_lost() -> None:
     view = view_of("e", reachable=frozenset("ab"))
     bully = asking("bully", view)
-    bully.answered(10.0, view, "a", Answer.YIELD)
-    assert bully.answered(10.0, view, "b", Answer.YIELD) is Move.STAND
-    assert bully.asked(10.1, view, rank("a")) is Answer.ALIVE, "while it may win, it says that it is alive"
+    bully.on_pre_vote_reply(10.0, view, "a", Answer.YIELD)
+    assert bully.on_pre_vote_reply(10.0, view, "b", Answer.YIELD) is Move.CAMPAIGN
+    assert bully.on_pre_vote(10.1, view, rank("a")) is Answer.ALIVE, "while it may win, it says that it is alive"
     assert bully.tick(10.0 + TIMEOUT_S, view) is None
-    assert bully.asked(10.0 + TIMEOUT_S, view, rank("a")) is Answer.YIELD
+    assert bully.on_pre_vote(10.0 + TIMEOUT_S, view, rank("a")) is Answer.YIELD
 
 
 def test_the_waits_of_the_bully_are_random() -> None:

@@ -76,7 +76,7 @@ def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
     sim.run(10.0)
     host.resume()
     sim.run(0.5)
-    assert not replica.stalled
+    assert not replica.state.stalled
 
 
 # --- disks that lose what they have acknowledged

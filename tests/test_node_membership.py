@@ -294,7 +294,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
     assert discovery is not None
     discovery.register()
     sim.run(1.0)
-    assert sim.node(leader).engine.replica.reaches(moved.identity.id)
+    assert sim.node(leader).engine.replica.state.reaches(moved.identity.id)
     assert moved.engine.replica.raft.hears_leader(moved.loop.now())
 
 

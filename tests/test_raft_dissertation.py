@@ -461,7 +461,7 @@ def test_leadership_goes_to_another_voter_only(election: str, to: str) -> None:
 def test_a_member_that_cannot_serve_does_not_take_over(election: str) -> None:
     """Diss. §3.10: a member that could not lead ignores the call, and the transfer is called off."""
     net = led_by("n1", 3, election)
-    net["n2"].may_stand = False
+    net["n2"].may_campaign = False
     net["n1"].transfer("n2", net.now)
     net.run(2.0)
     assert (net.leader, net["n1"].accepts_writes) == ("n1", True)

@@ -132,7 +132,7 @@ class Model(RuleBasedStateMachine):
     @invariant()
     def it_says_up_to_where_the_bytes_are_on_disk_only(self) -> None:
         in_memory = [bool(b.data) for b in self.log.batches()]
-        assert in_memory == [b.last > self.log.let_go for b in self.list]
+        assert in_memory == [b.last > self.log.evicted_index for b in self.list]
 
     @invariant()
     def what_follows_an_index_follows(self) -> None:
@@ -200,7 +200,7 @@ def test_old_bytes_are_let_go_and_read_back() -> None:
     log = log_of(A, B, C, bytes_max=4)
     log.release(9)
     assert [b.data for b in log.batches()] == [b"", b"", b"cccc"]
-    assert log.let_go == 4
+    assert log.evicted_index == 4
     assert [b.data for b in log.after(0, 100)] == [b"aaaa", b"bbbb", b"cccc"]
 
 

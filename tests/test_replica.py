@@ -34,7 +34,6 @@ from ddb.messages import (
 )
 from ddb.raft import Raft
 from ddb.raftlog import RaftLog
-from ddb.replica import Replica
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.commands import prepare_read
 from ddb.state.history import History
@@ -77,10 +76,8 @@ def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
     cluster.write(follower, "incr", key="n")
     cluster.replicas[follower].flush(cluster.now)  # forwarded; then it dies
     old = cluster.replicas[follower]
-    reborn = cluster.replicas[follower] = Replica(
-        old.raft, old.machine, cluster.logs[follower], old.send,
-        lambda: int(cluster.now * 1000), first_ticket=1 << 40,
-    )  # fmt: skip
+    reborn = cluster.new_replica(old.raft, old.machine, first_request_id=1 << 40)
+    cluster.replicas[follower] = reborn
     reborn.connected(leader)
     asked = cluster.write(follower, key="k", value=1)
     reply = cluster.answer(asked)
@@ -193,13 +190,13 @@ def test_a_leader_whose_disk_must_keep_up_lets_writes_wait_and_reads_not() -> No
     cluster = ReplicaCluster()
     leader = cluster.leader()
     cluster.answer(cluster.write(leader, key="k", value=1))
-    checkpoints = cluster.replicas[leader].checkpoints = mock.Mock(**{"holds_writes.return_value": True})
+    cluster.checkpoints[leader].holds_writes = True
     asked = [cluster.write(name, key="k", value=2, timeout_s=60) for name in cluster.replicas]
     assert cluster.answer(cluster.read(leader, "k"))["value"] == 1
     for _ in range(100):
         cluster.turn()
     assert not any(write.done for write in asked)
-    checkpoints.holds_writes.return_value = False
+    cluster.checkpoints[leader].holds_writes = False
     assert all(cluster.answer(write)["ok"] for write in asked)
 
 
@@ -227,7 +224,7 @@ def test_new_terms_do_not_hide_how_long_there_was_no_leader(cluster: ReplicaClus
     for term in (10, 20, 30):  # others stand, and get no majority
         member.step(VoteRequest(leader, member.raft.id, term, 0, 0), cluster.now)
         cluster.until(lambda end=lost_at + term / 10: cluster.now > end)
-    assert member.raft.term >= 30 and member.leaderless_s(cluster.now) > 2.9
+    assert member.raft.term >= 30 and member.state.leaderless_s(cluster.now) > 2.9
 
 
 def test_a_stale_leader_answers_neither_a_write_nor_a_read(cluster: ReplicaCluster) -> None:
@@ -289,7 +286,7 @@ def test_a_lost_reply_to_a_forwarded_write_holds_up_no_others_after_its_leader_w
     for old, new in ((leader, other), (other, leader)):
         cluster.until(lambda old=old: cluster.replicas[old].raft.has_committed_in_term)
         cluster.replicas[old].raft.transfer(new, cluster.now)
-        cluster.until(lambda new=new: cluster.replicas[new].is_leader)
+        cluster.until(lambda new=new: cluster.replicas[new].state.is_leader)
     assert cluster.answer(cluster.write(follower, "incr", key="n", timeout_s=5.0))["value"] == 3
     assert cluster.answer(asked)["error"] == "timeout"
 
@@ -319,7 +316,7 @@ def test_a_refused_forward_goes_to_the_next_leader() -> None:
         cluster.turn()
     assert not asked.done
     cluster.logs[target].stuck = False
-    cluster.until(lambda: cluster.replicas[target].is_leader)
+    cluster.until(lambda: cluster.replicas[target].state.is_leader)
     assert cluster.answer(asked)["ok"] is True
 
 
@@ -332,7 +329,7 @@ def test_writes_that_come_back_in_any_order_are_sent_in_their_own() -> None:
     for value in range(4):
         asked.append(cluster.write(follower, key="k", value=value))
         replica.flush(cluster.now)
-    for ticket in range(replica.writes._tickets - 3, replica.writes._tickets + 1):
+    for ticket in range(replica.writes._request_id - 3, replica.writes._request_id + 1):
         replica.step(ForwardReply(leader, follower, ticket, (NOT_DONE,)), cluster.now)
     cluster.heal()
     assert all(cluster.answer(write)["ok"] for write in asked)
@@ -362,10 +359,10 @@ def test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot()
     cluster.until(lambda: cluster.replicas[follower].machine.applied == cluster.replicas[leader].machine.applied)
     cluster.replicas[follower].machine.table.digest += 1
     assert cluster.answer(cluster.write(leader, key="k", value=2))["ok"] is True
-    cluster.until(lambda: cluster.replicas[follower].diverged)
+    cluster.until(lambda: cluster.replicas[follower].state.corrupt)
     asked = cluster.read(follower, "k")
     assert cluster.answer(asked)["error"] == "no_leader"
-    assert not cluster.replicas[follower].raft.may_stand
+    assert not cluster.replicas[follower].raft.may_campaign
 
 
 @pytest.mark.parametrize("election", ["bully", "raft"])
@@ -375,13 +372,13 @@ def test_a_member_that_distrusts_its_state_leads_only_to_pass_on_what_nobody_els
     distrusting, behind = followers(cluster)
     cluster.cut |= {(leader, behind), (behind, leader)}
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
-    cluster.replicas[distrusting].distrust("the test says so")
+    cluster.replicas[distrusting].mark_corrupt("the test says so")
     cluster.isolate(leader)
     cluster.until(lambda: cluster.replicas[behind].raft.has_committed_in_term, within_s=20.0)
     assert cluster.answer(cluster.read(behind, "k"))["value"] == 1
     for _ in range(10_000):
         cluster.turn()
-        assert cluster.replicas[behind].is_leader, "it leads from now on"
+        assert cluster.replicas[behind].state.is_leader, "it leads from now on"
 
 
 def test_a_leader_knows_who_distrusts_its_state_and_the_last_member_that_does_so_ends() -> None:
@@ -389,8 +386,8 @@ def test_a_leader_knows_who_distrusts_its_state_and_the_last_member_that_does_so
     leader = cluster.replicas[cluster.leader()]
     (other,) = followers(cluster)
     cluster.until(lambda: leader.raft.progress[other].has_applied)
-    cluster.replicas[other].distrust("the test says so")
-    cluster.replicas[other].send(SnapshotRequest(other, leader.raft.id, leader.raft.term))
+    cluster.replicas[other].mark_corrupt("the test says so")
+    cluster.replicas[other].state.send(SnapshotRequest(other, leader.raft.id, leader.raft.term))
     cluster.until(lambda: not leader.raft.progress[other].has_applied)
     leader.writes.change(leader.raft.config.without(leader.raft.id), Asked(cluster.now + 5), cluster.now)
     with pytest.raises(CorruptStore, match="only member"):
@@ -403,7 +400,7 @@ def test_a_leader_that_hears_nobody_steps_down_soon_after_many_large_writes() ->
     for _ in range(20):
         assert cluster.answer(cluster.write(name, key="k", value="x" * (1 << 21)))["ok"] is True
     cluster.cut |= {(other, name) for other in followers(cluster)}
-    cluster.until(lambda: not cluster.replicas[name].is_leader, within_s=2.0)
+    cluster.until(lambda: not cluster.replicas[name].state.is_leader, within_s=2.0)
 
 
 def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> None:
@@ -417,7 +414,7 @@ def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> N
     for other in followers(cluster):
         leader.step(AppendReply(other, name, leader.raft.term, True, leader.raft.log.last_index - 1, 0), cluster.now)
     began = cluster.now
-    cluster.until(lambda: not leader.is_leader)
+    cluster.until(lambda: not leader.state.is_leader)
     assert 1.5 < cluster.now - began < 5.0
 
 
@@ -429,7 +426,7 @@ def test_reads_that_waited_for_room_are_answered_over_several_turns() -> None:
         one.has_room = True  # type: ignore[attr-defined]
         reads._deferred.append((prepare_read({"op": "get", "key": "k"}), one))
     seconds = itertools.count(0.0, 0.004)
-    reads.clock = lambda: next(seconds)
+    cluster.turn_clock = lambda: next(seconds)
     reads.tick(cluster.now)
     done = [0]
     while reads.has_more:
@@ -475,9 +472,9 @@ def test_a_leader_whose_digest_differs_from_a_majoritys_distrusts_itself() -> No
     leader = cluster.leader()
     cluster.replicas[leader].machine.table.digest += 1
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
-    cluster.until(lambda: cluster.replicas[leader].diverged)
+    cluster.until(lambda: cluster.replicas[leader].state.corrupt)
     new = cluster.leader(other_than=leader)
-    assert not any(cluster.replicas[name].diverged for name in followers(cluster) if name != leader), new
+    assert not any(cluster.replicas[name].state.corrupt for name in followers(cluster) if name != leader), new
 
 
 def test_where_two_digests_differ_nobody_gives_up_data() -> None:
@@ -489,18 +486,18 @@ def test_where_two_digests_differ_nobody_gives_up_data() -> None:
     cluster.until(lambda: all(replica.digests.disputed for replica in cluster.replicas.values()))
     for _ in range(100):
         cluster.turn()
-    assert not any(replica.diverged for replica in cluster.replicas.values())
+    assert not any(replica.state.corrupt for replica in cluster.replicas.values())
 
 
 def test_a_leader_serves_no_data_that_it_distrusts_and_hands_over() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
-    cluster.replicas[leader].distrust("the test says so")
-    cluster.until(lambda: any(r.is_leader for n, r in cluster.replicas.items() if n != leader))
+    cluster.replicas[leader].mark_corrupt("the test says so")
+    cluster.until(lambda: any(r.state.is_leader for n, r in cluster.replicas.items() if n != leader))
     new = cluster.leader(other_than=leader)
     assert cluster.answer(cluster.write(new, key="k", value=1))["ok"] is True
     replica = cluster.replicas[leader]
-    replica.send(SnapshotRequest(leader, new, replica.raft.term))
+    replica.state.send(SnapshotRequest(leader, new, replica.raft.term))
     seen: list[str] = []
     original = cluster.replicas[new].raft.ready
 
@@ -522,7 +519,7 @@ def test_a_replaced_state_takes_up_the_log_where_it_stands() -> None:
         assert cluster.answer(cluster.write(leader, "incr", key="n"))["value"] == i + 1
     replica = cluster.replicas[follower]
     cluster.until(lambda: replica.machine.applied == cluster.replicas[leader].machine.applied)
-    replica.distrust("the test says so")
+    replica.mark_corrupt("the test says so")
     fresh = StateMachine(MemoryTable(), 0)
     replica.raft.reapply(0)
     replica.restored(fresh)
@@ -562,11 +559,11 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
     leader = cluster.leader()
     full, follower = followers(cluster)
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
-    cluster.replicas[full].room = Room.REMOVALS
-    cluster.until(lambda: cluster.replicas[leader].full_members == [full])
+    cluster.replicas[full].state.free_space = Room.REMOVALS
+    cluster.until(lambda: cluster.replicas[leader].state.full_members == [full])
     assert cluster.answer(cluster.write(full, key="k", value=2))["ok"] is True, "two have room"
-    cluster.replicas[follower].room = Room.REMOVALS
-    cluster.until(lambda: len(cluster.replicas[leader].full_members) == 2)
+    cluster.replicas[follower].state.free_space = Room.REMOVALS
+    cluster.until(lambda: len(cluster.replicas[leader].state.full_members) == 2)
     for name in (leader, full):
         reply = cluster.answer(cluster.write(name, key="k", value=3))
         assert reply["error"] == "read_only"
@@ -584,11 +581,11 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
             is True
         )
         assert cluster.answer(cluster.write(name, "delete", key="k"))["ok"] is True
-    cluster.replicas[full].room = cluster.replicas[follower].room = Room.NOTHING
-    cluster.until(lambda: cluster.replicas[leader].room_for_writes is Room.NOTHING)
+    cluster.replicas[full].state.free_space = cluster.replicas[follower].state.free_space = Room.NOTHING
+    cluster.until(lambda: cluster.replicas[leader].state.space_for_writes is Room.NOTHING)
     assert cluster.answer(cluster.write(full, "delete", key="k"))["error"] == "read_only"
-    cluster.replicas[full].room = Room.EVERYTHING
-    cluster.until(lambda: cluster.replicas[leader].full_members == [follower])
+    cluster.replicas[full].state.free_space = Room.EVERYTHING
+    cluster.until(lambda: cluster.replicas[leader].state.full_members == [follower])
     assert cluster.answer(cluster.write(leader, key="k", value=4))["ok"] is True
 
 
@@ -640,19 +637,19 @@ def test_a_leader_stays_while_a_large_message_keeps_answers_back(beside: bool) -
     for _ in range(60):  # 1.5 s, in which a link of 64 Mbit/s takes that, and the followers' answers wait behind it
         cluster.now += 0.025
         leader.tick(cluster.now)
-    assert leader.is_leader
+    assert leader.state.is_leader
     for _ in range(120):  # now a part of a large message comes from each of them every now and then
         cluster.now += 0.025
-        for name in followers(cluster) if leader.is_leader else ():
+        for name in followers(cluster) if leader.state.is_leader else ():
             leader.raft.receiving(name, cluster.now)
         leader.tick(cluster.now)
-    assert leader.is_leader
+    assert leader.state.is_leader
 
 
 def test_a_follower_forwards_only_so_much_at_a_time_and_refuses_what_is_too_much() -> None:
     cluster = ReplicaCluster()
     replica = cluster.replicas[a_follower(cluster)]
-    replica.send = lambda message: None
+    replica.state.send = lambda message: None
     asked = []
     for number in range(100):
         asked.append(cluster.write(replica.raft.id, timeout_s=3600, key="k", value=f"{number}" + "x" * (1 << 20)))
@@ -672,7 +669,7 @@ def test_what_nobody_waits_for_holds_no_later_write_back() -> None:
     replica.machine = mock.Mock(applied=1 << 40, wraps=replica.machine)  # so nothing is applied here
     cluster.leader(other_than=name)
     cluster.heal()
-    cluster.until(lambda: not replica.is_leader and replica.leader is not None)
+    cluster.until(lambda: not replica.state.is_leader and replica.state.leader is not None)
     assert cluster.answer(cluster.write(name, key="k", value=2))["ok"] is True
 
 
@@ -720,7 +717,7 @@ def test_a_leader_that_distrusts_its_data_answers_what_was_under_way_and_takes_n
     under_way, change = cluster.write(name, key="k", value=1), Asked(cluster.now + 5)
     replica.flush(cluster.now)
     replica.writes.change(replace(replica.raft.config, removed=("gone",)), change, cluster.now)
-    replica.distrust("the test says so")
+    replica.mark_corrupt("the test says so")
     assert [one.body and one.body["error"] for one in (under_way, change)] == ["timeout", "timeout"]
     cluster.leader(other_than=name)
     assert cluster.answer(cluster.write(name, key="k", value=2))["ok"] is True
@@ -750,7 +747,7 @@ def test_a_damaged_row_that_is_looked_up_ahead_makes_a_member_distrust_its_data(
     follower.machine = StateMachine(Damaged(), follower.machine.applied)
     for value in (1, 2):
         assert cluster.answer(cluster.write(leader, key="k", value=value))["ok"] is True
-        cluster.until(lambda: follower.diverged)
+        cluster.until(lambda: follower.state.corrupt)
 
 
 def test_a_member_that_has_a_snapshot_of_the_last_entry_has_applied_the_log() -> None:

@@ -18,19 +18,17 @@ import json
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb import wire
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.errors import BadRequest, Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
+from ddb.replica import Replica
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import read_file, remove_database, remove_if_there, replace_durably
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
 from ddb.waiter import Continuation, Waiter
-
-if TYPE_CHECKING:
-    from ddb.replica import Replica
 
 log = logging.getLogger(__name__)
 
@@ -74,10 +72,11 @@ class BackupCopy:
 
     def answer(self, request: dict[str, Any], responder: Waiter) -> None:
         """Answer with the piece from `offset` on, or without one while the copy is being made."""
-        number, offset = request.get("copy", 0), wire.optional(request, "offset", 0)
+        number = request.get("copy", 0)
+        offset = wire.optional(request, "offset", 0)
         if {type(number), type(offset)} != {int} or not (0 < number <= NUMBER_MAX and 0 <= offset < 1 << 62):
             raise BadRequest(f"`copy` is a number up to {NUMBER_MAX} that you choose, and `offset` one from 0 on.")
-        if self._replica.read_only and not offset:
+        if self._replica.state.read_only and not offset:
             raise ReadOnly("The disk of this node is full, so it can't copy its data; ask another node.")
         if number != self._number:
             if offset or request.get("done"):
@@ -105,7 +104,7 @@ class BackupCopy:
     def tick(self, now: float) -> None:
         """Let time pass."""
         self._now = now
-        if self._copy is not None and (now - self._read_at >= KEPT_S or self._replica.read_only):
+        if self._copy is not None and (now - self._read_at >= KEPT_S or self._replica.state.read_only):
             self.close()
 
     def close(self) -> None:
@@ -119,7 +118,8 @@ class BackupCopy:
 
     def _begin(self, number: int) -> None:
         self.close()
-        self._number, self._failure = number, None
+        self._number = number
+        self._failure = None
         self._replica.reads.confirm(
             Continuation(self._now + CONFIRM_S, self._write_checkpoint, self._fail), lambda: b""
         )

@@ -15,14 +15,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb.codec import begins_cluster
 from ddb.config import CheckpointPolicy
+from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.messages import Batch
+from ddb.replica import Replica
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
@@ -30,9 +33,6 @@ from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
 from ddb.waiter import Waiter
-
-if TYPE_CHECKING:
-    from ddb.replica import Replica
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +50,15 @@ Background = Callable[[Callable[[], Any], Done], None]
 """`background(work, done)` has a worker thread do `work()`, and then calls `done(result, error)` on the loop."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Begun:
+    """A checkpoint of the index `applied` that has begun, and waits to take its `next_step`."""
+
+    checkpoint: Checkpoint
+    applied: int
+    next_step: Callable[[], None]
+
+
 class Checkpoints:
     """The snapshot file of one member. `background` is for work that somebody waits for, `verification` for
     what may take minutes, and `maintenance` for the rest."""
@@ -58,6 +67,7 @@ class Checkpoints:
         self,
         replica: Replica,
         store: Store,
+        history: History,
         background: Background,
         maintenance: Background,
         drop_log_below: Callable[[int], object],
@@ -65,24 +75,23 @@ class Checkpoints:
         verification: Background | None = None,
     ) -> None:
         self._replica = replica
+        self._state = replica.state
         self._raft = replica.raft
         self._store = store
+        self._history = history
         self._background = background
         self._maintenance = maintenance
         self._verification = verification or maintenance
         self._drop_log_below = drop_log_below
         self._policy = policy or CheckpointPolicy()
-        self.history = History(replica.machine.applied, self._policy, store)
-        replica.machine.on_changes = self.history.take
-        replica.reads.look_up = self.history.answer
-        self.lacks_room = False  # the last checkpoint failed because the disk is full
+        self.retention = LogRetention(replica.raft)
+        self.lacks_space = False  # the last checkpoint failed because the disk is full
         self.failure = ""  # why the last checkpoint failed, if not because the disk is full
-        self.log_needed_from: Callable[[int], int] = lambda index: index  # by other members, at most `index`
         self.retry_at = 0.0
         self._now = 0.0
         self._bytes_since = 0  # of the log since the last checkpoint
         self._full_since = 0  # on a full disk, the log is kept only from this index on
-        self._begun: tuple[Checkpoint, int, Callable[[], None]] | None = None  # and waits for its next step
+        self._begun: _Begun | None = None
         self._waiters: list[tuple[int, Waiter]] = []  # each with the index that it wants on disk
         self._at_work = 0  # jobs in the background that have the file open
         self._is_replacement_waiting = False  # for them to end; no count begins meanwhile
@@ -98,7 +107,7 @@ class Checkpoints:
         """The state machine has applied `batch`."""
         self._bytes_since += len(batch.data)
         if begins_cluster(batch):  # those who watched the old cluster may have seen changes that are not here
-            self.history.reset(batch.first - 1, batch.last, self._store)
+            self._history.reset(batch.first - 1, batch.last, self._store)
 
     def holds_writes(self, now: float) -> bool:
         """Whether the leader should propose nothing just now, so that the disk can keep up.
@@ -108,9 +117,9 @@ class Checkpoints:
         If the last checkpoint has failed, what it should have written counts, too.
 
         On a nearly full disk, writes wait as soon as deletions make a checkpoint due, for a larger one might find no
-        room. If even that one fails, they go on: when nearly all keys are deleted, a new file is small.
+        space. If even that one fails, they go on: when nearly all keys are deleted, a new file is small.
         """
-        if self._has_much_to_remove and not (self.lacks_room or self.failure):
+        if self._has_much_to_remove and not (self.lacks_space or self.failure):
             return True
         if not self._is_behind:
             return False
@@ -140,7 +149,7 @@ class Checkpoints:
         self._is_replacement_waiting = False  # or it says so again
         if self._begun is not None:
             self._write()
-        if now >= self.retry_at and self._replica.read_only:
+        if now >= self.retry_at and self._state.read_only:
             self._free_space(now)
         elif self._waiters or (now >= self.retry_at and self._is_due):  # waiters: for one that could not begin before
             self.checkpoint(None, now)
@@ -153,14 +162,15 @@ class Checkpoints:
 
     @property
     def _is_due(self) -> bool:
-        store, policy = self._store, self._policy
+        store = self._store
+        policy = self._policy
         count = max(self._replica.machine.applied - store.meta.applied, len(store.changed.rows))
         is_large = count >= policy.entries or self._bytes_since >= policy.bytes
         return is_large or len(store.changed.removed) >= REMOVED_DUE or self._has_much_to_remove
 
     @property
     def _has_much_to_remove(self) -> bool:
-        """Whether the disk is nearly full, and has little room for more deletions in one checkpoint."""
+        """Whether the disk is nearly full, and has little space for more deletions in one checkpoint."""
         store = self._store
         return (
             len(store.changed.removed) >= REMOVED_DUE_FULL
@@ -169,10 +179,11 @@ class Checkpoints:
 
     def checkpoint(self, waiter: Waiter | None, now: float) -> None:
         """Write a checkpoint now, if one can begin. `waiter` is told the `rev` of the next one."""
-        applied, store = self._replica.machine.applied, self._store
+        store = self._store
+        applied = self._replica.machine.applied
         if waiter is not None:
             self._waiters.append((applied, waiter))
-        if store.checkpointing or self._replica.diverged:
+        if store.checkpointing or self._state.corrupt:
             return
         if applied == store.meta.applied:
             self._tell_waiters(None)
@@ -180,52 +191,56 @@ class Checkpoints:
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")
         self._bytes_since = 0
-        extract = self.history.extract(applied)
+        extract = self._history.extract(applied)
         checkpoint = store.begin_checkpoint(applied, term or 0, self._raft.config_at(applied), extract)
         done = partial(self._written, checkpoint)
-        self._begun = (checkpoint, applied, partial(self.use_file, checkpoint.write, done, self._maintenance))
+        self._begun = _Begun(checkpoint, applied, partial(self.use_file, checkpoint.write, done, self._maintenance))
         self._write()
 
     def _write(self) -> None:
         """Write the checkpoint that has begun, if the log on this disk has caught up with it. (On a disk that is always
         a little behind, a checkpoint that waited before it began might never begin.)"""
-        if self._begun is not None and self._raft.durable >= self._begun[1]:
-            (_, _, write), self._begun = self._begun, None
-            write()
+        begun = self._begun
+        if begun is not None and self._raft.durable >= begun.applied:
+            self._begun = None
+            begun.next_step()
 
     def _written(self, checkpoint: Checkpoint, _: object, error: Exception | None) -> None:
         """The worker has written `checkpoint`, or has failed with `error`."""
-        store, applied = self._store, checkpoint.meta.applied
+        store = self._store
+        applied = checkpoint.meta.applied
         if error is None and checkpoint.new is not None and self._at_work:
             self._is_replacement_waiting = True
-            self._begun = (checkpoint, applied, partial(self._written, checkpoint, None, None))
+            self._begun = _Begun(checkpoint, applied, partial(self._written, checkpoint, None, None))
             return
         if error is None:
-            self.lacks_room, self.failure = False, ""
+            self.lacks_space = False
+            self.failure = ""
             store.finish_checkpoint(checkpoint)
             if checkpoint.new is not None:
-                self.history.forget(self._replica.machine.applied)  # the new file has no history
+                self._history.forget(self._replica.machine.applied)  # the new file has no history
             self._compact()
             self._shrink(True, None)
         elif isinstance(error, CorruptStore):
             store.abandon_checkpoint(checkpoint)
-            self._replica.distrust(error.message)
+            self._replica.mark_corrupt(error.message)
         elif isinstance(error, ReadOnly | StartupError):  # it may pass, like a lock or a lack of descriptors
             log.error("%r: the checkpoint failed: %s", self._replica, error)
             store.abandon_checkpoint(checkpoint)
             is_full = isinstance(error, ReadOnly) and sqlite_snapshot.is_full(error)
-            self.lacks_room = store.meta.applied < applied and (self.lacks_room or is_full)
+            self.lacks_space = store.meta.applied < applied and (self.lacks_space or is_full)
             self.failure = "" if is_full else error.message
             self._bytes_since = self._policy.bytes  # so another one is due
             # If another program has locked the file, that would not help.
-            smaller = self.lacks_room and self.history.forget(self._replica.machine.applied)
+            smaller = self.lacks_space and self._history.forget(self._replica.machine.applied)
             self.retry_at = self._now + (FREE_EVERY_S if smaller else RETRY_S)
         else:  # a failed fsync is never retried: nobody knows what the disk holds now
             raise error
         self._tell_waiters(error)
 
     def _tell_waiters(self, error: Exception | None) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for index, waiter in waiters:
             if error is not None:
                 waiter.fail(ReadOnly(f"The checkpoint failed: {error}"))
@@ -236,12 +251,12 @@ class Checkpoints:
 
     def _free_space(self, now: float) -> None:
         """The disk is full: drop the log up to the last checkpoint, and write another one. The log since the last one
-        stays, because a member that is a moment behind may have no room for a snapshot. If keys were deleted, drop
+        stays, because a member that is a moment behind may have no space for a snapshot. If keys were deleted, drop
         history, which has their values, too."""
         self.retry_at = now + FREE_EVERY_S
         self._full_since = self._store.meta.applied
         if self._store.key_count < self._store.meta.count:
-            self.history.forget(self._replica.machine.applied)
+            self._history.forget(self._replica.machine.applied)
         self._compact()
         if self._replica.machine.applied > self._full_since:
             self.checkpoint(None, now)
@@ -253,10 +268,10 @@ class Checkpoints:
         more than the log holds in memory: a few thousand large ones would make every start read hundreds of
         megabytes."""
         applied = self._store.meta.applied
-        upto = max(applied - self._policy.retain_entries, min(applied, self._raft.log.let_go))
-        if self._replica.read_only:
+        upto = max(applied - self._policy.retain_entries, min(applied, self._raft.log.evicted_index))
+        if self._state.read_only:
             upto = max(upto, self._full_since)
-        upto = self.log_needed_from(upto)
+        upto = self.retention.droppable(upto)
         if upto > self._raft.log.base_index:
             self._raft.compact(upto)
             base = self._raft.log.base_index
@@ -271,7 +286,7 @@ class Checkpoints:
     def _shrink(self, goes_on: bool | None, error: Exception | None) -> None:
         """Have the file give back the pages that it doesn't use, a few at a time, until something else needs it."""
         if isinstance(error, CorruptStore):
-            self._replica.distrust(error.message)
+            self._replica.mark_corrupt(error.message)
         elif isinstance(error, ReadOnly | StartupError):
             log.warning("%r: the snapshot's file could not be made smaller: %s", self._replica, error)
         elif error is not None:
@@ -300,18 +315,20 @@ class Checkpoints:
             return False
         assert meta.configuration is not None  # or the receiver had refused it
         if self._begun is not None:
-            self._store.abandon_checkpoint(self._begun[0])
+            self._store.abandon_checkpoint(self._begun.checkpoint)
             self._begun = None
         self._store.install(path)
-        self.lacks_room, self.failure = False, ""
-        self._bytes_since = self._full_since = 0
+        self.lacks_space = False
+        self.failure = ""
+        self._bytes_since = 0
+        self._full_since = 0
         if meta.applied > raft.commit:
             raft.restore(meta.applied, meta.term, meta.configuration)
         else:
             raft.reapply(meta.applied)
-        self.history.reset(self._replica.machine.applied, meta.applied, self._store)
+        self._history.reset(self._replica.machine.applied, meta.applied, self._store)
         machine = StateMachine(self._store, meta.applied)
-        machine.on_changes = self.history.take
+        machine.on_changes = self._history.take
         self._replica.restored(machine)
         return True
 
@@ -322,11 +339,11 @@ class Checkpoints:
         self.use_file(self._store.counting(start, end), done, self._background)
 
     def verify(self) -> None:
-        """Read the whole file again. If it is damaged, this member distrusts its data."""
+        """Read the whole file again. If it is damaged, this member marks its data corrupt."""
         self.use_file(self._store.verify, self._verified, self._verification)
 
     def _verified(self, _: object, error: Exception | None) -> None:
         if isinstance(error, CorruptStore):
-            self._replica.distrust(error.message)
+            self._replica.mark_corrupt(error.message)
         elif error is not None:
             log.warning("%r: the snapshot could not be verified: %s", self._replica, error)

@@ -24,8 +24,8 @@ HAND_OVER_EVERY_S: Final = 2.0  # with several full disks, the leadership must n
 
 
 class DiskSpace:
-    """Tells the replica of one node what its disk has room for. What takes long runs in `background`. `hand_over` has
-    another member lead that has space, if there is one."""
+    """Tells the replica of one node which writes its disk has space for. Slow work runs in `background`. `hand_over`
+    transfers the leadership to a member that has space, if there is one."""
 
     def __init__(
         self,
@@ -48,26 +48,30 @@ class DiskSpace:
 
     def look(self, now: float) -> None:
         """Notice when the disk is full, or is no longer."""
-        ballast, replica, checkpoints = self._ballast, self._replica, self._checkpoints
-        room = Room.NOTHING if replica.log_waits else ballast.room
-        if checkpoints.lacks_room:
-            room = min(room, Room.REMOVALS)
-        if room is not replica.room:
-            if room is Room.EVERYTHING:
-                log.warning("%r: there is room on the disk again", replica)
-            elif replica.room is Room.EVERYTHING:
+        ballast = self._ballast
+        checkpoints = self._checkpoints
+        state = self._replica.state
+        space = Room.NOTHING if state.log_waits else ballast.room
+        if checkpoints.lacks_space:
+            space = min(space, Room.REMOVALS)
+        if space is not state.free_space:
+            if space is Room.EVERYTHING:
+                log.warning("%r: there is room on the disk again", self._replica)
+            elif state.free_space is Room.EVERYTHING:
                 log.error(
                     "%r: the disk of %s is full: less than %d MiB are free. Free some space, or delete keys.",
-                    replica, ballast.path.parent, ballast.size_bytes >> 20,
-                )  # fmt: skip
+                    self._replica,
+                    ballast.path.parent,
+                    ballast.size_bytes >> 20,
+                )
                 self._log.begin_segment()
-            replica.room = room
-        if not replica.is_leader:
+            state.free_space = space
+        if not state.is_leader:
             self._hand_over_at = now + HAND_OVER_EVERY_S
-        if room is Room.EVERYTHING and not ballast.lent_bytes and not checkpoints.failure:
+        if space is Room.EVERYTHING and not ballast.lent_bytes and not checkpoints.failure:
             return
-        if now >= self._refill_at and not (replica.log_waits or checkpoints.writing):
+        if now >= self._refill_at and not (state.log_waits or checkpoints.writing):
             self._refill_at = now + REFILL_EVERY_S
             self._background(ballast.take, lambda result, error: None)
-        if now >= self._hand_over_at and replica.raft.transfer_to is None and self._hand_over():
+        if now >= self._hand_over_at and state.raft.transfer_to is None and self._hand_over():
             self._hand_over_at = now + HAND_OVER_EVERY_S

@@ -1,7 +1,7 @@
 """The engine opens this member's data, and owns all that keeps it: log, store, replica and worker threads.
 
-It knows the other members only through two functions: `send` sends a message, and `transfer_leadership` has a member
-lead whose disk takes writes, and returns whether there is one.
+It knows the other members only through two functions. `send` sends a message. `transfer_leadership` hands the
+leadership to a member whose disk takes writes, and returns whether there is one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from ddb.config import NodeSettings
 from ddb.election import STRATEGIES, Election
 from ddb.engine.backup_copy import BackupCopy
-from ddb.engine.checkpoints import Checkpoints
+from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.engine.disk_space import DiskSpace
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.snapshot_transfer import SnapshotTransfer
@@ -22,8 +22,10 @@ from ddb.messages import Configuration, Message
 from ddb.operating_system import OperatingSystem
 from ddb.raft import LOST, UNSAVED_BATCHES_MAX, Raft
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
-from ddb.replica import Replica
+from ddb.replica import Callbacks, Replica
+from ddb.replica_state import ReplicaState
 from ddb.state.commands import prepare
+from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
@@ -34,7 +36,10 @@ log = logging.getLogger("ddb.node")
 
 
 class Engine:
-    """The data in `data`, of the member called `name`. Raises StartupError, CorruptLog and CorruptStore."""
+    """The data in `data`, of the member called `name`. Raises StartupError, CorruptLog and CorruptStore.
+
+    Each step of the start adds what it has opened to `opened`. That closes it again if a later step fails.
+    """
 
     def __init__(
         self,
@@ -47,32 +52,42 @@ class Engine:
     ) -> None:
         self.path = data.path
         self._losses = {folder: why for folder, why in data.reasons_set_aside().items() if why.startswith(LOST)}
+        self._settings = settings
+        self._system = system
         self._now = system.loop.now
-        self._rng = system.rng
-        self._timing = settings.timing
         self._transfer_leadership = transfer_leadership
         with ExitStack() as opened:
-            raft = self._read(name, data, settings, system, opened)
-            self._start(raft, data, settings, system, send, opened)
+            raft_log = self._open_files(data, opened)
+            raft = self._new_raft(name, data, raft_log)
+            self._start_replica(ReplicaState(raft, send, self._now()), data, opened)
+            self._start_upkeep(data, opened)
+            log.info("%r: node %s, data in %s, %d keys", self.replica, raft.id, data.path, self.store.key_count)
             self._opened = opened.pop_all()
 
-    def _read(
-        self, name: str, data: DataDirectory, settings: NodeSettings, system: OperatingSystem, opened: ExitStack
-    ) -> Raft:
-        """Read the log and the snapshot."""
+    # --- start --------------------------------------------------------------------------------------------------
+
+    def _open_files(self, data: DataDirectory, opened: ExitStack) -> RaftLog:
+        """Open the log and the snapshot. Returns the log as Raft sees it."""
+        disk = self._system.disk
         data.expect_log()
-        self.log = Log(data.log_path, disk=system.disk, segment_bytes_max=settings.segment_bytes_max)
+        self.log = Log(data.log_path, disk=disk, segment_bytes_max=self._settings.segment_bytes_max)
         opened.callback(self.log.close)
         data.change(born=True)
         try:
-            self.store = Store.open(data.store_path, disk=system.disk, cache_bytes_max=settings.cache_bytes_max)
+            self.store = Store.open(data.store_path, disk=disk, cache_bytes_max=self._settings.cache_bytes_max)
             opened.callback(self.store.close)
-            raft_log = recovered_log(self.log, self.store)
+            self.store.lend_room = data.ballast.lend
+            return recovered_log(self.log, self.store)
         except CorruptStore as error:
             raise CorruptStore(
                 f"{error.message} Start the node once with --repair to set its data aside and join the cluster anew."
             ) from error
-        config = self.store.meta.configuration or Configuration(data.identity.cluster or "", settings.election)
+
+    def _new_raft(self, name: str, data: DataDirectory, raft_log: RaftLog) -> Raft:
+        """Raft, as the files remember it."""
+        settings = self._settings
+        meta = self.store.meta
+        config = meta.configuration or Configuration(data.identity.cluster or "", settings.election)
         return Raft(
             data.identity.id,
             name,
@@ -81,64 +96,76 @@ class Engine:
             config,
             self._election(config.election),
             self._now(),
-            self.store.meta.applied,
+            meta.applied,
             settings.timing,
             settings.bounds,
-            system.rng.getrandbits(48),
+            first_pre_vote_id=self._system.rng.getrandbits(48),
         )
 
-    def _start(
-        self,
-        raft: Raft,
-        data: DataDirectory,
-        settings: NodeSettings,
-        system: OperatingSystem,
-        send: Callable[[Message], None],
-        opened: ExitStack,
-    ) -> None:
-        """Start the worker threads, and build the replica."""
-        store, bounds = self.store, settings.bounds
+    def _start_replica(self, state: ReplicaState, data: DataDirectory, opened: ExitStack) -> None:
+        """Start the log's writer, and build the history, the state machine and the replica."""
+        system = self._system
         self.log_writer = system.writer(
             self.log,
             on_saved=lambda ticket: self.replica.saved(ticket, self._now()),
             on_failure=_disk_failed,
-            on_space=lambda room: self.replica.wait_for_room(not room),
+            on_space=lambda has_space: state.set_log_waits(not has_space),
         )
         opened.callback(self.log_writer.close)
-        background, maintenance, verification = system.background(), system.background(), system.background()
         self.log_writer.make_room = data.ballast.give
-        for worker in (background, maintenance, verification):
-            opened.callback(worker.close)
-        machine = StateMachine(store, store.meta.applied)
-        first_ticket = system.rng.getrandbits(48)
-        self.replica = Replica(raft, machine, self.log_writer, send, system.wall_ms, bounds, first_ticket)
+
+        applied = self.store.meta.applied
+        self.history = History(applied, self._settings.policy, self.store)
+        machine = StateMachine(self.store, applied)
+        machine.on_changes = self.history.take
+
+        # Checkpoints and snapshots need the replica, so they are built after it. It calls none of these before a flush.
+        callbacks = Callbacks(
+            look_up=self.history.answer,
+            may_apply=lambda: self.checkpoints.may_apply,
+            holds_writes=lambda now: self.checkpoints.holds_writes(now),
+            on_applied=lambda batch: self.checkpoints.applied(batch),
+            on_ready=lambda ready, now: self.snapshots.work(ready, now),
+            push=system.loop.flush,
+        )
+        first_request_id = system.rng.getrandbits(48)
+        self.replica = Replica(state, machine, self.log_writer, callbacks, system.wall_ms, self._now, first_request_id)
+        self.log_writer.on_loop_stalled = self.replica.loop_stalled
+
+    def _start_upkeep(self, data: DataDirectory, opened: ExitStack) -> None:
+        """Start the worker threads, and all that goes on beside reads and writes."""
+        settings = self._settings
+        wall_ms = self._system.wall_ms
+        replica = self.replica
+        store = self.store
+        background = self._start_worker(opened)  # for work that somebody waits for
+        maintenance = self._start_worker(opened)  # for checkpoints, and for dropping the log
+        verification = self._start_worker(opened)  # for what may take minutes
+
         self.checkpoints = Checkpoints(
-            self.replica, store, background.run, maintenance.run, self.log.drop_below, settings.policy, verification.run
+            replica, store, self.history, background, maintenance, self.log.drop_below, settings.policy, verification
         )
         opened.callback(self.checkpoints.close)
-        self.snapshots = SnapshotTransfer(
-            self.replica, store, self.checkpoints, data.path, background.run, bounds.snapshot_chunk_bytes
-        )
+        chunk_bytes = settings.bounds.snapshot_chunk_bytes
+        self.snapshots = SnapshotTransfer(replica, store, self.checkpoints, data.path, background, chunk_bytes)
         opened.callback(self.snapshots.close)
-        self.backup = BackupCopy(self.replica, store, self.checkpoints, data.path, verification.run, system.wall_ms)
+        self.backup = BackupCopy(replica, store, self.checkpoints, data.path, verification, wall_ms)
         opened.callback(self.backup.close)
-        self.lease_expiry = LeaseExpiry(self.replica, self._now, system.wall_ms, settings.session_unused_s)
-        self.history = self.checkpoints.history
-        self.replica.checkpoints = self.checkpoints
-        self.replica.snapshots = self.snapshots
-        self.replica.push = system.loop.flush
-        self.log_writer.on_loop_stalled = self.replica.loop_stalled
-        self.replica.reads.clock = self._now
-        self.replica.writes.led_since = self._now()
-        store.lend_room = data.ballast.lend
+        self.lease_expiry = LeaseExpiry(replica, self._now, wall_ms, settings.session_unused_s)
         self._disk_space = DiskSpace(
-            self.replica, self.checkpoints, data.ballast, self.log, maintenance.run, self._transfer_leadership
+            replica, self.checkpoints, data.ballast, self.log, maintenance, self._transfer_leadership
         )
         self._disk_space.look(self._now())
-        log.info("%r: node %s, data in %s, %d keys", self.replica, raft.id, data.path, store.key_count)
+
+    def _start_worker(self, opened: ExitStack) -> Background:
+        worker = self._system.background()
+        opened.callback(worker.close)
+        return worker.run
 
     def _election(self, name: str) -> Election:
-        return STRATEGIES[name](self._timing.election_timeout_s, self._rng)
+        return STRATEGIES[name](self._settings.timing.election_timeout_s, self._system.rng)
+
+    # --- what the node tells the engine -------------------------------------------------------------------------
 
     def use_election(self, name: str) -> None:
         """Hold elections as the cluster does."""
@@ -169,10 +196,12 @@ class Engine:
     def check_disk(self, now: float) -> None:
         """Notice a disk that is full, slow or stalled. A leader with such a disk hands over."""
         self._disk_space.look(now)
-        replica = self.replica
-        may_hand_over = replica.is_leader and replica.raft.transfer_to is None
-        if may_hand_over and (replica.stalled or 2 * replica.raft.unsaved > UNSAVED_BATCHES_MAX):
+        state = self.replica.state
+        may_hand_over = state.is_leader and state.raft.transfer_to is None
+        if may_hand_over and (state.stalled or 2 * state.raft.unsaved > UNSAVED_BATCHES_MAX):
             self._transfer_leadership()  # soon this node could take no more writes
+
+    # --- what the node asks of it -------------------------------------------------------------------------------
 
     def ensure_administrator(self, token_hash: str, deadline: float) -> bool:
         """Whether a user has the token with this hash. If not, propose to add it as the first administrator."""
@@ -195,11 +224,11 @@ class Engine:
         for folder, loss in self._losses.items():
             if self.store.disk.exists(folder):
                 yield f"{loss} Its old data is in {folder}. Take what you need from there, then move the folder away."
-        if replica.read_only:
+        if replica.state.read_only:
             yield f"The disk of {name} is full. Free some space for {self.path}, or delete keys."
         if not replica.raft.may_apply:
             yield f"The checkpoints of {name} are slower than the writes, so it falls behind. Check its disk."
-        if self.snapshots.lacks_room:
+        if self.snapshots.lacks_space:
             yield (
                 f"The disk of {name} has no room for the leader's data. Free some space for {self.path}; what is "
                 "called `set-aside` there is old data."
@@ -221,8 +250,8 @@ def _disk_failed(error: BaseException) -> None:
 
 def recovered_log(disk_log: Log, store: Store) -> RaftLog:
     """The log as Raft sees it. It goes on where the snapshot ends, or begins anew behind that."""
-    let_go = disk_log.last_before(HELD_BYTES_MAX)  # or each start would allow the log so much more
-    raft_log = RaftLog(disk_log.read, *disk_log.base, disk_log.batches, let_go=let_go)
+    evicted_index = disk_log.last_before(HELD_BYTES_MAX)  # or each start would allow the log so much more
+    raft_log = RaftLog(disk_log.read, *disk_log.base, disk_log.batches, evicted_index=evicted_index)
     meta = store.meta
     if raft_log.term_at(meta.applied) == meta.term:
         return raft_log

@@ -21,7 +21,7 @@ Invariants:
 - The lease clock never runs ahead: a leader logs only time that has passed, and the next one begins at that reading.
 - A lease without keepalives ends after about twice its ttl with a leader. At most two leaders lose two fifths each
   before it is overdue, and each later one loses one step of the clock.
-- Only the leader's steady clock counts, never the time of day.
+- Only the leader's monotonic clock counts, never the time of day.
 """
 
 from __future__ import annotations
@@ -31,19 +31,17 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb.cluster.upgrades import LEASE_TIME_LEVEL
 from ddb.errors import BadRequest, Forbidden, NoLeader
 from ddb.messages import Command, Room
+from ddb.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
 from ddb.state.sessions import SESSIONS_MAX
 from ddb.waiter import Waiter
 from ddb.wire import encode, splice
-
-if TYPE_CHECKING:
-    from ddb.replica import Replica
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +79,7 @@ class _Renewal:
 class LeaseExpiry:
     """The deadlines that one member keeps while it leads.
 
-    `now` is the steady clock. `wall_ms` is the time that a leader stamps into entries.
+    `now` is the monotonic clock. `wall_ms` is the time that a leader stamps into entries.
     """
 
     def __init__(
@@ -141,12 +139,16 @@ class LeaseExpiry:
         key = request.get("key")
         if key is not None and type(key) is not str:
             raise BadRequest("`key` must be a string.")
-        limit, start = whole(request, "limit", 1, SCAN_LIMIT_MAX, SCAN_LIMIT), whole(request, "from", 0, default=0)
+        limit = whole(request, "limit", 1, SCAN_LIMIT_MAX, SCAN_LIMIT)
+        start = whole(request, "from", 0, default=0)
         self._replica.reads.confirm(reader, lambda: self._listed(lease, key, start, limit, user))
 
     def _listed(self, lease: int | None, key: str | None, start: int, limit: int, user: int) -> bytes:
-        replica, machine = self._replica, self._replica.machine
-        leases, owner, more = machine.leases, machine.lease_owner(user), False
+        state = self._replica.state
+        machine = self._replica.machine
+        leases = machine.leases
+        owner = machine.lease_owner(user)
+        more = False
         if lease is not None:
             leases.require(lease, owner)
             items = [{**self._item(lease), "attached": leases.keys(lease)}]
@@ -160,7 +162,7 @@ class LeaseExpiry:
             items = [self._item(lease) for lease in islice(later, limit)]
             more = next(later, None) is not None
         body = encode({"ok": True, "leases": items, "more": more, "rev": machine.applied})
-        return splice(body, replica.leader_field) if replica.leader_field and not replica.is_leader else body
+        return splice(body, state.leader_field) if state.leader_field and not state.is_leader else body
 
     def _item(self, lease: int) -> dict[str, Any]:
         leases = self._replica.machine.leases
@@ -199,8 +201,9 @@ class LeaseExpiry:
 
     def leads(self, now: float) -> bool:
         """Whether this member leads and has applied an entry of its own term. It counts from then on."""
-        raft, machine = self._replica.raft, self._replica.machine
-        if not raft.has_committed_in_term or self._replica.diverged:
+        raft = self._replica.raft
+        machine = self._replica.machine
+        if not raft.has_committed_in_term or self._replica.state.corrupt:
             return False
         if self._term != raft.term:
             if raft.log.term_at(machine.applied) != raft.term:
@@ -210,9 +213,8 @@ class LeaseExpiry:
 
     def may_propose(self, now: float) -> bool:
         """Whether this leader may propose an entry now."""
-        replica = self._replica
-        has_room = replica.room_for_writes is not Room.NOTHING
-        return has_room and replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
+        has_space = self._replica.state.space_for_writes is not Room.NOTHING
+        return has_space and self._replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
 
     def keep_alive(self, lease: int, now: float) -> int:
         """Give `lease` its full ttl again, and return that in milliseconds. Raises BadRequest.
@@ -236,16 +238,20 @@ class LeaseExpiry:
 
     def _begin(self, term: int, now: float) -> None:
         self._term = term
-        self._deadlines, self._newest = {}, 0
+        self._deadlines = {}
+        self._newest = 0
         self._used.clear()
         self._look_at = self._sessions_at = self._search_at = now
         leases = self._replica.machine.leases
-        self._began_at, self._began_ms, self._step_at = now, leases.clock_ms, now + STEP_MIN_S
-        self._noting_index, self._noting = 0, {}
+        self._began_at = now
+        self._began_ms = leases.clock_ms
+        self._step_at = now + STEP_MIN_S
+        self._noting_index = 0
+        self._noting = {}
         self._give_up_renewals(math.inf)
         self._note_leader(now)
         stayed_s = self._last_led_s - NOTICE_S
-        doubted = (lease for lease, ttl_ms in leases.ttl_ms.items() if _patience_s(ttl_ms) > stayed_s)
+        doubted = (lease for lease, ttl_ms in leases.ttl_ms.items() if _overdue_after_s(ttl_ms) > stayed_s)
         self._doubted = {lease for lease in doubted if self._replica.raft.log.term_at(lease) != term}  # not its own
 
     def _note_granted(self, now: float) -> None:
@@ -300,7 +306,8 @@ class LeaseExpiry:
         if raft.hears_leader(now):
             term, first, last = self._heard
             if term != raft.term:
-                self._last_led_s, first = last - first, now
+                self._last_led_s = last - first
+                first = now
             self._heard = (raft.term, first, now)
 
     def _log_time(self, now: float) -> None:
@@ -309,7 +316,8 @@ class LeaseExpiry:
         if ends or self._renewals or (self._replica.machine.leases.overdue and now >= self._step_at):
             renewed = sorted({renewal.lease for renewal in self._renewals})
             self._propose(["lease_time", math.floor(self._clock_ms(now)), [*map(list, ends.items())], renewed])
-            self._noting_index, self._noting = self._replica.raft.log.last_index, ends
+            self._noting_index = self._replica.raft.log.last_index
+            self._noting = ends
             self._step_at = now + max(STEP_MIN_S, STEP_SHARE * (now - self._began_at))
             for renewal in self._renewals:
                 renewal.is_proposed = True
@@ -322,7 +330,7 @@ class LeaseExpiry:
             ttl_ms = leases.ttl_ms.get(lease)
             if ttl_ms is None or lease in leases.overdue:
                 continue
-            if lease in self._doubted or now >= due - ttl_ms / 1000 + _patience_s(ttl_ms):
+            if lease in self._doubted or now >= due - ttl_ms / 1000 + _overdue_after_s(ttl_ms):
                 ends[lease] = math.ceil(self._clock_ms(due))
                 if len(ends) == NOTED_AT_ONCE_MAX:
                     return ends  # and search again at once
@@ -330,7 +338,7 @@ class LeaseExpiry:
         return ends
 
     def _clock_ms(self, at: float) -> float:
-        """The reading of the lease clock when the steady clock reads `at`."""
+        """The reading of the lease clock when the monotonic clock reads `at`."""
         return self._began_ms + 1000 * (at - self._began_at)
 
     def _answer_renewals(self) -> None:
@@ -354,6 +362,6 @@ class LeaseExpiry:
         self._replica.raft.propose([encode(command)], [command], self._wall_ms())
 
 
-def _patience_s(ttl_ms: int) -> float:
+def _overdue_after_s(ttl_ms: int) -> float:
     """After how long without a keepalive a lease is overdue."""
     return max(OVERDUE_MIN_S, OVERDUE_SHARE * ttl_ms / 1000)

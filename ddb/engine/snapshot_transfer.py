@@ -8,7 +8,7 @@ chunks are sent again.
 Invariants:
 - A snapshot replaces nothing before its SHA-256, every row's checksum and the digest of all rows have been verified.
 - While a snapshot is on its way, and until its receiver has caught up, the leader keeps the log behind it, for a minute
-  at most.
+  at most (log_retention.py).
 """
 
 from __future__ import annotations
@@ -18,27 +18,25 @@ import logging
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb.config import Bounds
 from ddb.engine.checkpoints import RETRY_S, Background, Checkpoints
+from ddb.engine.log_retention import WHOLE_LOG
 from ddb.errors import CorruptStore
 from ddb.messages import InstallSnapshot, SnapshotReply, SnapshotRequest
-from ddb.raft import Ready
+from ddb.raft_state import Ready
+from ddb.replica import Replica
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_ROOM, Disk, read_file, remove_if_there, write_all
 from ddb.storage.sqlite_snapshot import Copy, Meta, corrupt
 from ddb.store import Store
 
-if TYPE_CHECKING:
-    from ddb.replica import Replica
-
 log = logging.getLogger(__name__)
 
 CHUNKS_IN_FLIGHT: Final = 48  # while the receiver's worker is at an fdatasync
 CHUNKS_AT_ONCE: Final = 2  # in a turn: more would keep the loop from its other work
-SEND_PATIENCE_S: Final = 60.0  # without an acknowledgement
-FOLLOW_PATIENCE_S: Final = 60.0  # for a member to catch up behind its snapshot
+SEND_TIMEOUT_S: Final = 60.0  # without an acknowledgement
 RESEND_S: Final = 1.0  # a chunk, or its acknowledgement, may have found no connection to leave by
 REQUEST_EVERY_S: Final = 2.0
 SYNC_EVERY_BYTES: Final = 32 << 20  # of a file that arrives: the disk would need long for all of it at the end
@@ -68,11 +66,12 @@ class SnapshotTransfer:
         chunk_bytes: int = Bounds().snapshot_chunk_bytes,
     ) -> None:
         self._replica = replica
+        self._state = replica.state
         self._raft = replica.raft
         self._store = store
         self._disk = store.disk
         self._checkpoints = checkpoints
-        checkpoints.log_needed_from = self._log_needed_from
+        self._retention = checkpoints.retention
         self._background = background
         self._chunk_bytes = chunk_bytes
         self._copy_path = directory / "outgoing.db"
@@ -86,9 +85,8 @@ class SnapshotTransfer:
         self._copy: Copy | None = None
         self._copy_retry_at = 0.0  # after one that failed
         self._sendings: dict[str, _Sending] = {}
-        self._following: dict[str, float] = {}  # until when the log is kept for a member behind its snapshot
         self._incoming: IncomingFile | None = None
-        self.lacks_room = False  # for the leader's snapshot, on the disk here
+        self.lacks_space = False  # for the leader's snapshot, on the disk here
         self._request_at = 0.0
 
     def work(self, ready: Ready, now: float) -> None:
@@ -110,27 +108,29 @@ class SnapshotTransfer:
     def tick(self, now: float) -> None:
         """Let time pass."""
         self._now = now
+        self._retention.tick(now)
         for peer, sending in list(self._sendings.items()):
-            if not self._replica.is_leader:
+            if not self._state.is_leader:
                 self._give_up(peer, "this node does not lead any more")
             elif now >= sending.deadline:
                 self._give_up(peer, "it has not answered")
             elif now >= sending.resend_at and self._copy is not None:
                 sending.resend_at = now + RESEND_S  # ask it how far it is: at least with the last byte
                 sending.next = min(sending.acknowledged, self._copy.size_bytes - 1)
-        if not self._replica.is_leader:
+        if not self._state.is_leader:
             self._wanted_by.clear()
         if not self._sendings and not self._wanted_by:
             self._drop_copy()
         if self._incoming is not None and self._incoming.meta is not None:
             self._install(self._incoming, self._incoming.meta)
-        file, leader = self._incoming, self._raft.leader
+        file = self._incoming
+        leader = self._raft.leader
         if file is not None and not file.is_complete and leader not in (None, file.chunk.src):
             self._stop_receiving()  # a former leader sends no more
-        needs_one = self._replica.diverged and self._incoming is None and leader != self._raft.id
+        needs_one = self._state.corrupt and self._incoming is None and leader != self._raft.id
         if needs_one and leader is not None and now >= self._request_at:
             self._request_at = now + REQUEST_EVERY_S
-            self._replica.send(SnapshotRequest(self._raft.id, leader, self._raft.term))
+            self._state.send(SnapshotRequest(self._raft.id, leader, self._raft.term))
 
     def disconnected(self, peer: str) -> None:
         """The connection to `peer` broke; what was on its way has to be sent again."""
@@ -143,24 +143,9 @@ class SnapshotTransfer:
             self._stop_receiving()
 
     def close(self) -> None:
-        """Let go of the files. May be called twice."""
+        """Remove the files. May be called twice."""
         self._drop_copy()
         self._stop_receiving()
-
-    def _log_needed_from(self, index: int) -> int:
-        """From where on the log has to be kept for members that get a snapshot, or have got one and follow now: perhaps
-        more slowly than others write, and then they would soon need the next snapshot. At most `index`."""
-        if self._copying:
-            return 0  # until it is known what the copy has
-        if self._copy is not None:
-            index = min(index, self._copy.meta.applied)
-        for peer, until in list(self._following.items()):
-            progress = self._raft.progress.get(peer)
-            if progress is None or progress.match >= index or self._now >= until:
-                del self._following[peer]
-            else:
-                index = progress.match
-        return index
 
     # --- sending ------------------------------------------------------------------------------------------------
 
@@ -169,13 +154,14 @@ class SnapshotTransfer:
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
                 log.info("%r: sending the snapshot of %d to %s", self._replica, self._copy.meta.applied, peer)
-                self._sendings[peer] = _Sending(0, 0, now + SEND_PATIENCE_S, now + RESEND_S)
+                self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + RESEND_S)
             self._wanted_by.clear()
-        elif not (self._copying or self._store.checkpointing or self._replica.diverged or now < self._copy_retry_at):
+        elif not (self._copying or self._store.checkpointing or self._state.corrupt or now < self._copy_retry_at):
             if self._store.meta.applied < max(self._wanted_index, 1) and now >= self._checkpoints.retry_at:
                 self._checkpoints.checkpoint(None, now)
             elif self._store.meta.applied:
                 self._copying = True
+                self._retention.pin(WHOLE_LOG)  # until it is known what the copy has
                 make = partial(sqlite_snapshot.copy, self._disk, self._store.path, self._copy_path)
                 self._checkpoints.use_file(make, self._copied, self._background)
 
@@ -183,37 +169,41 @@ class SnapshotTransfer:
         self._copying = False
         if copy is not None:
             self._copy = copy
+            self._retention.pin(copy.meta.applied)
             return
+        self._retention.unpin()
         log.error("%r: no copy of the snapshot could be made: %s", self._replica, error)
         self._copy_retry_at = self._now + RETRY_S
 
     def _send_chunks(self, peer: str, sending: _Sending) -> None:
         copy = self._copy
-        if copy is None or not self._replica.is_leader:
+        if copy is None or not self._state.is_leader:
             return  # a chunk that is sent in another leader's term would pass for that leader's
+        raft = self._raft
+        meta = copy.meta
         window_end = min(sending.acknowledged + CHUNKS_IN_FLIGHT * self._chunk_bytes, copy.size_bytes)
         for _ in range(CHUNKS_AT_ONCE):
             if sending.next >= window_end:
                 return
             data = read_file(self._disk, copy.path, sending.next, self._chunk_bytes)
-            meta, raft = copy.meta, self._raft
             chunk = InstallSnapshot(
                 raft.id, peer, raft.term, meta.applied, meta.term, sending.next, copy.size_bytes, copy.sha256, data
             )
-            self._replica.send(chunk)
+            self._state.send(chunk)
             sending.next += len(data)
 
     def _on_acknowledged(self, m: SnapshotReply, now: float) -> None:
-        sending, copy = self._sendings.get(m.src), self._copy
+        sending = self._sendings.get(m.src)
+        copy = self._copy
         if sending is None or copy is None or m.index != copy.meta.applied:
             return
         sending.resend_at = now + RESEND_S
-        if m.offset > sending.acknowledged or m.offset >= copy.size_bytes:  # else it may have no room for more
-            sending.deadline = now + SEND_PATIENCE_S
+        if m.offset > sending.acknowledged or m.offset >= copy.size_bytes:  # else it may have no space for more
+            sending.deadline = now + SEND_TIMEOUT_S
         if m.installed:
             log.info("%r: %s has installed the snapshot of %d", self._replica, m.src, m.index)
             del self._sendings[m.src]
-            self._following[m.src] = now + FOLLOW_PATIENCE_S
+            self._retention.keep_for(m.src, now)
             self._raft.snapshot_sent(m.src, m.index)
             return
         if m.offset < sending.acknowledged == copy.size_bytes:
@@ -235,6 +225,7 @@ class SnapshotTransfer:
         if self._copy is not None:
             remove_if_there(self._disk, self._copy.path)
             self._copy = None
+            self._retention.unpin()
 
     # --- receiving ----------------------------------------------------------------------------------------------
 
@@ -248,7 +239,8 @@ class SnapshotTransfer:
                 return  # it is being verified; the sender will try again
             self._stop_receiving()
             log.info("%r: receiving the snapshot of %d, %d bytes", self._replica, m.index, m.size)
-            self._incoming = file = IncomingFile(self._disk, self._incoming_path, m)
+            file = IncomingFile(self._disk, self._incoming_path, m)
+            self._incoming = file
         if m.offset == file.received and not file.is_complete:
             self._write(file, m.data, m.offset)
         else:
@@ -256,7 +248,7 @@ class SnapshotTransfer:
 
     def _is_useless(self, index: int) -> bool:
         """Whether the state of `index` would bring nothing that is not here."""
-        return index <= self._raft.commit and not self._replica.diverged
+        return index <= self._raft.commit and not self._state.corrupt
 
     def _write(self, file: IncomingFile, data: bytes, offset: int) -> None:
         """Have the worker write a chunk. It is acknowledged after that, so the sender's window bounds what waits
@@ -266,7 +258,7 @@ class SnapshotTransfer:
         def written(upto: int | None, error: Exception | None) -> None:
             if file is not self._incoming:
                 return
-            self.lacks_room = isinstance(error, OSError) and error.errno in NO_ROOM
+            self.lacks_space = isinstance(error, OSError) and error.errno in NO_ROOM
             if upto is not None:
                 self._acknowledge(file.chunk, upto)
                 if upto >= file.chunk.size and not file.is_complete:
@@ -274,7 +266,7 @@ class SnapshotTransfer:
                     self._background(file.verify, self._on_verified)
                 return
             file.received = file.written  # a chunk that is not acknowledged is sent again
-            if self.lacks_room:
+            if self.lacks_space:
                 log.error("%r: there is no room for the leader's snapshot; free some, and it goes on", self._replica)
             elif isinstance(error, CorruptStore):
                 self._refuse(error)
@@ -286,8 +278,11 @@ class SnapshotTransfer:
     def _acknowledge(self, m: InstallSnapshot, offset: int, installed: bool = False) -> None:
         if installed and m.index > self._raft.durable:
             return  # the disk here has yet to take those entries; the leader will ask again
-        send = self._replica.send if self._raft.term_is_durable else self._raft.send  # which keeps it until then
-        send(SnapshotReply(self._raft.id, m.src, self._raft.term, m.index, offset, installed))
+        reply = SnapshotReply(self._raft.id, m.src, self._raft.term, m.index, offset, installed)
+        if self._raft.term_is_durable:
+            self._state.send(reply)
+        else:
+            self._raft.send(reply)  # which holds it back until the term is on disk
 
     def _on_verified(self, meta: Meta | None, error: Exception | None) -> None:
         if self._incoming is None:
@@ -312,7 +307,8 @@ class SnapshotTransfer:
         self._acknowledge(file.chunk, file.chunk.size, installed=True)
 
     def _stop_receiving(self) -> None:
-        file, self._incoming = self._incoming, None
+        file = self._incoming
+        self._incoming = None
         if file is not None:
             self._background(file.drop, lambda result, error: None)  # what stays is removed at the next start
 

@@ -92,7 +92,7 @@ class Reading:
 
         def counted(count: int | None, error: Exception | None) -> None:
             if isinstance(error, CorruptStore):
-                self._replica.distrust(error.message)
+                self._replica.mark_corrupt(error.message)
             if isinstance(error, DdbError):
                 responder.fail(NoLeader("The keys could not be counted here; ask another node."))
             elif error is not None:

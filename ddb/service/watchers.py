@@ -117,7 +117,7 @@ class Watcher:
 
 
 class Watchers:
-    """All watchers of one node. `now` is its steady clock. `check` raises a DdbError if a user may not do a command."""
+    """All watchers of one node. `now` is its monotonic clock. `check` raises if a user may not do a command."""
 
     def __init__(
         self,
@@ -136,7 +136,6 @@ class Watchers:
         self._pages: list[Page] = []  # applied, and not delivered yet
         self._read: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
         self._leaving = False
-        history.on_reset = self._on_reset
 
     @property
     def count(self) -> int:
@@ -158,7 +157,7 @@ class Watchers:
             self._check(user, wanted.command)
         if self._leaving:
             raise ShuttingDown("This node is leaving; watch at another.")
-        if self._replica.diverged:
+        if self._replica.state.corrupt:
             raise NoLeader("This node's data is being replaced by the leader's; watch at another.")
         seen = self._applied if wanted.first is None else max(wanted.first, 1) - 1
         if seen < self._history.floor:
@@ -173,6 +172,7 @@ class Watchers:
         watcher.due_s = self._now() + PROGRESS_S
         self._all.append(watcher)
         self._history.on_page = self._pages.append
+        self._history.on_reset = self._on_reset
         stream.want_room()
 
     def _forget(self, watcher: Watcher) -> None:
@@ -263,10 +263,12 @@ class Watchers:
         """There is room: tell `watcher` some whole revisions from the history."""
         if watcher.gone or watcher.live:
             return
-        wanted, applied, history = watcher.wanted, self._applied, self._history
+        wanted = watcher.wanted
+        applied = self._applied
+        history = self._history
         place = (wanted.name, wanted.is_prefix, watcher.seen, applied)
         try:
-            if self._replica.diverged:
+            if self._replica.state.corrupt:
                 raise ShuttingDown("This node's data is being replaced; go on watching at another.")
             if watcher.seen < history.floor:
                 raise history.compacted()

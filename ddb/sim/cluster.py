@@ -265,7 +265,7 @@ class Cluster:
     @property
     def leader(self) -> str | None:
         """The host of the leader of the highest term."""
-        leading = [node for node in self.running if node.engine.replica.is_leader]
+        leading = [node for node in self.running if node.engine.replica.state.is_leader]
         return max(leading, key=lambda node: node.engine.replica.raft.term).identity.name if leading else None
 
     @property
@@ -338,7 +338,7 @@ class Cluster:
         """Whether the member `id` has its data again, or is no member any more."""
         node = self.node(name)
         if node is not None and node.identity.id == id:
-            return not node.engine.replica.diverged and node.engine.replica.machine.applied >= committed
+            return not node.engine.replica.state.corrupt and node.engine.replica.machine.applied >= committed
         leader = self.node(self.leader) if self.leader is not None else None
         if leader is None or not leader.engine.replica.raft.has_committed_in_term:
             return False
@@ -502,8 +502,8 @@ class Cluster:
         leader = self.node(self.leader) if self.leader is not None else None
         if leader is None or not leader.engine.replica.raft.has_committed_in_term:
             return "there is no leader"
-        if leader.engine.replica.full_members:
-            return f"the disks of {leader.engine.replica.full_members} are full, as far as {leader!r} knows"
+        if leader.engine.replica.state.full_members:
+            return f"the disks of {leader.engine.replica.state.full_members} are full, as far as {leader!r} knows"
         applied, digest = leader.engine.replica.machine.applied, leader.engine.replica.machine.table.digest
         config = leader.engine.replica.raft.config
         survives = failures_survived(
@@ -517,7 +517,7 @@ class Cluster:
             machine, raft = node.engine.replica.machine, node.engine.replica.raft
             if node.identity.id not in ids:
                 return f"{node!r} is not among the members {sorted(ids)}"
-            if (machine.applied, machine.table.digest) != (applied, digest) or node.engine.replica.diverged:
+            if (machine.applied, machine.table.digest) != (applied, digest) or node.engine.replica.state.corrupt:
                 return f"{node!r} has not the state of {leader!r}"
             if raft.role is not Role.LEADER and raft.leader != leader.identity.id:
                 return f"{node!r} does not follow {leader!r}"

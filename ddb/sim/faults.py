@@ -216,7 +216,7 @@ def _restart(fault: Fault, cluster: Cluster) -> None:
 
 
 def _clock_jump(fault: Fault, cluster: Cluster) -> None:
-    """The time of day jumps by hours. The steady clock jumps by less, and only forward."""
+    """The time of day jumps by hours. The monotonic clock jumps by less, and only forward."""
     host = cluster.hosts[cluster.victim(fault.where)]
     host.wall_ahead_ms += int((fault.how - 0.5) * 10 * 3_600_000)
     jump_s = max(0.0, (fault.how - 0.5) * 4)
@@ -230,7 +230,8 @@ def _clock_jump(fault: Fault, cluster: Cluster) -> None:
 def _slow_disk(fault: Fault, cluster: Cluster) -> Undo:
     """Each fsync of one disk takes long."""
     host = cluster.hosts[cluster.victim(fault.where)]
-    before, host.fsync_s = host.fsync_s, 0.02 + fault.how * 0.5
+    before = host.fsync_s
+    host.fsync_s = 0.02 + fault.how * 0.5
     return lambda: setattr(host, "fsync_s", before)
 
 
@@ -303,7 +304,8 @@ def _wipe(fault: Fault, cluster: Cluster) -> None:
 def _restore(fault: Fault, cluster: Cluster) -> None:
     """Somebody copies the disk of a machine that is off, or restores an older copy."""
     name = cluster.victim(fault.where)
-    node, restores = cluster.node(name), cluster.may_restore(name)
+    node = cluster.node(name)
+    restores = cluster.may_restore(name)
     if node is None or (restores and not cluster.may_lose_data(name)):
         return
     cluster.kill(name, power=True, restart_s=fault.for_s)
@@ -369,11 +371,37 @@ def _checkpoint(fault: Fault, cluster: Cluster) -> None:
 
 
 _FUNCTIONS: Final[tuple[Callable[[Fault, Cluster], Undo], ...]] = (
-    _isolate, _one_way, _split, _bridge, _slow_links, _reset, _lose, _repeat, _reorder,
-    _kill, _power, _blackout, _crash_point, _pause, _restart, _clock_jump,
-    _slow_disk, _stalled_disk, _full_disk, _failing_fsync, _flip, _wipe, _restore,
-    _registry_down, _registry_wiped, _join, _temporary_node, _remove, _transfer, _checkpoint,
-)  # fmt: skip
+    _isolate,
+    _one_way,
+    _split,
+    _bridge,
+    _slow_links,
+    _reset,
+    _lose,
+    _repeat,
+    _reorder,
+    _kill,
+    _power,
+    _blackout,
+    _crash_point,
+    _pause,
+    _restart,
+    _clock_jump,
+    _slow_disk,
+    _stalled_disk,
+    _full_disk,
+    _failing_fsync,
+    _flip,
+    _wipe,
+    _restore,
+    _registry_down,
+    _registry_wiped,
+    _join,
+    _temporary_node,
+    _remove,
+    _transfer,
+    _checkpoint,
+)
 KINDS: Final = {function.__name__[1:].replace("_", "-"): function for function in _FUNCTIONS}
 """The kinds of faults that a seed draws from, by the name that `--faults` takes."""
 ALL_KINDS: Final = {

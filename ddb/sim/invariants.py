@@ -30,7 +30,7 @@ from ddb.messages import (
     VoteRequest,
 )
 from ddb.node import Node
-from ddb.raft import Ready
+from ddb.raft_state import Ready
 from ddb.state.kv import StateMachine
 from ddb.tracing.observer import Observer
 
@@ -117,17 +117,17 @@ class Invariants(Observer):
         self._end = (raft.durable, raft.log.last_index)
         self._saving: list[tuple[int, Sequence[Batch]]] = []  # with their tickets
         self._votes: set[tuple[int, str]] = set()  # (term, voter)
-        self._ask = -1  # the number of the latest ElectionRequest, and who has answered it without knowing a leader
+        self._pre_vote_id = -1  # of the latest ElectionRequest, and who has answered it without knowing a leader
         self._supporters: set[str] = set()
         self._asked_beside: dict[tuple[str, int], list[bool]] = {}
         """ElectionRequests to be answered, by (member, ask): whether a leader was heard when each of them arrived."""
         self._told_term = 0  # the highest term that others have sent
-        self._told_to_stand = False
+        self._told_to_campaign = False
         self._compared = (0, 0)  # a term, and up to which index the log was compared with its leader's
         self._round = 0  # the highest round that this leader has sent
         self._echoed: dict[str, int] = {}  # member -> the highest round that it has answered
-        self._reads_asked: dict[tuple[str, int], int] = {}  # (member, ticket) -> the round at that time
-        self._reads: dict[int, int] = {}  # ticket -> what was committed when the read was asked
+        self._reads_asked: dict[tuple[str, int], int] = {}  # (member, request_id) -> the round at that time
+        self._reads: dict[int, int] = {}  # request_id -> what was committed when the read was asked
         if raft.term < history.terms[node.identity.id]:
             self.fail(TERM_BACK, f"term {history.terms[node.identity.id]} was sent: {raft}")
         history.on_disk[node.identity.id] = {batch.last: batch.term for batch in raft.log.batches()}
@@ -140,10 +140,12 @@ class Invariants(Observer):
     # --- messages
 
     def sending(self, message: Any) -> None:
-        kind, raft = type(message), self.raft
+        kind = type(message)
+        raft = self.raft
         if kind is ElectionRequest:
-            if message.ask != self._ask:
-                self._ask, self._supporters = message.ask, set()
+            if message.ask != self._pre_vote_id:
+                self._pre_vote_id = message.ask
+                self._supporters = set()
         elif kind is ElectionReply:
             # The reply may have waited for the disk. It matters whether a leader was heard when the request came.
             beside = self._asked_beside.get((message.dst, message.ask))
@@ -158,7 +160,9 @@ class Invariants(Observer):
 
     def _check_promise(self, m: Any) -> None:
         """Compare what `m` says with what is on disk."""
-        id, kind, history = self.node.identity.id, type(m), self.history
+        id = self.node.identity.id
+        kind = type(m)
+        history = self.history
         saved = self.node.engine.log.hard_state
         if m.term > saved.term:
             self.fail(TERM_ON_DISK, f"{m!r}, and the disk has {saved}")
@@ -182,13 +186,15 @@ class Invariants(Observer):
                 self.fail(ONE_VOTE, f"a vote for {candidate} in {m.term}, after one for {known}")
 
     def receiving(self, message: Any, now: float) -> None:
-        m, kind, raft = message, type(message), self.raft
+        m = message
+        kind = type(message)
+        raft = self.raft
         self._before = (raft.term, raft.commit, kind is VoteRequest and raft.hears_leader(now))
         if kind is ElectionRequest:
             self._asked_beside.setdefault((m.src, m.ask), []).append(raft.hears_leader(now))
             return
         self._told_term = max(self._told_term, m.term)
-        if kind is Append and m.term >= raft.term and not raft.is_stranger(m.src, now):
+        if kind is Append and m.term >= raft.term and not raft.ignores(m.src, now):
             if self._compared[0] != m.term:
                 self._compared = (m.term, 0)
             if m.prev_index <= raft.log.base_index or raft.log.term_at(m.prev_index) == m.prev_term:
@@ -196,17 +202,19 @@ class Invariants(Observer):
                 self._compared = (m.term, max(self._compared[1], last))
         elif kind is AppendReply and m.term == raft.term:
             self._echoed[m.src] = max(self._echoed.get(m.src, 0), m.round)
-        elif kind is ElectionReply and m.ask == self._ask and m.answer != "leader":
+        elif kind is ElectionReply and m.ask == self._pre_vote_id and m.answer != "leader":
             self._supporters.add(m.src)
         elif kind is VoteReply and m.granted:
             self._votes.add((m.term, m.src))
         elif kind is TimeoutNow:
-            self._told_to_stand = True
+            self._told_to_campaign = True
         elif kind is ReadRequest:
             self._reads_asked.setdefault((m.src, m.ticket), self._round)  # it may arrive twice
 
     def received(self, message: Any, now: float) -> None:
-        m, kind, raft = message, type(message), self.raft
+        m = message
+        kind = type(message)
+        raft = self.raft
         term, commit, heard_leader = self._before
         if heard_leader and not m.transfer and raft.term != term:
             self.fail(NOT_BESIDE, f"{m!r}: {raft}")
@@ -215,20 +223,21 @@ class Invariants(Observer):
 
     # --- reads
 
-    def asking(self, ticket: int) -> None:
-        self._reads.setdefault(ticket, self.history.committed)  # it may be asked twice
+    def asking(self, request_id: int) -> None:
+        self._reads.setdefault(request_id, self.history.committed)  # it may be asked twice
         if self.raft.role is Role.LEADER:
-            self._reads_asked[self.raft.id, ticket] = self._round
+            self._reads_asked[self.raft.id, request_id] = self._round
 
     def ready(self, ready: Ready) -> None:
-        for ticket, index in ready.reads:
-            committed = self._reads.pop(ticket, 0)
+        for request_id, index in ready.reads:
+            committed = self._reads.pop(request_id, 0)
             if index < committed:
                 self.fail(READ_INDEX, f"index {index}, and {committed} was committed")
-            self._check_read(self.raft.id, ticket)
+            self._check_read(self.raft.id, request_id)
 
-    def _check_read(self, src: str, ticket: int) -> None:
-        raft, asked = self.raft, self._reads_asked.get((src, ticket))
+    def _check_read(self, src: str, request_id: int) -> None:
+        raft = self.raft
+        asked = self._reads_asked.get((src, request_id))
         if asked is None or raft.role is not Role.LEADER:
             return
         followers = {raft.id, *(id for id, round_ in self._echoed.items() if round_ > asked)}
@@ -283,7 +292,9 @@ class Invariants(Observer):
     # --- after each turn
 
     def turn_done(self) -> None:
-        raft, node, history = self.raft, self.node, self.history
+        raft = self.raft
+        node = self.node
+        history = self.history
         if raft.term != self._term:
             self._check_term()
         if raft.commit != self._commit:
@@ -316,13 +327,14 @@ class Invariants(Observer):
         if raft.term < self._term:
             self.fail(TERM_BACK, f"it was {self._term} before: {raft}")
         is_supported = raft.vote == raft.id and _is_majority(self._supporters | {raft.id}, raft.config)
-        if raft.term > max(self._told_term, 1) and not self._told_to_stand and not is_supported:
+        if raft.term > max(self._told_term, 1) and not self._told_to_campaign and not is_supported:
             self.fail(ASKED_FIRST, f"{raft} of {raft.config.voters}, supported by {sorted(self._supporters)}")
         self._term = raft.term
-        self._told_to_stand = False
+        self._told_to_campaign = False
 
     def _check_commit(self) -> None:
-        raft, before = self.raft, self._commit
+        raft = self.raft
+        before = self._commit
         self._commit = raft.commit
         if raft.commit < before:
             self.fail(COMMIT_BACK, f"it was {before} before: {raft}")
@@ -338,7 +350,8 @@ class Invariants(Observer):
         self.history.committed = max(self.history.committed, raft.commit)
 
     def _check_new_leader(self) -> None:
-        raft, history = self.raft, self.history
+        raft = self.raft
+        history = self.history
         self._end = (raft.durable, 0)
         known = history.leaders.setdefault(raft.term, raft.id)
         if known != raft.id:
@@ -357,7 +370,8 @@ class Invariants(Observer):
             self.fail(MEMBER_LEADS, f"{raft} leads {raft.config}")
 
     def _check_end(self, end: tuple[int, int]) -> None:
-        raft, log = self.raft, self.raft.log
+        raft = self.raft
+        log = self.raft.log
         if raft.role is Role.LEADER and end[1] < self._end[1]:
             self.fail(APPEND_ONLY, f"it ended at {self._end[1]} before: {raft}")
         self._end = end

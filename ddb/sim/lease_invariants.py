@@ -4,8 +4,8 @@ Clients rarely notice that a write counted twice. These checks compare the repli
 asked for them or not. The log says nothing of time, so they also note when each keep-alive was asked for that was
 answered, and compare the end of the lease with that.
 
-A leader counts on its own steady clock. The simulator lets clocks run up to 3 % fast and jump forward, so a lease may
-end that much earlier than its ttl, and no more.
+A leader counts on its own monotonic clock. The simulator lets clocks run up to 3 % fast and jump forward, so a lease
+may end that much earlier than its ttl, and no more.
 
 A lease must also end in time, however often the leader changes. Only time in which a leader could commit counts for
 that: a term counts up to the last moment at which its leader had applied its whole log and was free to propose, if an
@@ -76,15 +76,16 @@ class LeaseInvariants(Observer):
 
     def watch(self, node: Node) -> None:
         """Observe how `node` counts leases while it leads."""
-        hook(node.engine.lease_expiry, "_begin", before=lambda term, _: self._leads_since.append((self._now(), term)))
-        hook(
-            node.engine.lease_expiry, "keep_alive",
-            after=lambda _, lease, now: self._renewed.setdefault(lease, []).append(
-                (self._now(), node.engine.replica.raft.term, self._jumped_s())
-            ),
-        )  # fmt: skip
-        expiry, replica, raft = node.engine.lease_expiry, node.engine.replica, node.engine.replica.raft
+        expiry = node.engine.lease_expiry
+        replica = node.engine.replica
+        raft = replica.raft
         was_idle = False
+
+        def beginning(term: int, now: float) -> None:
+            self._leads_since.append((self._now(), term))
+
+        def renewed(ttl_ms: int, lease: int, now: float) -> None:
+            self._renewed.setdefault(lease, []).append((self._now(), raft.term, self._jumped_s()))
 
         def ticked(_: None, now: float) -> None:
             if was_idle and expiry.leads(now) and expiry.may_propose(now):
@@ -97,13 +98,15 @@ class LeaseInvariants(Observer):
         def proposed(batch: Batch, *_: object) -> None:
             self._proposed[batch.term, batch.first] = self._able_at.get(batch.term, 0.0)
 
+        hook(expiry, "_begin", before=beginning)
+        hook(expiry, "keep_alive", after=renewed)
         hook(expiry, "tick", before=ticking, after=ticked)
         hook(raft, "propose", after=proposed)
 
     def check_digest(self, host: str, node: Node) -> None:
         """Compute the digest of `node` from its rows, and compare."""
         table = node.engine.replica.machine.table
-        if node.engine.replica.diverged:
+        if node.engine.replica.state.corrupt:
             return
         try:
             rows = [b"%b\n%b\n%d %d %d" % (key.encode(), *row[:4]) for key, row in table.rows()]
@@ -139,7 +142,8 @@ class LeaseInvariants(Observer):
             self._check_end("a client", lease, known, max(asked, known.since), ended)
         live = self.leases.get(lease)
         if live is not None and asked > live.since:
-            live.since, live.jumped_s = asked, jumped_s  # a clock may have jumped before the answer arrived
+            live.since = asked
+            live.jumped_s = jumped_s  # a clock may have jumped before the answer arrived
 
     # --- what members apply
 
@@ -176,7 +180,8 @@ class LeaseInvariants(Observer):
                 raise Violation(NOT_LATE, "a member", evidence)
 
     def _apply(self, rev: int, command: Command, reply: bytes) -> None:
-        op, ok = command[0], reply.startswith(b'{"ok":true')
+        op = command[0]
+        ok = reply.startswith(b'{"ok":true')
         if op == "as":  # the rights were checked first
             if ok or b'"forbidden"' not in reply[:50]:
                 self._apply(rev, command[2], reply)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ddb.messages import Batch
-from ddb.raft import Ready
+from ddb.raft_state import Ready
 from ddb.replica import Replica
 from ddb.state.kv import StateMachine
 from ddb.storage.log_writer import LogWriter
@@ -56,7 +56,7 @@ def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo
     """Have `observer` called from now on, until the returned function is called."""
     raft = replica.raft
     hooks = [
-        hook(replica, "send", before=observer.sending),
+        hook(replica.state, "send", before=observer.sending),
         hook(raft, "step", before=observer.receiving, after=lambda _, *args: observer.received(*args)),
         hook(raft, "read", before=observer.asking),
         hook(raft, "ready", after=lambda ready, now: observer.ready(ready)),

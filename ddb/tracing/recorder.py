@@ -31,7 +31,7 @@ from ddb.messages import (
     VoteRequest,
 )
 from ddb.net.peers import PeerEvents
-from ddb.raft import Ready
+from ddb.raft_state import Ready
 from ddb.replica import Replica
 from ddb.state.kv import StateMachine
 from ddb.storage.log_writer import LogWriter

@@ -147,19 +147,19 @@ def test_a_follower_that_may_not_apply_keeps_its_log_on_disk_and_counts_for_the_
     slow, other = sorted(some.replicas.keys() - {leader})
     follower, term = some.replicas[slow], some.replicas[leader].raft.term
     some.until(lambda: follower.machine.applied)
-    checkpoints = follower.checkpoints = mock.Mock(may_apply=False)
+    some.checkpoints[slow].may_apply = False
     follower.raft.log._bytes_max = 10_000
     applied = follower.machine.applied
     some.isolate(other)
     for n in range(20):
         assert some.answer(some.write(leader, key=f"k{n}", value=LARGE[:5000]))["ok"]
     some.until(lambda until=some.now + 3: some.now > until)
-    assert some.replicas[leader].is_leader and follower.raft.term == term, "it has answered the heartbeats"
-    assert follower.machine.applied == applied and not follower.has_more and not follower.follows
+    assert some.replicas[leader].state.is_leader and follower.raft.term == term, "it has answered the heartbeats"
+    assert follower.machine.applied == applied and not follower.has_more and not follower.state.follows
     assert sum(len(batch.data) for batch in follower.raft.log.batches()) <= 10_000
     read = some.read(slow, "k19")
-    checkpoints.may_apply = True
-    assert some.answer(read)["value"] == LARGE[:5000] and follower.follows
+    some.checkpoints[slow].may_apply = True
+    assert some.answer(read)["value"] == LARGE[:5000] and follower.state.follows
 
 
 def test_a_leader_without_memory_for_more_changes_applies_what_it_has_proposed() -> None:
@@ -167,7 +167,7 @@ def test_a_leader_without_memory_for_more_changes_applies_what_it_has_proposed()
     leader = some.leader()
     write = some.write(leader, key="k", value=1)
     some.turn()
-    some.replicas[leader].checkpoints = mock.Mock(may_apply=False)
+    some.checkpoints[leader].may_apply = False
     assert some.answer(write)["ok"] and some.answer(some.read(leader, "k"))["value"] == 1
 
 
@@ -213,8 +213,7 @@ def test_requests_that_wait_for_a_leader_fill_no_memory(cluster: Callable[..., C
 
 
 def test_writes_of_many_small_operations_wait_within_the_limit_of_their_queue() -> None:
-    some = ReplicaCluster()
-    some.replicas["a"].bounds = Bounds(writes_waiting_bytes_max=MIB)
+    some = ReplicaCluster(bounds=Bounds(writes_waiting_bytes_max=MIB))
     ops = [{"op": "put", "key": f"k{n}", "value": n} for n in range(300)]
     tracemalloc.start()
     try:

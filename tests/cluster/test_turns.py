@@ -73,7 +73,7 @@ def test_reads_that_can_be_answered_all_at_once_are_answered_over_several_turns(
     cluster = ReplicaCluster()
     replica = cluster.replicas[cluster.leader()]
     looked = itertools.count()
-    replica.reads.clock = lambda: next(looked) * 0.006  # so the second look finds that the time is up
+    cluster.turn_clock = lambda: next(looked) * 0.006  # so the second look finds that the time is up
     asked = [cluster.read(replica.raft.id, "k") for _ in range(100)]
     answered = [0]
     while answered[-1] < 100:
@@ -109,8 +109,8 @@ def test_entries_that_one_turn_has_no_time_for_are_applied_in_the_next() -> None
     before = cluster.replicas[leader].machine
     for name in cluster.replicas:
         cluster.start(name)
-        looked = itertools.count()
-        cluster.replicas[name].reads.clock = lambda looked=looked: next(looked) * 0.02  # so each batch takes too long
+    looked = itertools.count()
+    cluster.turn_clock = lambda: next(looked) * 0.02  # so each batch takes too long
     for name, replica in cluster.replicas.items():
         for other in cluster.replicas.keys() - {name}:
             replica.connected(other)

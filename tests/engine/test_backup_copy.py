@@ -83,10 +83,10 @@ def test_a_node_with_a_full_disk_makes_no_copy_which_it_would_remove_at_once() -
     reader = Reader()
     reader.read(1)
     reader.ask(copy=1, done=True)
-    reader.cluster.node("n1").engine.checkpoints.lacks_room = True
+    reader.cluster.node("n1").engine.checkpoints.lacks_space = True
     reader.cluster.run(0.1)
     assert isinstance(reader.ask(copy=2), ReadOnly)
-    reader.cluster.node("n1").engine.checkpoints.lacks_room = False
+    reader.cluster.node("n1").engine.checkpoints.lacks_space = False
     reader.cluster.run(0.1)
     assert reader.read(2)["size"]
 

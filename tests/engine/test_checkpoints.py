@@ -23,6 +23,7 @@ from ddb.messages import Configuration, Room
 from ddb.messages import Member as Voter
 from ddb.service.watchers import Watchers
 from ddb.sim.disk import SimDisk, sqlite_error
+from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
 from ddb.store import Store
@@ -61,14 +62,20 @@ class StoringMember:
     ) -> None:
         self.store = Store.open(HOME / "state.db", disk=disk)
         self.machine = StateMachine(self.store, self.store.meta.applied)
-        self.replica = mock.MagicMock(digests=mock.Mock(disputed=False), diverged=False, machine=self.machine)
+        self.replica = mock.MagicMock(
+            digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False), machine=self.machine
+        )
         self.replica.raft.durable = 1 << 62
         self.replica.raft.log.base_index = 1 << 62  # there is no log to compact
-        self.replica.raft.log.let_go = 0
+        self.replica.raft.log.evicted_index = 0
         self.replica.raft.log.term_at = lambda index: 3
         config = Configuration("c", "bully", (Voter("id1", "n1", "10.0.0.1:8050", True),))
         self.replica.raft.config_at = lambda index: config
-        self.checkpoints = Checkpoints(self.replica, self.store, at_once, maintenance, drop_log_below, policy)
+        self.history = History(self.machine.applied, policy, self.store)
+        self.machine.on_changes = self.history.take
+        self.checkpoints = Checkpoints(
+            self.replica, self.store, self.history, at_once, maintenance, drop_log_below, policy
+        )
 
     def put(self, count: int, key: str = "k") -> None:
         for _ in range(count):
@@ -88,7 +95,7 @@ def test_what_deleted_history_took_of_the_file_is_given_back(disk: SimDisk, monk
     leader.put(2000)
     leader.checkpoints.checkpoint(None, 0.0)
     full_bytes = len(disk.content(HOME / "state.db"))
-    leader.checkpoints.history.policy = CheckpointPolicy(retain_entries=1)
+    leader.history.policy = CheckpointPolicy(retain_entries=1)
     leader.put(1)
     leader.checkpoints.checkpoint(None, 0.0)
     assert len(disk.content(HOME / "state.db")) < full_bytes / 2
@@ -125,7 +132,7 @@ def test_a_watch_that_begins_before_a_restored_cluster_does_is_told(disk: SimDis
     member = StoringMember(disk)
     member.put(5)
     watcher: Any = FakeResponder()
-    watchers = Watchers(member.replica, member.checkpoints.history, lambda: 0.0)
+    watchers = Watchers(member.replica, member.history, lambda: 0.0)
     watchers.watch({"op": "watch", "prefix": "", "from": first}, watcher)
     watcher.connection.drain()
     begin = encode_config(6, 3, 0, Configuration("new", "bully", ()), last=1000)
@@ -146,7 +153,7 @@ def test_many_deleted_or_changed_keys_make_a_checkpoint_due_and_more_slow_the_wr
     monkeypatch.setattr(checkpoints, "REMOVED_HELD", 200)
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(entries=1000))
-    leader.replica.read_only = False
+    leader.replica.state.read_only = False
 
     def in_one_entry(*commands: list[Any]) -> None:
         first = leader.machine.applied + 1
@@ -172,7 +179,7 @@ def test_on_a_nearly_full_disk_deletions_wait_for_small_checkpoints(disk: SimDis
     """SQLite needs room for each page that it changes. Ten thousand at once would find none, and never free any."""
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)))
-    leader.replica.read_only = False
+    leader.replica.state.read_only = False
     puts, deletions = ([[op, f"k{n:04}", *more] for n in range(1500)] for op, *more in (("put", b"1"), ("delete",)))
     for first, commands in ((1, puts), (2, deletions)):
         leader.machine.apply_batch(encode_batch(first, 3, 0, [b""], [["batch", commands]]))
@@ -180,7 +187,7 @@ def test_on_a_nearly_full_disk_deletions_wait_for_small_checkpoints(disk: SimDis
     assert not leader.store.checkpointing and not leader.checkpoints.holds_writes(0.0)
     disk.room_bytes = 200 << 20
     assert leader.checkpoints.holds_writes(0.0)
-    leader.checkpoints.lacks_room = True
+    leader.checkpoints.lacks_space = True
     assert not leader.checkpoints.holds_writes(0.0), "if nearly all keys go, a new file is small"
     leader.checkpoints.tick(0.0)
     assert leader.store.checkpointing
@@ -190,8 +197,8 @@ def test_on_a_nearly_full_disk_deletions_wait_for_small_checkpoints(disk: SimDis
 def test_writes_wait_and_another_member_is_to_lead_while_another_program_locks_the_file(disk: SimDisk) -> None:
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(bytes=40_000))
-    leader.replica.configure_mock(read_only=False, log_waits=False, room=Room.EVERYTHING)
-    leader.replica.raft.transfer_to = None
+    leader.replica.state.configure_mock(read_only=False, log_waits=False, free_space=Room.EVERYTHING)
+    leader.replica.state.raft.transfer_to = None
     hand_over = mock.Mock()
     ballast: Any = mock.Mock(room=Room.EVERYTHING, lent_bytes=0)
     space = DiskSpace(leader.replica, leader.checkpoints, ballast, mock.Mock(), mock.Mock(), hand_over)
@@ -225,12 +232,11 @@ def test_a_full_disk_gets_room_from_the_log_though_no_new_checkpoint_fits(disk: 
     member = StoringMember(disk)
     raft = member.replica.raft
     raft.log.base_index = 0
-    member.checkpoints.log_needed_from = lambda index: index
-    member.replica.read_only = False
+    member.replica.state.read_only = False
     member.put(100)
     member.checkpoints.checkpoint(None, 0.0)
     member.put(100)
-    member.replica.read_only, raft.durable = True, 0  # the log waits for room, and so does the next checkpoint
+    member.replica.state.read_only, raft.durable = True, 0  # the log waits for room, and so does the next checkpoint
     member.checkpoints.tick(100.0)
     raft.compact.assert_called_once_with(100)
 
@@ -238,8 +244,8 @@ def test_a_full_disk_gets_room_from_the_log_though_no_new_checkpoint_fits(disk: 
 def test_a_log_of_large_entries_keeps_only_those_that_are_in_memory(disk: SimDisk) -> None:
     """However many entries it may keep: each start would have to read all of them."""
     member = StoringMember(disk, policy=CheckpointPolicy(retain_entries=1000))
-    member.replica.read_only = False
-    member.replica.raft.log.base_index, member.replica.raft.log.let_go = 0, 60
+    member.replica.state.read_only = False
+    member.replica.raft.log.base_index, member.replica.raft.log.evicted_index = 0, 60
     member.put(100)
     member.checkpoints.checkpoint(None, 0.0)
     member.replica.raft.compact.assert_called_once_with(60)
@@ -248,33 +254,32 @@ def test_a_log_of_large_entries_keeps_only_those_that_are_in_memory(disk: SimDis
 
 def test_a_new_file_that_would_be_larger_than_the_old_one_counts_as_a_full_disk(disk: SimDisk) -> None:
     member = StoringMember(disk)
-    member.replica.read_only = False
+    member.replica.state.read_only = False
     member.put(1000)
     member.checkpoints.checkpoint(None, 0.0)
     disk.fail("commit", errno.ENOSPC, path="*/state.db")
     first = member.machine.applied + 1
     member.machine.apply_batch(encode_batch(first, 3, 0, [b""], [["put", "k", b"1" * 500_000]]))
     member.checkpoints.checkpoint(None, 0.0)
-    assert member.checkpoints.lacks_room and member.store.meta.applied < first
-    assert member.checkpoints.history.floor == first, "the next checkpoint needs less room"
+    assert member.checkpoints.lacks_space and member.store.meta.applied < first
+    assert member.history.floor == first, "the next checkpoint needs less room"
     member.close()
 
 
 def test_after_an_older_snapshot_a_full_disk_keeps_the_log_behind_the_next_checkpoint(disk: SimDisk) -> None:
     member = StoringMember(disk)
     replica, raft = member.replica, member.replica.raft
-    replica.read_only, raft.log.base_index, raft.commit = False, 0, 200
+    replica.state.read_only, raft.log.base_index, raft.commit = False, 0, 200
     replica.restored = lambda machine: replica.configure_mock(machine=machine)
-    member.checkpoints.log_needed_from = lambda index: index
     member.put(100)
     member.checkpoints.checkpoint(None, 0.0)
     copy = sqlite_snapshot.copy(disk, member.store.path, HOME / "incoming.db")
     member.put(100)
     member.checkpoints.checkpoint(None, 0.0)
-    replica.read_only = member.checkpoints.lacks_room = True
+    replica.state.read_only = member.checkpoints.lacks_space = True
     member.checkpoints.tick(100.0)
     assert member.checkpoints.install(copy.path, copy.meta)
-    assert not member.checkpoints.lacks_room, "what found no room is not to be written any more"
+    assert not member.checkpoints.lacks_space, "what found no room is not to be written any more"
     member.machine = replica.machine
     member.put(50)
     raft.compact.reset_mock()
@@ -286,7 +291,7 @@ def test_after_an_older_snapshot_a_full_disk_keeps_the_log_behind_the_next_check
 def test_a_member_whose_log_can_shrink_no_more_before_the_next_start_ends(disk: SimDisk) -> None:
     drop = mock.Mock(side_effect=[PermissionError, FileNotFoundError])
     member = StoringMember(disk, drop_log_below=drop)
-    member.replica.raft.log.base_index, member.replica.raft.log.let_go = 0, 60
+    member.replica.raft.log.base_index, member.replica.raft.log.evicted_index = 0, 60
     member.put(100)
     member.checkpoints.checkpoint(None, 0.0)
     member.put(1)
@@ -308,7 +313,7 @@ def test_a_member_that_finds_damage_while_it_writes_the_file_distrusts_it_and_ca
         damaged = sqlite_snapshot.corrupt(member.store.path, "database disk image is malformed")
         monkeypatch.setattr(member.store, "shrink", mock.Mock(side_effect=damaged))
     member.checkpoints.checkpoint(None, 0.0)
-    member.replica.distrust.assert_called_once()
+    member.replica.mark_corrupt.assert_called_once()
     assert not member.store.checkpointing
     member.close()
 
@@ -316,7 +321,7 @@ def test_a_member_that_finds_damage_while_it_writes_the_file_distrusts_it_and_ca
 @pytest.mark.parametrize("new", ["the leader's snapshot", "a smaller file on a full disk"])
 def test_no_count_begins_while_another_file_waits_for_those_under_way(disk: SimDisk, new: str) -> None:
     member = StoringMember(disk)
-    member.replica.read_only, member.replica.raft.commit = False, 0
+    member.replica.state.read_only, member.replica.raft.commit = False, 0
     member.put(3, "k{}")
     member.checkpoints.checkpoint(None, 0.0)
     copy = sqlite_snapshot.copy(disk, member.store.path, HOME / "incoming.db")
@@ -358,12 +363,12 @@ def test_nothing_is_applied_while_twice_a_checkpoint_waits_for_the_one_under_way
 
 def test_a_checkpoint_that_can_not_open_the_file_is_tried_again(disk: SimDisk) -> None:
     member = StoringMember(disk)
-    member.replica.read_only = False
+    member.replica.state.read_only = False
     member.put(1)
     with mock.patch.object(SimDisk, "database", side_effect=sqlite_error(sqlite3.SQLITE_CANTOPEN, "unable to open")):
         member.checkpoints.checkpoint(None, 0.0)
     assert "ulimit -n" in member.checkpoints.failure
     member.checkpoints.tick(checkpoints.RETRY_S)
     assert member.store.meta.applied == 1 and not member.checkpoints.failure
-    member.replica.distrust.assert_not_called()
+    member.replica.mark_corrupt.assert_not_called()
     member.close()

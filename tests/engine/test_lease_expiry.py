@@ -176,7 +176,7 @@ def test_a_leader_that_no_majority_confirms_answers_no_keepalive() -> None:
     asked = cluster.keep_alive(lease, leader)
     before = cluster.expiries[leader].remaining_s(lease, cluster.now)
     assert before is not None
-    cluster.until(lambda: not cluster.replicas[leader].is_leader)
+    cluster.until(lambda: not cluster.replicas[leader].state.is_leader)
     assert not asked.done
     cluster.leader(other_than=leader)
     cluster.heal()
@@ -186,8 +186,8 @@ def test_a_leader_that_no_majority_confirms_answers_no_keepalive() -> None:
 
 def test_a_leader_counts_only_once_it_has_applied_an_entry_of_its_own_term() -> None:
     cluster = LeaseCluster()
-    cluster.until(lambda: any(replica.is_leader for replica in cluster.replicas.values()))
-    leader = next(name for name, replica in cluster.replicas.items() if replica.is_leader)
+    cluster.until(lambda: any(replica.state.is_leader for replica in cluster.replicas.values()))
+    leader = next(name for name, replica in cluster.replicas.items() if replica.state.is_leader)
     assert not cluster.replicas[leader].raft.has_committed_in_term
     assert not cluster.expiries[leader].leads(cluster.now)
     cluster.until(lambda: cluster.expiries[leader].leads(cluster.now))
@@ -229,10 +229,10 @@ def test_a_leader_that_is_always_late_ends_leases_all_the_same() -> None:
 def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(0.2)
-    cluster.replicas["a"].room = Room.NOTHING
+    cluster.replicas["a"].state.free_space = Room.NOTHING
     cluster.wait(1.0)
     assert cluster.has(lease, "a")
-    cluster.replicas["a"].room = Room.REMOVALS
+    cluster.replicas["a"].state.free_space = Room.REMOVALS
     assert cluster.lived_s(lease, cluster.now) <= TICK_S + COMMIT_S
 
 

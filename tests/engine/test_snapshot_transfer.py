@@ -15,11 +15,13 @@ import pytest
 from ddb.codec import encode_batch
 from ddb.config import CheckpointPolicy
 from ddb.engine.checkpoints import RETRY_S, Checkpoints
-from ddb.engine.snapshot_transfer import FOLLOW_PATIENCE_S, SEND_PATIENCE_S, IncomingFile, SnapshotTransfer
+from ddb.engine.log_retention import CATCH_UP_TIMEOUT_S
+from ddb.engine.snapshot_transfer import SEND_TIMEOUT_S, IncomingFile, SnapshotTransfer
 from ddb.errors import CorruptStore
 from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply
-from ddb.raft import Ready
+from ddb.raft_state import Ready
 from ddb.sim.disk import SimDisk
+from ddb.state.history import History
 from ddb.state.table import checksum
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import read_file
@@ -62,21 +64,22 @@ class Receiver:
         self.disk = SimDisk()
         self.disk.make_directory(HOME)
         self.store = Store.open(HOME / "state.db", disk=self.disk)
-        self.replica = mock.MagicMock(digests=mock.Mock(disputed=False), diverged=False)
+        self.replica = mock.MagicMock(digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False))
         log = self.replica.raft.log
-        self.replica.raft.commit = self.replica.machine.applied = log.base_index = log.let_go = 0
+        self.replica.raft.commit = self.replica.machine.applied = log.base_index = log.evicted_index = 0
         self.replica.raft.durable = 1000
-        self.checkpoints = Checkpoints(self.replica, self.store, at_once, at_once, mock.Mock())
+        self.history = History(0, None, self.store)
+        self.checkpoints = Checkpoints(self.replica, self.store, self.history, at_once, at_once, mock.Mock())
         self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, at_once)
 
     def offer(self, copied: Copy, content: bytes, offset: int) -> list[tuple[int, bool]]:
         """Deliver the chunk at `offset`; returns the acknowledgements: up to where, and whether it is installed."""
-        self.replica.send.reset_mock()
+        self.replica.state.send.reset_mock()
         data = content[offset : offset + CHUNK_BYTES]
         size, sha256 = copied.size_bytes, copied.sha256
         chunk = InstallSnapshot("id1", "id2", 3, copied.meta.applied, copied.meta.term, offset, size, sha256, data)
         self.snapshots.work(Ready(chunks=[chunk]), 0.0)
-        replies: list[SnapshotReply] = [call.args[0] for call in self.replica.send.call_args_list]
+        replies: list[SnapshotReply] = [call.args[0] for call in self.replica.state.send.call_args_list]
         return [(reply.offset, reply.installed) for reply in replies]
 
     def offer_all(self, copied: Copy, content: bytes) -> list[tuple[int, bool]]:
@@ -175,24 +178,24 @@ def test_a_checkpoint_takes_history_along_and_a_snapshot_brings_it(receiver: Rec
     leader.checkpoints.checkpoint(None, 0.0)
     leader.put(5)
     assert leader.store.meta.kept.change_count == 30
-    told = list(leader.checkpoints.history.records(0))
+    told = list(leader.history.records(0))
     copied = sqlite_snapshot.copy(leader.store.disk, leader.store.path, HOME / "outgoing.db")
     content = read_file(disk, copied.path)
     leader.close()
     again = StoringMember(disk)
-    assert again.checkpoints.history.floor + 1 == 1
-    assert list(again.checkpoints.history.records(0)) == told[:30]
+    assert again.history.floor + 1 == 1
+    assert list(again.history.records(0)) == told[:30]
     again.close()
     heard: list[bool] = []
-    receiver.checkpoints.history.on_reset = lambda told: heard.append(receiver.replica.restored.called)
+    receiver.history.on_reset = lambda told: heard.append(receiver.replica.restored.called)
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
     assert heard == [False], "its watchers are told first"
-    assert receiver.checkpoints.history.base == 30
-    assert list(receiver.checkpoints.history.records(0)) == told[:30]
+    assert receiver.history.base == 30
+    assert list(receiver.history.records(0)) == told[:30]
     (machine,) = receiver.replica.restored.call_args.args
     batch = encode_batch(31, 3, 0, [b'["put","k",31]'])
     machine.apply_batch(replace(batch, commands=[["put", "k", b"31"]]))
-    assert [record[0] for record in receiver.checkpoints.history.records(29)] == [30, 31]
+    assert [record[0] for record in receiver.history.records(29)] == [30, 31]
 
 
 class Pair:
@@ -205,23 +208,25 @@ class Pair:
         self.receiver.replica.raft.term = 3
         self.disk = SimDisk()
         self.store = store_of_50(self.disk)
-        self.replica = mock.MagicMock(digests=mock.Mock(disputed=False), diverged=False, is_leader=True)
+        self.replica = mock.MagicMock(
+            digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False, is_leader=True)
+        )
         self.replica.machine.applied = 50
         raft = self.replica.raft
         raft.id, raft.term, raft.durable = "id1", 3, 1000
-        raft.log.base_index = raft.log.let_go = 0
+        raft.log.base_index = raft.log.evicted_index = 0
         raft.log.term_at.return_value = 3
         raft.config_at.return_value = Configuration("c", "bully", MEMBERS)
         raft.progress = {"id2": mock.Mock(snapshot=True, match=0)}
-        self.checkpoints = Checkpoints(
-            self.replica, self.store, at_once, at_once, mock.Mock(), CheckpointPolicy(entries=100, retain_entries=0)
-        )
+        policy = CheckpointPolicy(entries=100, retain_entries=0)
+        history = History(50, policy, self.store)
+        self.checkpoints = Checkpoints(self.replica, self.store, history, at_once, at_once, mock.Mock(), policy)
         self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, at_once, CHUNK_BYTES)
 
     def said(self, replica: mock.MagicMock) -> list[Chunk]:
         """What a side has sent since it was last asked."""
-        messages = [call.args[0] for call in replica.send.call_args_list]
-        replica.send.reset_mock()
+        messages = [call.args[0] for call in replica.state.send.call_args_list]
+        replica.state.send.reset_mock()
         return messages
 
     def run(self, loses: random.Random, share: float, until: float = 50.0) -> None:
@@ -279,8 +284,8 @@ def test_the_log_is_kept_for_a_while_for_who_catches_up_behind_a_snapshot() -> N
     pair = Pair()
     pair.run(random.Random(1), 0.0)
     pair.replica.machine.applied = 150
-    pair.snapshots.tick(pair.now + FOLLOW_PATIENCE_S)
-    pair.checkpoints.tick(pair.now + FOLLOW_PATIENCE_S)
+    pair.snapshots.tick(pair.now + CATCH_UP_TIMEOUT_S)
+    pair.checkpoints.tick(pair.now + CATCH_UP_TIMEOUT_S)
     pair.replica.raft.compact.assert_called_with(150)
     pair.close()
 
@@ -292,7 +297,7 @@ def test_a_member_without_room_for_a_snapshot_is_given_up_after_a_while() -> Non
         given_up = mock.call("id2", None)
         while given_up not in pair.replica.raft.snapshot_sent.call_args_list:
             pair.now += 0.25
-            assert pair.now < 2 * SEND_PATIENCE_S
+            assert pair.now < 2 * SEND_TIMEOUT_S
             pair.snapshots.tick(pair.now)
             pair.snapshots.work(Ready(), pair.now)
             for message in pair.said(pair.replica):
@@ -307,11 +312,11 @@ def test_half_a_snapshot_of_a_former_leader_is_dropped_and_the_next_one_is_asked
     receiver.offer(copied, content, 0)
     receiver.snapshots.tick(1.0)
     assert receiver.snapshots._incoming is not None
-    receiver.replica.raft.leader, receiver.replica.diverged = "id3", True
-    receiver.replica.send.reset_mock()
+    receiver.replica.raft.leader, receiver.replica.state.corrupt = "id3", True
+    receiver.replica.state.send.reset_mock()
     receiver.snapshots.tick(10.0)
     assert receiver.disk.list(HOME) == ["state.db"]
-    assert [call.args[0].dst for call in receiver.replica.send.call_args_list] == ["id3"]
+    assert [call.args[0].dst for call in receiver.replica.state.send.call_args_list] == ["id3"]
 
 
 def test_a_chunk_of_another_file_begins_anew(receiver: Receiver) -> None:
@@ -344,8 +349,8 @@ def test_a_leader_whose_snapshot_is_refused_looks_for_damage_in_its_own_file() -
     with closing(Pair()) as pair:
         with closing(sqlite_snapshot.connect(pair.store.disk, pair.store.path)) as connection:
             connection.execute("UPDATE kv SET value = '1' WHERE rev = 20")
-        pair.replica.distrust.side_effect = lambda why: setattr(pair.replica, "diverged", True)
-        while not pair.replica.diverged:
+        pair.replica.mark_corrupt.side_effect = lambda why: setattr(pair.replica.state, "corrupt", True)
+        while not pair.replica.state.corrupt:
             assert pair.now < 10.0
             pair.run(random.Random(1), 0.0, until=pair.now + 0.1)
         sent = pair.replica.raft.snapshot_sent.call_args_list
@@ -393,7 +398,7 @@ def test_a_deposed_leader_sends_no_more_of_its_snapshot() -> None:
         pair.snapshots.work(Ready(), 0.1)
         first = pair.said(pair.replica)[0]
         assert type(first) is InstallSnapshot
-        pair.replica.is_leader = False
+        pair.replica.state.is_leader = False
         pair.replica.raft.term = 4
         reply = SnapshotReply("id2", "id1", 3, first.index, first.offset + len(first.data), False)
         pair.snapshots.work(Ready(chunks=[reply]), 0.2)

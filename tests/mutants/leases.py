@@ -126,7 +126,7 @@ LEASES: list[Mutant] = [
         "new leader does not renew leases",
         "a new leader does not know the time left, and gives none",
         EXPIRY + "_begin",
-        "self._deadlines, self._newest = {}, 0",
+        "self._deadlines = {}\n    self._newest = 0",
         "leases = self._replica.machine.leases.ttl_ms\n"
         "    self._deadlines, self._newest = dict.fromkeys(leases, now), max(leases, default=0)",
         claim="engine/test_lease_expiry.py::test_a_new_leader_gives_every_lease_its_full_ttl_again",

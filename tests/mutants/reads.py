@@ -6,56 +6,56 @@ from tests.mutants.planting import Mutant, mutant
 
 LEAD = "ddb.replication:Leadership."
 MEMBER = "ddb.reads:Reads."
-INDEX = "ddb.reads:ReadIndex."
+INDEX = "ddb.replication:ReadIndex."
 
 READS: list[Mutant] = [
     mutant(
         "follower serves linearizable reads itself",
         "a follower answers from its own state without asking the leader",
         MEMBER + "ask_leader",
-        "self._tickets += 1",
-        "if not self._replica.is_leader:\n        reads, self.waiting = self.waiting, []\n        for read in reads:\n"
-        "            self._answer(*read, b'')\n        return\n    self._tickets += 1",
+        "self._request_id += 1",
+        "if not self._state.is_leader:\n        reads, self.waiting = self.waiting, []\n        for read in reads:\n"
+        "            self._answer(*read, b'')\n        return\n    self._request_id += 1",
         claim="test_replica.py::test_a_write_at_any_member_is_done_once_and_seen_at_every_member",
     ),
     mutant(
         "leader serves reads from its own state",
         "a member that believes to lead answers from its own state, and asks nobody",
         MEMBER + "ask_leader",
-        "self._tickets += 1",
-        "if self._replica.is_leader:\n        reads, self.waiting = self.waiting, []\n        for read in reads:\n"
-        "            self._answer(*read, b'')\n        return\n    self._tickets += 1",
+        "self._request_id += 1",
+        "if self._state.is_leader:\n        reads, self.waiting = self.waiting, []\n        for read in reads:\n"
+        "            self._answer(*read, b'')\n        return\n    self._request_id += 1",
         claim="test_replica.py::test_a_stale_leader_answers_neither_a_write_nor_a_read",
     ),
     mutant(
         "reads before the leader has committed in its own term",
         "a new leader takes its commit index for the cluster's",
-        INDEX + "start_round",
-        " or not self._leadership.has_committed:",
+        LEAD + "_start_read_round",
+        " or not self.has_committed:",
         ":",
         claim="test_raft_dissertation.py::test_a_new_leader_answers_no_read_before_its_first_commit",
     ),
     mutant(
         "reads without confirming leadership",
         "a leader that was replaced still answers",
-        INDEX + "finish_round",
-        " or not self._leadership.is_majority(lambda _, progress: progress.round >= self.round)",
+        LEAD + "_finish_read_round",
+        " or not self.is_majority(lambda _, progress: progress.round >= reads.round)",
         "",
         claim="test_raft_dissertation.py::test_a_leader_that_was_stopped_neither_commits_nor_reads_in_the_past",
     ),
     mutant(
         "an earlier echo confirms a later read",
         "an answer to the round before counts for this one",
-        INDEX + "finish_round",
-        "progress.round >= self.round",
-        "progress.round >= self.round - 1",
+        LEAD + "_finish_read_round",
+        "progress.round >= reads.round",
+        "progress.round >= reads.round - 1",
         claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
     ),
     mutant(
         "any answer confirms a read",
         "an echo of whatever round shows that the leader is followed",
-        INDEX + "finish_round",
-        "progress.round >= self.round",
+        LEAD + "_finish_read_round",
+        "progress.round >= reads.round",
         "progress.heard_at > 0",
         claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
     ),
@@ -63,8 +63,8 @@ READS: list[Mutant] = [
         "a read joins the round that is under way",
         "a read that came later is confirmed by what was asked before",
         INDEX + "ask",
-        "self._waiting.append((member, ticket, now))",
-        "(self._confirming or self._waiting).append((member, ticket, now))",
+        "self.waiting.append((member, request_id, now))",
+        "(self.confirming or self.waiting).append((member, request_id, now))",
         claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
     ),
     mutant(
@@ -78,8 +78,8 @@ READS: list[Mutant] = [
         "a learner confirms a read",
         "learners count when the leader asks whether it is still followed",
         LEAD + "is_majority",
-        "voters, own_id = self._raft.config.voters, self._raft.id",
-        "voters, own_id = tuple(m.id for m in self._raft.config.members), self._raft.id",
+        "voters = self._raft.config.voters",
+        "voters = tuple(m.id for m in self._raft.config.members)",
         claim="test_raft_dissertation.py::test_a_learner_confirms_no_leadership",
     ),
     mutant(

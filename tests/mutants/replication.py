@@ -136,7 +136,7 @@ REPLICATION: list[Mutant] = [
     mutant(
         "commit index = end of log after a restart",
         "all that is on disk is applied, the uncommitted as well",
-        RAFT + "__init__",
+        "ddb.raft_state:RaftState.__init__",
         "self.commit = max(applied, log.base_index)",
         "self.commit = log.last_index",
         claim="test_raft_paper.py::test_a_leader_serves_though_a_minority_is_slow_or_dead",
@@ -211,9 +211,9 @@ REPLICATION: list[Mutant] = [
         "a lost forward is tried again",
         "writes that a lost leader may have done are sent to the next one, too",
         WRITES + "disconnected",
-        "for _, _, waiter, _ in self._forwarded.pop(ticket)[1]:\n"
+        "for _, _, waiter, _ in self._forwarded.pop(request_id)[1]:\n"
         '            waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))',
-        "self._queue_again(self._forwarded.pop(ticket)[1])",
+        "self._queue_again(self._forwarded.pop(request_id)[1])",
         claim="test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
     ),
     mutant(
@@ -221,7 +221,7 @@ REPLICATION: list[Mutant] = [
         "writes that were forwarded to a leader that was replaced are sent to its successor, too",
         WRITES + "_expire_forwarded",
         "if has_leader and self._settling:",
-        "if has_leader and self._settling:\n            self._queue_again(writes)\n            del self._forwarded[ticket]\n"
+        "if has_leader and self._settling:\n            self._queue_again(writes)\n            del self._forwarded[request_id]\n"
         "            continue\n        if False:",
         claim="test_replica.py::test_a_forwarded_write_whose_leader_was_replaced_is_of_unknown_outcome",
     ),
@@ -246,7 +246,7 @@ REPLICATION: list[Mutant] = [
         "a member that does not lead keeps the write beside refusing it, so it is done twice",
         WRITES + "on_forward",
         "part.reply(NOT_DONE)",
-        "self.add(entry, command, _ForwardedPart(_ForwardedGroup(self._replica, m), position, part.deadline))\n"
+        "self.add(entry, command, _ForwardedPart(_ForwardedGroup(self._state, m), position, part.deadline))\n"
         "            part.reply(NOT_DONE)",
         claim="test_replica.py::test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it",
     ),
@@ -279,7 +279,7 @@ REPLICATION: list[Mutant] = [
         "whoever believes to lead tells stale readers that nothing is newer",
         "ddb.reads:Reads.lag_s",
         "return now - self._fresh_at",
-        "return 0.0 if self._replica.is_leader else now - self._fresh_at",
+        "return 0.0 if self._state.is_leader else now - self._fresh_at",
         claim="cluster/test_order.py::test_a_stale_read_is_never_older_than_it_says",
     ),
     mutant(

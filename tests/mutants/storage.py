@@ -150,8 +150,8 @@ STORAGE: list[Mutant] = [
         "a checkpoint knows more than the log",
         "the snapshot is written before the log on this disk holds what is in it",
         "ddb.engine.checkpoints:Checkpoints._write",
-        "if self._begun is not None and self._raft.durable >= self._begun[1]:",
-        "if self._begun is not None:",
+        "if begun is not None and self._raft.durable >= begun.applied:",
+        "if begun is not None:",
     ),
     mutant(
         "the log is cut before the snapshot is written",

@@ -10,8 +10,10 @@ import pytest
 
 from ddb.config import Bounds
 from ddb.errors import Overloaded
+from ddb.sim.memory_table import MemoryTable
 from ddb.state import leases, sessions
 from ddb.state.commands import prepare
+from ddb.state.kv import StateMachine
 from ddb.state.leases import Leases
 from ddb.state.sessions import Sessions
 from ddb.state.system_records import SystemRecords
@@ -26,8 +28,8 @@ QUEUES = [
 
 @pytest.mark.parametrize("bounds", QUEUES, ids=["many", "large"])
 def test_half_of_the_writes_that_wait_may_be_of_one_user(bounds: Bounds) -> None:
-    replica: Any = SimpleNamespace(bounds=bounds, raft=SimpleNamespace(leader=None))
-    writes = Writes(replica, lambda: 0, 0)
+    state: Any = SimpleNamespace(raft=SimpleNamespace(bounds=bounds, leader=None))
+    writes = Writes(state, StateMachine(MemoryTable()), lambda now: False, lambda: 0, 0)
 
     def taken(user: int) -> int:
         asked = [Asked(1.0) for _ in range(30)]

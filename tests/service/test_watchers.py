@@ -175,7 +175,9 @@ class Node:
         self.machine = StateMachine(self.table)
         self.history = History(0, policy)
         self.machine.on_changes = self._take
-        self.replica = SimpleNamespace(machine=self.machine, diverged=False, reads=SimpleNamespace(confirm=self._read))
+        self.replica = SimpleNamespace(
+            machine=self.machine, state=SimpleNamespace(corrupt=False), reads=SimpleNamespace(confirm=self._read)
+        )
         self.now = 0.0
         self.slow_s = 0.0  # what passes between two looks at the clock
         self.reads: list[Any] = []
@@ -281,9 +283,9 @@ def test_a_watch_from_before_the_history_gets_the_oldest_revision() -> None:
 
 def test_a_watch_is_refused_while_the_data_is_being_replaced_and_while_the_node_leaves() -> None:
     node = Node()
-    node.replica.diverged = True
+    node.replica.state.corrupt = True
     assert isinstance(node.watch(key="a", **{"from": 1}).error, NoLeader)
-    node.replica.diverged = False
+    node.replica.state.corrupt = False
     node.watching.leave()
     assert isinstance(node.watch(key="a", **{"from": 1}).error, ShuttingDown)
     assert isinstance(node.watch(**{"from": 1}).error, BadRequest)
@@ -293,7 +295,7 @@ def test_a_watcher_that_is_behind_gets_nothing_from_data_that_are_being_replaced
     node = Node()
     responder = node.watch(key="a", **{"from": 1})
     node.apply(put("a", 1))
-    node.replica.diverged = True
+    node.replica.state.corrupt = True
     responder.connection.drain()
     assert [event["error"] for event in responder.connection.events()] == ["shutting_down"]
 

@@ -50,7 +50,7 @@ class Healthy(Simulated):
         host.on_turn_done(host)
 
     def sends(self, src: str, kind: type[Any], dst: str, **fields: Any) -> None:
-        self.node(src).engine.replica.send(kind(self.id(src), self.id(dst), **fields))
+        self.node(src).engine.replica.state.send(kind(self.id(src), self.id(dst), **fields))
 
     def receives(self, dst: str, kind: type[Any], src: str, **fields: Any) -> None:
         self.raft(dst).step(kind(self.id(src), self.id(dst), **fields), self.node(dst).loop.now())

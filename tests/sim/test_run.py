@@ -163,7 +163,11 @@ def test_a_restarted_node_never_uses_an_old_request_number() -> None:
             cluster.clock.step(1e9)
         node = cluster.node("n1")
         assert node is not None
-        numbers |= {node.engine.replica.writes._tickets, node.service._calls._last_id, node.engine.replica.raft._ask}
+        numbers |= {
+            node.engine.replica.writes._request_id,
+            node.service._calls._last_id,
+            node.engine.replica.raft._pre_vote_id,
+        }
         cluster.kill("n1", power=False, restart_s=0.1)
     assert len(numbers) == 9
 

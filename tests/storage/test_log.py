@@ -251,7 +251,7 @@ def test_a_start_lets_go_of_all_but_the_newest_segments(monkeypatch: pytest.Monk
         for index in range(1, 8):
             synced(log, batch(index, index, value="v" * 1000))
     with Log(SIMULATED, disk=disk) as log, Store.open("/data/state.db", disk=disk) as store:
-        assert len(log.segments) == 7 and engine.recovered_log(log, store).let_go == 5
+        assert len(log.segments) == 7 and engine.recovered_log(log, store).evicted_index == 5
 
 
 def test_a_log_with_a_part_that_cant_be_read_is_damaged() -> None:

@@ -40,7 +40,8 @@ from ddb.messages import (
     VoteReply,
     VoteRequest,
 )
-from ddb.raft import Raft, Ready
+from ddb.raft import Raft
+from ddb.raft_state import Ready
 from ddb.raftlog import RaftLog
 
 Record = HardState | Batch | tuple[int, int]
@@ -217,7 +218,7 @@ class Peer:
         """The state here proves wrong: apply nothing more, until the leader's snapshot has replaced it."""
         self.diverged = True
         self.digest = -1
-        self.up.may_stand = False
+        self.up.may_campaign = False
         self.up.resign()
 
     def give_up_snapshots(self) -> None:
@@ -261,7 +262,7 @@ class Peer:
         behind = snapshot.index > raft.commit
         if behind or (self.diverged and snapshot.index >= raft.log.base_index):
             self.disk.snapshot = snapshot
-            self.diverged, raft.may_stand = False, True
+            self.diverged, raft.may_campaign = False, True
             if behind:
                 raft.restore(snapshot.index, snapshot.term, snapshot.config)
             else:
@@ -432,7 +433,7 @@ class Net:
     def provoke(self, id: str, transfer: bool = True) -> None:
         """Make `id` a candidate at once, without asking anybody, if it may be one. Nothing is delivered."""
         if self[id]._is_eligible:
-            self[id]._stand(transfer)
+            self[id]._campaign(transfer)
             self.look_after(id)
 
     def put(self, value: object = "v", count: int = 1, id: str | None = None) -> Batch:

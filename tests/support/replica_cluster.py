@@ -9,16 +9,17 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from ddb import codec, wire
-from ddb.config import Timing
+from ddb.config import Bounds, Timing
 from ddb.election import STRATEGIES
 from ddb.errors import DdbError
 from ddb.messages import Batch, Configuration, HardState, Member, Message
 from ddb.raft import Raft
 from ddb.raftlog import RaftLog
-from ddb.replica import Replica
+from ddb.replica import Callbacks, Replica
+from ddb.replica_state import ReplicaState
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine
@@ -72,11 +73,24 @@ class SlowLog:
         return self.tickets
 
 
+@dataclass
+class FakeCheckpoints:
+    """What a member's checkpoints would tell its replica."""
+
+    may_apply: bool = True
+    holds_writes: bool = False
+
+
 class ReplicaCluster:
     """`names` are the voters; each is its own id."""
 
-    def __init__(self, names: str = "abc", save_s: float = 0.0005, election: str = "bully") -> None:
+    def __init__(
+        self, names: str = "abc", save_s: float = 0.0005, election: str = "bully", bounds: Bounds | None = None
+    ) -> None:
         self.now = 0.0
+        self.turn_clock: Callable[[], float] = lambda: 0.0  # what a replica reads to see how long its turn has taken
+        self.bounds = bounds
+        self.checkpoints = {name: FakeCheckpoints() for name in names}
         self.cut: set[tuple[str, str]] = set()
         self.mail: deque[tuple[float, str, str, bytes]] = deque()
         self.logs: dict[str, SlowLog] = {}
@@ -97,8 +111,23 @@ class ReplicaCluster:
         raft_log = RaftLog(log.data.__getitem__, batches=[replace(b, data=b"", commands=None) for b in held])
         chance = random.Random(sorted(self.logs).index(name))
         strategy = STRATEGIES[self.config.election](Timing().election_timeout_s, chance)
-        raft = Raft(name, name, raft_log, hard_state or HardState(), self.config, strategy, self.now)
-        self.replicas[name] = Replica(raft, StateMachine(MemoryTable()), log, self._post, lambda: int(self.now * 1000))
+        raft = Raft(
+            name, name, raft_log, hard_state or HardState(), self.config, strategy, self.now, bounds=self.bounds
+        )
+        self.replicas[name] = self.new_replica(raft, StateMachine(MemoryTable()))
+
+    def new_replica(self, raft: Raft, machine: StateMachine, first_request_id: int = 0) -> Replica:
+        """A replica around `raft` and `machine`, on this cluster's clock and network."""
+        checkpoints = self.checkpoints[raft.id]
+        return Replica(
+            ReplicaState(raft, self._post, self.now),
+            machine,
+            self.logs[raft.id],
+            Callbacks(may_apply=lambda: checkpoints.may_apply, holds_writes=lambda now: checkpoints.holds_writes),
+            wall_ms=lambda: int(self.now * 1000),
+            clock=lambda: self.turn_clock(),
+            first_request_id=first_request_id,
+        )
 
     def _post(self, message: Message) -> None:
         if (message.src, message.dst) not in self.cut:

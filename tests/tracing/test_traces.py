@@ -62,6 +62,7 @@ def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() ->
     sim.settle()
     leader, (here, other) = sim.leader, sim.followers
     before = {name: vars(sim.node(name).engine.replica).copy() for name in sim.cluster.nodes}
+    sends = {name: sim.node(name).engine.replica.state.send for name in sim.cluster.nodes}
     reader = Reader()
     traces = sim.node(here).service._traces
     sim.cluster.hosts[here].happens(traces.trace, ({}, reader))
@@ -99,7 +100,7 @@ def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() ->
     reader.connection.on_close()
     sim.run(RECORD_S + 2.0)
     for name in (here, other):
-        assert sim.node(name).engine.replica.send == before[name]["send"]
+        assert sim.node(name).engine.replica.state.send == sends[name]
         assert vars(sim.node(name).engine.replica).keys() == before[name].keys()
 
 
