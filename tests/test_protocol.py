@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +14,7 @@ from ddb.errors import Forbidden
 from ddb.protocol import OPERATIONS, Action, Ordering, Retry, Who, properties
 from ddb.state.commands import WRITES
 from ddb.state.rights import Rights
-from tests.support.processes import REPOSITORY
+from tests.support.processes import REPOSITORY, environment
 from tests.support.secured import Talk
 from tests.support.simulated import Simulated
 
@@ -47,3 +51,27 @@ def test_an_operation_that_is_not_declared_is_never_repeated_nor_allowed() -> No
     assert {properties(op).retry for op in ("of_a_later_version", None, ["get"])} == {Retry.NEVER}
     with pytest.raises(Forbidden, match="no rule"):
         Rights({"": "rw"}).check(["of_a_later_version"])
+
+
+def test_an_operation_is_added_as_contributing_says(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "ddb", tmp_path / "ddb")
+    guide = (REPOSITORY / "CONTRIBUTING.md").read_text(encoding="utf-8")
+    changes = re.findall(r"```diff\n    (.*\n)   \+(.*\n)", guide)
+    for name, (context, added) in zip(("protocol.py", "service/handlers.py"), changes, strict=True):
+        file = tmp_path / "ddb" / name
+        source = file.read_text(encoding="utf-8")
+        assert source.count(context) == 1
+        file.write_text(source.replace(context, context + added), encoding="utf-8")
+    program = """if True:
+        from tests.support.secured import Talk, add_user, secured
+        from tests.support.simulated import Simulated
+        with secured():
+            one = Simulated(1)
+            one.settle()
+            add_user(one, "bob", {"a": "r"})
+            print(Talk(one, one.leader, "bob").ask(op="uptime")["seconds"] > 0)
+            print(Talk(one, one.leader, "").ask(op="uptime")["error"])
+    """
+    command = [sys.executable, "-c", program]  # which finds the ddb in its directory first
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["True", "unauthorized"], done.stderr
