@@ -33,8 +33,8 @@ class Role(enum.Enum):
     LEARNER = "learner"  # gets the log, and has no vote
 
 
-class Room(enum.IntEnum):
-    """What there is room for on a member's disk."""
+class FreeSpace(enum.IntEnum):
+    """Which writes a member's disk has space for."""
 
     NOTHING = 0  # except votes and changes of the configuration
     REMOVALS = 1  # writes that only remove data
@@ -89,7 +89,8 @@ class Configuration:
     def from_json(cls, value: dict[str, Any]) -> Configuration:
         """The inverse of `to_json`. Raises KeyError or TypeError if `value` is something else."""
         members = tuple(Member(m["id"], m["name"], m["address"], m["voter"]) for m in value["members"])
-        secured, level = value.get("secured", False), value.get("level", 1)
+        secured = value.get("secured", False)
+        level = value.get("level", 1)
         config = cls(value["cluster"], value["election"], members, tuple(value["removed"]), secured, level)
         texts = [config.cluster, config.election, *config.removed]
         for member in members:
@@ -198,7 +199,7 @@ class VoteReply(RaftMessage):
 
 @dataclass(frozen=True, slots=True)
 class ElectionRequest(RaftMessage):
-    """May I stand for leader? This is the bully's ping and Raft's PreVote. It changes no term and no vote."""
+    """May I campaign? This is the bully's ping and Raft's PreVote. It changes no term and no vote."""
 
     last_term: int
     last_index: int
@@ -216,7 +217,7 @@ class ElectionReply(RaftMessage):
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow(RaftMessage):
-    """The leader hands over: stand for leader at once (dissertation §3.10)."""
+    """The leader hands over: campaign at once (dissertation §3.10)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +230,7 @@ class ReadRequest(RaftMessage):
 @dataclass(frozen=True, slots=True)
 class ReadReply(RaftMessage):
     """The reads under `ticket` may be answered from any state that has applied `index`. The leader was asked at
-    `steady_ms` of its steady clock."""
+    `steady_ms` of its monotonic clock."""
 
     ticket: int
     index: int
@@ -260,13 +261,13 @@ class SnapshotReply(RaftMessage):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest(RaftMessage):
-    """A follower whose data are wrong, though its log is right, asks the leader for a snapshot."""
+    """A follower whose data is wrong, though its log is right, asks the leader for a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forward(_Sent):
     """A follower passes its clients' writes on to the leader of `term`. Each is already encoded as a log entry. The
-    deadlines are by the leader's steady clock, and it appends no entry later."""
+    deadlines are by the leader's monotonic clock, and it appends no entry later."""
 
     term: int
     ticket: int
@@ -286,7 +287,7 @@ class ForwardReply(_Sent):
 @dataclass(frozen=True, slots=True)
 class Call(_Sent):
     """A member passes on a request that only the leader can serve, other than a write. Its deadline is by the leader's
-    steady clock, or 0 if the member does not know that clock yet. `user` is the id of who asks, or 0."""
+    monotonic clock, or 0 if the member does not know that clock yet. `user` is the id of who asks, or 0."""
 
     ticket: int
     deadline_ms: int
@@ -320,8 +321,8 @@ class Leaving(_Sent):
 
 @dataclass(frozen=True, slots=True)
 class DiskFull(_Sent):
-    """A member whose disk is full tells the others what it still has room for, as a value of Room. It repeats this
-    while it is so. A disk that has `stalled` has room for nothing, too: it does not finish a save."""
+    """A member whose disk is full tells the others what it still has space for: `room` is a FreeSpace. It repeats this
+    while it is so. A disk that has `stalled` has space for nothing, too: it does not finish a save."""
 
     room: int
     stalled: bool = False
@@ -332,7 +333,7 @@ Message = RaftMessage | Forward | ForwardReply | Call | CallReply | Newcomer | L
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """Where a node can be reached, and when it said so. The time is by the steady clock of the process that keeps
+    """Where a node can be reached, and when it said so. The time is by the monotonic clock of the process that keeps
     this."""
 
     id: str

@@ -259,11 +259,13 @@ def main(arguments: list[str] | None = None) -> int:
                 node.run()
                 return 0
             except Superseded as error:
-                why, is_damaged = str(error), False
+                why = str(error)
+                is_damaged = False
             except (CorruptLog, CorruptStore) as error:
                 if not settings.repair:
                     raise
-                why, is_damaged = error.message, True
+                why = error.message
+                is_damaged = True
             system = OperatingSystem()
             if node is not None:
                 node.close()

@@ -90,7 +90,7 @@ class Raft(RaftState):
         self.name = name
         self.election = election
         self.vote = hard_state.vote  # votedFor in figure 2 of the paper
-        self._committed_before = hard_state.commit  # as far as an earlier life of this member knew
+        self._committed_before = hard_state.commit  # as far as an earlier incarnation of this member knew
         self._applying = self.commit  # lastApplied, or rather how far entries were handed out for applying
         self._saving = hard_state  # the term and vote that were last handed out for saving
         self.role = Role.FOLLOWER

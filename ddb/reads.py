@@ -61,8 +61,8 @@ class Then:
         return self._reader.done
 
     @property
-    def has_room(self) -> bool:
-        return self._reader.has_room
+    def is_writable(self) -> bool:
+        return self._reader.is_writable
 
     def reply(self, body: bytes) -> None:
         try:
@@ -78,7 +78,8 @@ class Reads:
     """The reads that clients sent to one member: steps 1 and 3.
 
     `mark_corrupt` is called if a read finds the table damaged. `clock` only says when a turn has taken too long.
-    No earlier life of this member should have used `first_request_id`, because the leader may still answer that one.
+    No earlier incarnation of this member should have used `first_request_id`, because the leader may still answer that
+    one.
     """
 
     def __init__(
@@ -196,7 +197,7 @@ class Reads:
             if reads:
                 self.confirm_times.add(began_at - asked_at)
             for position, (command, reader) in enumerate(reads, 1):
-                if answered_bytes > BYTES_UNCHECKED and not reader.has_room:
+                if answered_bytes > BYTES_UNCHECKED and not reader.is_writable:
                     self._deferred.append((command, reader))
                     continue
                 size = self._answer(command, reader, leader)
@@ -207,7 +208,7 @@ class Reads:
                     return
 
     def _answer_deferred(self, leader: bytes) -> None:
-        """Answer the deferred reads whose readers have room now, as many as one turn has time for. The later state
+        """Answer the deferred reads whose readers are writable now, as many as one turn has time for. The later state
         serves them as well."""
         deferred = self._deferred
         self._deferred = []
@@ -215,7 +216,7 @@ class Reads:
         for position, (command, reader) in enumerate(deferred, 1):
             if reader.done:
                 continue
-            if not reader.has_room:
+            if not reader.is_writable:
                 self._deferred.append((command, reader))
                 continue
             self._answer(command, reader, leader)

@@ -55,7 +55,7 @@ class RegisteredNode(Contact):
 
 
 class Registry:
-    """The service behind the registry's port. `now` is a steady clock, in seconds."""
+    """The service behind the registry's port. `now` is a monotonic clock, in seconds."""
 
     def __init__(self, file: GrantFile, ttl_s: float = 3.0, now: Callable[[], float] = time.monotonic) -> None:
         self.routes: Routes = {**registry_routes(), **web.routes("registry.html")}
@@ -121,7 +121,8 @@ class Registry:
 
     def _register(self, request: Request) -> Request:
         cluster = None if request.get("cluster") is None else _word(request, "cluster")
-        id, name = _word(request, "id"), _word(request, "name")
+        id = _word(request, "id")
+        name = _word(request, "name")
         node = RegisteredNode(id, name, _address(request), self._now(), cluster)
         known = self.nodes.get(node.id)
         if known is None and len(self.nodes) >= NODES_MAX:
@@ -176,7 +177,8 @@ class Registry:
         if node.id not in self._warned_of and len(self._warned_of) < NODES_MAX:
             self._warned_of.add(node.id)
             log.warning("%s", warning)
-        self._second_cluster, self._second_cluster_at_s = warning, self._now()
+        self._second_cluster = warning
+        self._second_cluster_at_s = self._now()
 
     def _warning(self) -> Request:
         is_recent = self._now() - self._second_cluster_at_s < SECOND_CLUSTER_WARNING_S
@@ -200,7 +202,9 @@ class Registry:
         ]
 
     def _may_found(self, request: Request) -> Request:
-        id, proposed, expect = _word(request, "id"), _word(request, "cluster"), wire.optional(request, "expect", 1)
+        id = _word(request, "id")
+        proposed = _word(request, "cluster")
+        expect = wire.optional(request, "expect", 1)
         if type(expect) is not int or not 1 <= expect <= NODES_MAX:
             raise BadRequest(f"`expect` must be a whole number from 1 to {NODES_MAX}.")
         waiting = {node.id: node for node in self.nodes.values() if node.cluster is None}

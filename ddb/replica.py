@@ -45,9 +45,9 @@ LARGE_SAVE_BYTES: Final = 1 << 20  # so much is not written on the loop's thread
 
 @dataclass(slots=True)
 class _Saving:
-    """What becomes true, and may be sent, when the log's writer reports `ticket`."""
+    """What becomes true, and may be sent, when the log's writer reports `save_id`."""
 
-    ticket: int
+    save_id: int
     index: int
     term: int
     hard_state: HardState | None
@@ -80,7 +80,7 @@ class Replica:
     """One member of the cluster, without its sockets, clocks and files.
 
     `wall_ms` is the time that a leader stamps into entries. `clock` only says when a turn has taken too long; in the
-    simulator, no time passes in a turn. No earlier life of this member should have used the numbers that follow
+    simulator, no time passes in a turn. No earlier incarnation of this member should have used the numbers that follow
     `first_request_id`.
     """
 
@@ -180,14 +180,14 @@ class Replica:
         self.state.disconnected(peer, now)
         self.writes.disconnected(peer)
 
-    def saved(self, ticket: int, now: float) -> None:
-        """The log's writer reports that all saves up to `ticket` are durable."""
+    def saved(self, save_id: int, now: float) -> None:
+        """The log's writer reports that all saves up to `save_id` are durable."""
         self._saved_at = now
         self._waited_s = 0.0
         if self.state.stalled:
             log.warning("%r: the disk here answers again", self)
             self.state.set_stalled(False)
-        while self._saving and self._saving[0].ticket <= ticket:
+        while self._saving and self._saving[0].save_id <= save_id:
             saving = self._saving.popleft()
             self.raft.saved(saving.index, saving.term, saving.hard_state, now)
             for message in saving.messages:
@@ -314,12 +314,12 @@ class Replica:
             # writes a large batch.
             in_place = not self.state.is_leader and sum([len(batch.data) for batch in ready.batches]) < LARGE_SAVE_BYTES
             hard_state = self._with_commit(ready.hard_state) if ready.hard_state or self._is_commit_new else None
-            ticket = self._log_writer.save(hard_state, ready.batches, ready.reset, in_place=in_place)
+            save_id = self._log_writer.save(hard_state, ready.batches, ready.reset, in_place=in_place)
             index = ready.batches[-1].last if ready.batches else 0
             term = ready.batches[-1].term if ready.batches else 0
-            self._saving.append(_Saving(ticket, index, term, ready.hard_state, ready.after_save))
-            if self._log_writer.saved >= ticket:
-                self.saved(ticket, now)
+            self._saving.append(_Saving(save_id, index, term, ready.hard_state, ready.after_save))
+            if self._log_writer.saved >= save_id:
+                self.saved(save_id, now)
                 self._callbacks.push()  # the leader waits for the acknowledgement, and nobody for what is applied next
         elif self._saving:
             self._saving[-1].messages.extend(ready.after_save)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from ddb import wire
-from ddb.messages import DiskFull, Member, Message, Role, Room
+from ddb.messages import DiskFull, FreeSpace, Member, Message, Role
 from ddb.raft import Raft
 
 DISK_REPORT_S: Final = 0.5  # a member that has not repeated for so long that its disk is full or stalled has recovered
@@ -26,7 +26,7 @@ class ReplicaState:
         self.raft = raft
         self.send = send
         self.corrupt = False  # the data here is known to be wrong, and nothing is answered from it
-        self.free_space = Room.EVERYTHING  # which writes the disk here still takes
+        self.free_space = FreeSpace.EVERYTHING  # which writes the disk here still takes
         self.log_waits = False  # for free space on the disk
         self.stalled = False  # the disk here has not finished a save for a long time
         self.led_since = now  # when the leader last changed or was lost
@@ -36,7 +36,7 @@ class ReplicaState:
         self._term = raft.term  # as of the last `notice_leader`
         self._leader_id = raft.leader  # the same
         self._reachable: set[str] = set()
-        self._full: dict[str, tuple[float, Room]] = {}  # members whose disks are full: when they said so, and what
+        self._full: dict[str, tuple[float, FreeSpace]] = {}  # members whose disks are full: when they said so, and what
         self._stalled: dict[str, float] = {}  # members whose disks have stalled: when they said so
 
     # --- the leader ---------------------------------------------------------------------------------------------
@@ -106,7 +106,7 @@ class ReplicaState:
     @property
     def read_only(self) -> bool:
         """Whether the disk here is full."""
-        return self.free_space is not Room.EVERYTHING
+        return self.free_space is not FreeSpace.EVERYTHING
 
     @property
     def can_save(self) -> bool:
@@ -133,7 +133,7 @@ class ReplicaState:
 
     def report_disk(self) -> None:
         """Tell the others that the disk here is full or has stalled."""
-        space = Room.NOTHING if self.stalled else self.free_space
+        space = FreeSpace.NOTHING if self.stalled else self.free_space
         for peer in sorted(self._reachable):  # not only the leader: the next one should know, too
             self.send(DiskFull(self.raft.id, peer, space, self.stalled))
 
@@ -144,7 +144,7 @@ class ReplicaState:
         if m.stalled:
             self._stalled[m.src] = now
         else:
-            self._full[m.src] = (now, Room(min(m.room, Room.REMOVALS)))
+            self._full[m.src] = (now, FreeSpace(min(m.room, FreeSpace.REMOVALS)))
 
     def expire_disk_reports(self, now: float) -> None:
         """Forget what the others no longer say of their disks."""
@@ -162,13 +162,13 @@ class ReplicaState:
         return [*self._full, *([self.raft.id] if self.read_only else ())]
 
     @property
-    def space_for_writes(self) -> Room:
+    def space_for_writes(self) -> FreeSpace:
         """The writes that this leader and a majority with it have space for. Any other write would have to wait."""
         if not self.read_only and not self._full:
-            return Room.EVERYTHING
+            return FreeSpace.EVERYTHING
         voters = self.raft.config.voters
         reached = [voter for voter in voters if voter in self._reachable and voter != self.raft.id]
-        spaces = [self._full[voter][1] if voter in self._full else Room.EVERYTHING for voter in reached]
+        spaces = [self._full[voter][1] if voter in self._full else FreeSpace.EVERYTHING for voter in reached]
         spaces.sort(reverse=True)
         needed = len(voters) // 2  # besides the leader
         return min(self.free_space, spaces[needed - 1]) if 0 < needed <= len(spaces) else self.free_space

@@ -52,7 +52,7 @@ class Store:
         self.flushing: Memtable | None = None
         self.verified = False  # whether the whole file has been read since it was opened
         self.ending = False  # set when the process ends, so that workers give up their work on the file
-        self.lend_room: Callable[[bool], object] = lambda grows: None  # a checkpoint calls it on a full disk
+        self.lend_space: Callable[[bool], object] = lambda grows: None  # a checkpoint calls it on a full disk
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._cache_bytes_max = cache_bytes_max
@@ -240,7 +240,7 @@ class Store:
             self.system_records.take_changes(),
             extract or Extract([], applied, 0),
             go_on=self.go_on,
-            lend_room=self.lend_room,
+            lend_space=self.lend_space,
         )
         return self._checkpoint
 

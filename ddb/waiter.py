@@ -18,8 +18,8 @@ class Waiter(Protocol):
         """Whether it has its reply."""
 
     @property
-    def has_room(self) -> bool:
-        """Whether a reply of any size may be given now."""
+    def is_writable(self) -> bool:
+        """Whether a reply of any size may be given now. If not, its connection applies backpressure."""
 
     def reply(self, body: bytes) -> None:
         """Hand over the reply, an encoded JSON object. A second one is ignored."""
@@ -31,7 +31,7 @@ class Waiter(Protocol):
 class Continuation:
     """Calls `then` with the reply, or `give_up` with the failure."""
 
-    has_room = True
+    is_writable = True
 
     def __init__(
         self,

@@ -27,7 +27,7 @@ from typing import Final
 from ddb import codec, wire
 from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Timeout
 from ddb.histogram import Histogram
-from ddb.messages import Batch, Command, Configuration, Forward, ForwardReply, Room
+from ddb.messages import Batch, Command, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.replica_state import ReplicaState
 from ddb.state.commands import cost, removes, well_formed
 from ddb.state.kv import StateMachine
@@ -50,8 +50,8 @@ class Writes:
     """The writes of one member: those of its own clients, and at the leader also those that others forward.
 
     `holds_writes(now)` says whether a leader should propose nothing just now. `wall_ms` is the time that a leader
-    stamps into entries. No earlier life of this member should have used `first_request_id`, because the leader may
-    still answer that one.
+    stamps into entries. No earlier incarnation of this member should have used `first_request_id`, because the leader
+    may still answer that one.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class Writes:
         if state.is_leader:
             if state.corrupt:
                 return  # it leads only for a moment
-            if raft.transfer_to is None and state.space_for_writes is not Room.EVERYTHING:
+            if raft.transfer_to is None and state.space_for_writes is not FreeSpace.EVERYTHING:
                 self._refuse(state.space_for_writes)
             if self._holds_writes(now):
                 return
@@ -170,13 +170,13 @@ class Writes:
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             self._forward(raft.leader, now)
 
-    def _refuse(self, space: Room) -> None:
+    def _refuse(self, space: FreeSpace) -> None:
         """Refuse the writes that some disks are too full for. `space` says which writes they still take."""
         members = [self._raft.config.member(id) for id in self._state.full_members]
         names = ", ".join(sorted(member.name for member in members if member is not None))
-        way_out = "free some space there, or delete keys" if space is Room.REMOVALS else "free some space there"
+        way_out = "free some space there, or delete keys" if space is FreeSpace.REMOVALS else "free some space there"
         refusal = ReadOnly(f"The disk of {names} is full: {way_out}. Reads still work.")
-        self._fail_waiting(lambda write: None if space is Room.REMOVALS and removes(write[1]) else refusal)
+        self._fail_waiting(lambda write: None if space is FreeSpace.REMOVALS and removes(write[1]) else refusal)
 
     def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
         """Fail the writes of the queue for which `why` gives a reason. They were surely not done."""
@@ -314,7 +314,7 @@ class Writes:
         """A snapshot replaces the state, so nobody here will learn what came of the entries that it covers."""
         for *_, writes in self._proposed:
             for _, _, waiter, _ in writes:
-                waiter.fail(Timeout("This node's data are replaced; the write may have been done or not."))
+                waiter.fail(Timeout("This node's data is being replaced; the write may have been done or not."))
         self._proposed.clear()
 
     def expire(self, now: float) -> None:
@@ -395,7 +395,7 @@ class _ForwardedPart:
     """Waits for one write of a group, in the place of the client."""
 
     __slots__ = ("deadline", "done", "group", "position")
-    has_room = True
+    is_writable = True
 
     def __init__(self, group: _ForwardedGroup, position: int, deadline: float) -> None:
         self.group = group

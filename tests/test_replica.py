@@ -25,9 +25,9 @@ from ddb.messages import (
     ElectionRequest,
     Forward,
     ForwardReply,
+    FreeSpace,
     HardState,
     Member,
-    Room,
     SnapshotRequest,
     TimeoutNow,
     VoteRequest,
@@ -423,7 +423,7 @@ def test_reads_that_waited_for_room_are_answered_over_several_turns() -> None:
     reads = cluster.replicas[cluster.leader()].reads
     asked = [Asked(cluster.now + 5) for _ in range(100)]
     for one in asked:
-        one.has_room = True  # type: ignore[attr-defined]
+        one.is_writable = True  # type: ignore[attr-defined]
         reads._deferred.append((prepare_read({"op": "get", "key": "k"}), one))
     seconds = itertools.count(0.0, 0.004)
     cluster.turn_clock = lambda: next(seconds)
@@ -445,11 +445,11 @@ def test_a_read_that_waited_for_room_sees_no_older_state_that_was_installed_mean
     old = copy.deepcopy(replica.machine)
     assert cluster.answer(cluster.write(follower, key="k", value="new"))["ok"]
     asked = Asked(cluster.now + 60)
-    asked.has_room = False  # type: ignore[attr-defined]
+    asked.is_writable = False  # type: ignore[attr-defined]
     replica.reads._deferred.append((prepare_read({"op": "get", "key": "k"}), asked))
     replica.raft.reapply(old.applied)
     replica.restored(old)
-    asked.has_room = True  # type: ignore[attr-defined]
+    asked.is_writable = True  # type: ignore[attr-defined]
     replica.reads.tick(cluster.now)
     replica.reads.answer()  # before the log is applied again
     assert cluster.answer(asked)["value"] == "new"
@@ -559,10 +559,10 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
     leader = cluster.leader()
     full, follower = followers(cluster)
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
-    cluster.replicas[full].state.free_space = Room.REMOVALS
+    cluster.replicas[full].state.free_space = FreeSpace.REMOVALS
     cluster.until(lambda: cluster.replicas[leader].state.full_members == [full])
     assert cluster.answer(cluster.write(full, key="k", value=2))["ok"] is True, "two have room"
-    cluster.replicas[follower].state.free_space = Room.REMOVALS
+    cluster.replicas[follower].state.free_space = FreeSpace.REMOVALS
     cluster.until(lambda: len(cluster.replicas[leader].state.full_members) == 2)
     for name in (leader, full):
         reply = cluster.answer(cluster.write(name, key="k", value=3))
@@ -581,10 +581,10 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
             is True
         )
         assert cluster.answer(cluster.write(name, "delete", key="k"))["ok"] is True
-    cluster.replicas[full].state.free_space = cluster.replicas[follower].state.free_space = Room.NOTHING
-    cluster.until(lambda: cluster.replicas[leader].state.space_for_writes is Room.NOTHING)
+    cluster.replicas[full].state.free_space = cluster.replicas[follower].state.free_space = FreeSpace.NOTHING
+    cluster.until(lambda: cluster.replicas[leader].state.space_for_writes is FreeSpace.NOTHING)
     assert cluster.answer(cluster.write(full, "delete", key="k"))["error"] == "read_only"
-    cluster.replicas[full].state.free_space = Room.EVERYTHING
+    cluster.replicas[full].state.free_space = FreeSpace.EVERYTHING
     cluster.until(lambda: cluster.replicas[leader].state.full_members == [follower])
     assert cluster.answer(cluster.write(leader, key="k", value=4))["ok"] is True
 

@@ -27,7 +27,7 @@ from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
 from ddb.plural import plural
 from ddb.storage import sqlite_snapshot
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, write_all
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, write_all
 
 ANSWER_S: Final = 5.0
 PAUSE_S: Final = 0.1
@@ -86,7 +86,7 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
         disk.rename(part, target)
         fsync_directory(disk, target.parent)
     except OSError as error:
-        if error.errno not in NO_ROOM:
+        if error.errno not in NO_SPACE:
             raise
         raise ReadOnly(f"The disk is full. Free some space for {part}, and run the same command again.") from error
     finally:

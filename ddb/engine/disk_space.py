@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from ddb.engine.checkpoints import Background, Checkpoints
-from ddb.messages import Room
+from ddb.messages import FreeSpace
 from ddb.replica import Replica
 from ddb.storage.ballast import Ballast
 from ddb.storage.log import Log
@@ -51,13 +51,13 @@ class DiskSpace:
         ballast = self._ballast
         checkpoints = self._checkpoints
         state = self._replica.state
-        space = Room.NOTHING if state.log_waits else ballast.room
+        space = FreeSpace.NOTHING if state.log_waits else ballast.free_space
         if checkpoints.lacks_space:
-            space = min(space, Room.REMOVALS)
+            space = min(space, FreeSpace.REMOVALS)
         if space is not state.free_space:
-            if space is Room.EVERYTHING:
-                log.warning("%r: there is room on the disk again", self._replica)
-            elif state.free_space is Room.EVERYTHING:
+            if space is FreeSpace.EVERYTHING:
+                log.warning("%r: the disk has free space again", self._replica)
+            elif state.free_space is FreeSpace.EVERYTHING:
                 log.error(
                     "%r: the disk of %s is full: less than %d MiB are free. Free some space, or delete keys.",
                     self._replica,
@@ -68,7 +68,7 @@ class DiskSpace:
             state.free_space = space
         if not state.is_leader:
             self._hand_over_at = now + HAND_OVER_EVERY_S
-        if space is Room.EVERYTHING and not ballast.lent_bytes and not checkpoints.failure:
+        if space is FreeSpace.EVERYTHING and not ballast.lent_bytes and not checkpoints.failure:
             return
         if now >= self._refill_at and not (state.log_waits or checkpoints.writing):
             self._refill_at = now + REFILL_EVERY_S

@@ -76,7 +76,7 @@ class Engine:
         try:
             self.store = Store.open(data.store_path, disk=disk, cache_bytes_max=self._settings.cache_bytes_max)
             opened.callback(self.store.close)
-            self.store.lend_room = data.ballast.lend
+            self.store.lend_space = data.ballast.lend
             return recovered_log(self.log, self.store)
         except CorruptStore as error:
             raise CorruptStore(
@@ -107,12 +107,12 @@ class Engine:
         system = self._system
         self.log_writer = system.writer(
             self.log,
-            on_saved=lambda ticket: self.replica.saved(ticket, self._now()),
+            on_saved=lambda save_id: self.replica.saved(save_id, self._now()),
             on_failure=_disk_failed,
             on_space=lambda has_space: state.set_log_waits(not has_space),
         )
         opened.callback(self.log_writer.close)
-        self.log_writer.make_room = data.ballast.give
+        self.log_writer.free_up_space = data.ballast.give
 
         applied = self.store.meta.applied
         self.history = History(applied, self._settings.policy, self.store)
@@ -230,12 +230,12 @@ class Engine:
             yield f"The checkpoints of {name} are slower than the writes, so it falls behind. Check its disk."
         if self.snapshots.lacks_space:
             yield (
-                f"The disk of {name} has no room for the leader's data. Free some space for {self.path}; what is "
+                f"The disk of {name} has no space for the leader's data. Free some space for {self.path}; what is "
                 "called `set-aside` there is old data."
             )
         if replica.digests.disputed:
             yield (
-                "The members' data differ, and no majority says whose are right. Compare `ddb export` of each node, "
+                "The members' data differs, and no majority says whose is right. Compare `ddb export` of each node, "
                 "and remove the one that is wrong."
             )
 

@@ -35,7 +35,7 @@ from typing import Any, Final
 
 from ddb.cluster.upgrades import LEASE_TIME_LEVEL
 from ddb.errors import BadRequest, Forbidden, NoLeader
-from ddb.messages import Command, Room
+from ddb.messages import Command, FreeSpace
 from ddb.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
@@ -213,7 +213,7 @@ class LeaseExpiry:
 
     def may_propose(self, now: float) -> bool:
         """Whether this leader may propose an entry now."""
-        has_space = self._replica.state.space_for_writes is not Room.NOTHING
+        has_space = self._replica.state.space_for_writes is not FreeSpace.NOTHING
         return has_space and self._replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
 
     def keep_alive(self, lease: int, now: float) -> int:

@@ -28,7 +28,7 @@ from ddb.messages import InstallSnapshot, SnapshotReply, SnapshotRequest
 from ddb.raft_state import Ready
 from ddb.replica import Replica
 from ddb.storage import sqlite_snapshot
-from ddb.storage.disk import NO_ROOM, Disk, read_file, remove_if_there, write_all
+from ddb.storage.disk import NO_SPACE, Disk, read_file, remove_if_there, write_all
 from ddb.storage.sqlite_snapshot import Copy, Meta, corrupt
 from ddb.store import Store
 
@@ -258,7 +258,7 @@ class SnapshotTransfer:
         def written(upto: int | None, error: Exception | None) -> None:
             if file is not self._incoming:
                 return
-            self.lacks_space = isinstance(error, OSError) and error.errno in NO_ROOM
+            self.lacks_space = isinstance(error, OSError) and error.errno in NO_SPACE
             if upto is not None:
                 self._acknowledge(file.chunk, upto)
                 if upto >= file.chunk.size and not file.is_complete:
@@ -267,7 +267,7 @@ class SnapshotTransfer:
                 return
             file.received = file.written  # a chunk that is not acknowledged is sent again
             if self.lacks_space:
-                log.error("%r: there is no room for the leader's snapshot; free some, and it goes on", self._replica)
+                log.error("%r: there is no space for the leader's snapshot; free some, and it continues", self._replica)
             elif isinstance(error, CorruptStore):
                 self._refuse(error)
             elif error is not None:

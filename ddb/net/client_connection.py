@@ -574,7 +574,7 @@ class Responder:
         return self.out is not None
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether a reply of any size may be given now. If not, a read waits for the client to catch up."""
         return self.connection.takes_more
 

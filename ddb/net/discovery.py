@@ -151,7 +151,8 @@ class Discovery:
             }
             for contact in contacts.values():
                 wire.parse_address(contact.address)
-            cluster, ttl_s = reply["cluster"], float(reply["ttl"])
+            cluster = reply["cluster"]
+            ttl_s = float(reply["ttl"])
             if not (cluster is None or type(cluster) is str) or not ttl_s > 0:
                 raise ValueError("a cluster's id, and seconds")
         except (KeyError, TypeError, ValueError, DdbError):

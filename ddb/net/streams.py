@@ -4,7 +4,7 @@ A watch or a trace turns its connection into a stream. From then on the connecti
 whatever else the client sends. A client that has shut down its sending side (`echo … | nc`) still gets its events.
 
 Invariants:
-- A stream buffers little output. If it is full, the sender waits for `on_room` (backpressure).
+- A stream buffers little output. If it is full, the sender waits for `on_drain` (backpressure).
 - An event is encoded once for each dialect, and all its readers share the bytes.
 """
 
@@ -82,35 +82,35 @@ class Output(Protocol):
 class Stream:
     """The events of one connection."""
 
-    __slots__ = ("_encoding", "_is_waiting", "_output", "on_room")
+    __slots__ = ("_encoding", "_is_waiting", "_output", "on_drain")
 
     def __init__(self, output: Output, encoding: Encoding) -> None:
-        self.on_room: Callable[[], None] = lambda: None
-        self._is_waiting = False  # the sender has asked for `on_room`
+        self.on_drain: Callable[[], None] = lambda: None
+        self._is_waiting = False  # the sender has asked for `on_drain`
         self._output = output
         self._encoding = encoding
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether events may be sent now: all earlier replies have left, and the buffer is not full."""
         output = self._output
         return not output.pending and output.output_bytes <= STREAM_BYTES_MAX
 
     @property
     def is_ready(self) -> bool:
-        """Whether `on_room` is due. The buffer must be half empty for that, so that it doesn't fill again at once."""
-        return self._is_waiting and self.has_room and self._output.output_bytes <= STREAM_BYTES_MAX // 2
+        """Whether `on_drain` is due. The buffer must be half empty for that, so that it doesn't fill again at once."""
+        return self._is_waiting and self.is_writable and self._output.output_bytes <= STREAM_BYTES_MAX // 2
 
-    def want_room(self) -> None:
-        """Call `on_room` once, when the buffer has drained. That is in a later turn, so others are served first."""
+    def wait_for_drain(self) -> None:
+        """Call `on_drain` once, when the buffer has drained. That is in a later turn, so others are served first."""
         self._is_waiting = True
         self._output.mark_dirty()
 
     def resume(self) -> None:
-        """Call `on_room` if it is due. The connection calls this in a new turn."""
+        """Call `on_drain` if it is due. The connection calls this in a new turn."""
         if self.is_ready:
             self._is_waiting = False
-            self.on_room()
+            self.on_drain()
 
     def send(self, events: Sequence[Event]) -> None:
         """Send `events` in order. They must include all events of their last revision."""

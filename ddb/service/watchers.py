@@ -2,7 +2,7 @@
 
 A watcher is *live* while it has been told everything that was applied here. Live watchers get new changes at the end of
 each turn of the event loop. If the connection of a watcher is full, or the turn has no time left for it, the watcher
-stops being live. Nothing is queued for it. When there is room again it catches up from the history (state/history.py),
+stops being live. Nothing is queued for it. Once it has drained, it catches up from the history (state/history.py),
 a little in each turn. A watch that begins in the past begins by catching up.
 
 Invariants:
@@ -59,7 +59,8 @@ class WatchRequest:
 def prepare_watch(request: dict[str, Any]) -> WatchRequest:
     """Check a `watch`. Raises BadRequest and TooLarge."""
     first = first_revision(request)
-    key, prefix = request.get("key"), request.get("prefix")
+    key = request.get("key")
+    prefix = request.get("prefix")
     if (key is None) is (prefix is None):
         raise BadRequest('Say what to watch: either a `key`, or a `prefix` ("" for all keys).')
     name: str = key_range(request)["start"]
@@ -166,14 +167,14 @@ class Watchers:
             return
         stream = responder.open(b'{"ok":true,"watch":true,"rev":%d}' % seen, seen)
         watcher = Watcher(stream, wanted, seen, user)
-        stream.on_room = lambda: self._catch_up(watcher)
+        stream.on_drain = lambda: self._catch_up(watcher)
         responder.connection.on_close = lambda: self._forget(watcher)
         self._index.add(watcher, wanted.name, wanted.is_prefix)
         watcher.due_s = self._now() + PROGRESS_S
         self._all.append(watcher)
         self._history.on_page = self._pages.append
         self._history.on_reset = self._on_reset
-        stream.want_room()
+        stream.wait_for_drain()
 
     def _forget(self, watcher: Watcher) -> None:
         if not watcher.gone:
@@ -241,7 +242,7 @@ class Watchers:
                     if watcher.seen < rev:
                         found.setdefault(watcher, []).append(one)
         for watcher, events in found.items():
-            if watcher.live and watcher.stream.has_room and self._now() <= ends_s:
+            if watcher.live and watcher.stream.is_writable and self._now() <= ends_s:
                 watcher.stream.send(events)
             else:
                 self._fall_behind(watcher, page.first - 1)
@@ -252,7 +253,7 @@ class Watchers:
         if watcher.live and not watcher.gone:
             watcher.live = False
             watcher.seen = max(watcher.seen, told)
-            watcher.stream.want_room()
+            watcher.stream.wait_for_drain()
 
     def _stop_live(self, told: int) -> None:
         """All live watchers were told everything up to `told`, and can't be told more in this way."""
@@ -260,7 +261,7 @@ class Watchers:
             self._fall_behind(watcher, told)
 
     def _catch_up(self, watcher: Watcher) -> None:
-        """There is room: tell `watcher` some whole revisions from the history."""
+        """Its connection has drained: tell `watcher` some whole revisions from the history."""
         if watcher.gone or watcher.live:
             return
         wanted = watcher.wanted
@@ -282,7 +283,7 @@ class Watchers:
         events, watcher.seen = self._read[place]
         watcher.live = watcher.seen >= applied
         if not watcher.live:
-            watcher.stream.want_room()
+            watcher.stream.wait_for_drain()
         watcher.stream.send(events)
 
     def _read_history(self, wanted: WatchRequest, seen: int) -> tuple[list[Event], int]:
@@ -318,6 +319,6 @@ class Watchers:
                 continue
             watcher.due_s = now + PROGRESS_S
             self._all.append(watcher)
-            if watcher.live and watcher.stream.has_room:
+            if watcher.live and watcher.stream.is_writable:
                 rev = max(watcher.seen, self._applied)
                 watcher.stream.send([Event(b"progress", b'{"event":"progress","rev":%d}' % rev, rev)])

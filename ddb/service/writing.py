@@ -94,7 +94,7 @@ class RangeDelete:
     """Deletes a range up to `end` for the client at `responder`, in steps that are entries of their own, because a
     large one would hold up everything else. After half of the client's time it answers how far it has come."""
 
-    has_room = True
+    is_writable = True
 
     def __init__(self, writes: Writes, loop: Loop, end: str | None, responder: Responder, user: int) -> None:
         self.deadline = responder.deadline

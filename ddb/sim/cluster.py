@@ -322,7 +322,7 @@ class Cluster:
             # The host may have a new member by now, which votes beside the lost one until that is forgotten.
             configs = [config for other in self.running for _, config in other.engine.replica.raft._configs]
             ids = {member.id for config in configs for member in config.members if member.name == name}
-            return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data are lost
+            return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data is lost
         if name in self._damaged and self._damaged[name][0] != node.identity.id:
             return False
         self._damaged[name] = (node.identity.id, self.history.committed)

@@ -62,9 +62,9 @@ class Host:
         self.disk.on_change = self.effect
         self.life = 0
         self.down = False
-        self.rate = 1.0  # of its steady clock
-        self.ahead_s = 0.0  # of its steady clock
-        self.jumped_s = 0.0  # the sum of all jumps of its steady clock
+        self.rate = 1.0  # of its monotonic clock
+        self.ahead_s = 0.0  # of its monotonic clock
+        self.jumped_s = 0.0  # the sum of all jumps of its monotonic clock
         self.wall_ahead_ms = 0
         self.fsync_s = FSYNC_S
         self.is_stalled = False  # its disk finishes no fsync of the log
@@ -83,7 +83,7 @@ class Host:
         self.threads: list[SimWriter | SimBackground] = []
         self._cut_off: list[Connection] = []  # connections that the last loss of power ended silently
         self._waiting: list[Event] = []
-        self._waiting_since: float | None = None  # by its steady clock; also while the waiting events are handled
+        self._waiting_since: float | None = None  # by its monotonic clock; also while the waiting events are handled
         self._posted: deque[Event] = deque()
         self._in_turn = False
         self._loop: SimLoop | None = None
@@ -93,12 +93,12 @@ class Host:
         return f"{self.name}: {self.program!r}" if self.program is not None else f"{self.name} is down"
 
     def now(self) -> float:
-        """The time of its steady clock."""
+        """The time of its monotonic clock."""
         return self.ahead_s + self.rate * self.clock.now
 
     @property
     def arrived_at(self) -> float:
-        """When the bytes arrived that the program reads now, by its steady clock."""
+        """When the bytes arrived that the program reads now, by its monotonic clock."""
         return self.now() if self._waiting_since is None else self._waiting_since
 
     def start(self) -> None:
@@ -352,13 +352,13 @@ class SimWriter(LogWriter):
     @property
     def is_quick(self) -> bool:
         """Alternates, because a quick disk and a slow one have different crash points."""
-        return self._tickets % 2 == 0 and not self._host.is_stalled
+        return self._last_save_id % 2 == 0 and not self._host.is_stalled
 
     def save(self, *args: Any, **options: Any) -> int:
-        ticket = super().save(*args, **options)
+        save_id = super().save(*args, **options)
         if not self._busy and not self._queue.empty():
             self._begin()
-        return ticket
+        return save_id
 
     def _begin(self) -> None:
         self._busy = True
@@ -377,7 +377,7 @@ class SimWriter(LogWriter):
             return
         try:
             if host.is_stalled or not self.sync():
-                host.clock.after(self.room_retry_s / host.rate, host, self._try, taken)
+                host.clock.after(self.space_retry_s / host.rate, host, self._try, taken)
                 return
         except (DdbError, OSError) as error:
             self.fail(error)

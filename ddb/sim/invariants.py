@@ -115,7 +115,7 @@ class Invariants(Observer):
         self._commit = raft.commit
         self._role = raft.role
         self._end = (raft.durable, raft.log.last_index)
-        self._saving: list[tuple[int, Sequence[Batch]]] = []  # with their tickets
+        self._saving: list[tuple[int, Sequence[Batch]]] = []  # with their save ids
         self._votes: set[tuple[int, str]] = set()  # (term, voter)
         self._pre_vote_id = -1  # of the latest ElectionRequest, and who has answered it without knowing a leader
         self._supporters: set[str] = set()
@@ -247,9 +247,9 @@ class Invariants(Observer):
 
     # --- the log and the state machine
 
-    def saving(self, ticket: int, batches: Sequence[Batch]) -> None:
+    def saving(self, save_id: int, batches: Sequence[Batch]) -> None:
         log = self.raft.log
-        self._saving.append((ticket, batches))
+        self._saving.append((save_id, batches))
         for batch in batches:
             before = log.term_at(batch.first - 1)
             if before is not None and log.term_at(batch.last) == batch.term:
@@ -257,9 +257,9 @@ class Invariants(Observer):
                 if known != (batch.data, before):
                     self.fail(LOG_MATCHING, f"{batch!r} after an entry of term {before}, elsewhere {known}")
 
-    def saved(self, ticket: int) -> None:
+    def saved(self, save_id: int) -> None:
         on_disk = self.history.on_disk[self.node.identity.id]
-        while self._saving and self._saving[0][0] <= ticket:
+        while self._saving and self._saving[0][0] <= save_id:
             for batch in self._saving.pop(0)[1]:
                 while on_disk and next(reversed(on_disk)) >= batch.first:
                     on_disk.popitem()

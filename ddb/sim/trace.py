@@ -40,11 +40,11 @@ class Trace(Observer):
     def receiving(self, message: Any, now: float) -> None:
         self._write(f"{self._host} < {message.src.partition('.')[0]}  {brief(message)}")
 
-    def saving(self, ticket: int, batches: Sequence[Batch]) -> None:
-        self._saving.append((ticket, batches))
+    def saving(self, save_id: int, batches: Sequence[Batch]) -> None:
+        self._saving.append((save_id, batches))
 
-    def saved(self, ticket: int) -> None:
-        while self._saving and self._saving[0][0] <= ticket:
+    def saved(self, save_id: int) -> None:
+        while self._saving and self._saving[0][0] <= save_id:
             for batch in self._saving.pop(0)[1]:
                 self._write(f"{self._host} has saved {batch!r}")
 

@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from ddb.messages import Room
+from ddb.messages import FreeSpace
 from ddb.storage.disk import Disk
 
 BALLAST_BYTES: Final = 32 << 20  # more than the largest write and those beside it that may be on their way
@@ -38,12 +38,12 @@ class Ballast:
         disk.truncate(self._handle, 0)
 
     @property
-    def room(self) -> Room:
+    def free_space(self) -> FreeSpace:
         """The kinds of writes that the disk has space for."""
         own_bytes = self.held_bytes + self.lent_bytes
         if own_bytes >= self.size_bytes:
-            return Room.EVERYTHING
-        return Room.REMOVALS if own_bytes * LOW_SHARE >= self.size_bytes else Room.NOTHING
+            return FreeSpace.EVERYTHING
+        return FreeSpace.REMOVALS if own_bytes * LOW_SHARE >= self.size_bytes else FreeSpace.NOTHING
 
     def give(self) -> bool:
         """Release half of the held space, because a write ran out of it. Returns whether to try the write again."""
@@ -51,7 +51,7 @@ class Ballast:
 
     def lend(self, grows: bool) -> None:
         """Release space for a checkpoint until `take` is called: half of the ballast if the checkpoint `grows` the
-        file, and otherwise all but the last share. `room` does not change."""
+        file, and otherwise all but the last share. `free_space` does not change."""
         self.lent_bytes += self._keep(self.size_bytes // (2 if grows else LAST_SHARE))
 
     def _keep(self, size_bytes: int) -> int:

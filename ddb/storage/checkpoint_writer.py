@@ -41,8 +41,8 @@ class Checkpoint:
     """A running checkpoint. It writes the changed `rows`, the system `records` and an `extract` of the history to
     `file`, as the state `meta`.
 
-    It calls `go_on()` every few hundred rows, which may raise to cancel it. On a full disk it calls `lend_room(grows)`,
-    which may free some of the ballast (ballast.py).
+    It calls `go_on()` every few hundred rows, which may raise to cancel it. On a full disk it calls
+    `lend_space(grows)`, which may free some of the ballast (ballast.py).
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Checkpoint:
         extract: Extract,
         *,
         go_on: Callable[[], None],
-        lend_room: Callable[[bool], object],
+        lend_space: Callable[[bool], object],
     ) -> None:
         self.meta = meta
         self.records = records
@@ -63,7 +63,7 @@ class Checkpoint:
         self._rows = rows
         self._extract = extract
         self._go_on = go_on
-        self._lend_room = lend_room
+        self._lend_space = lend_space
 
     def __repr__(self) -> str:
         return f"checkpoint applied={self.meta.applied} rows={len(self._rows)}"
@@ -92,7 +92,7 @@ class Checkpoint:
                 sqlite_snapshot.expect_full(file.disk, file.path)
                 if not attempts:
                     raise
-                self._lend_room(grows)
+                self._lend_space(grows)
 
     def _write(self) -> None:
         started = time.monotonic()

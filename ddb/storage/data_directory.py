@@ -32,7 +32,7 @@ from zlib import crc32
 
 from ddb.errors import CorruptLog, StartupError
 from ddb.storage.ballast import BALLAST_BYTES, Ballast
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, read_file, remove_database, replace_durably
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, read_file, remove_database, replace_durably
 
 FORMAT: Final = 2  # of all that is in the directory
 STARTS_MAX: Final = 50
@@ -143,7 +143,7 @@ class DataDirectory:
         try:
             replace_durably(self._disk, self.path / "identity.json", encode_identity(identity))
         except OSError as error:
-            if error.errno in NO_ROOM and self.ballast.give():
+            if error.errno in NO_SPACE and self.ballast.give():
                 self.save(identity)
                 return
             raise StartupError(f"{error.filename or self.path} can't be written: {error.strerror}.") from error

@@ -27,7 +27,7 @@ from urllib.parse import quote
 DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # to wait for another program that holds a lock on the file
 FLUSH_EVERY_S: Final = 0.03
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get the interpreter
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 UNREADABLE: Final = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
 """A read that fails with one of these has met a bad sector, or a wrong checksum of the file system."""
 

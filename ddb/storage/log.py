@@ -28,7 +28,7 @@ from pathlib import Path
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.messages import Batch, HardState
 from ddb.storage import log_segment
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory
 from ddb.storage.log_record import Cut, Header, Record, encode, encode_group
 from ddb.storage.log_segment import RESERVE_BYTES, Segment, corrupt, disk_full
 
@@ -208,7 +208,7 @@ class Log:
             active.finish(self._disk)
             self._disk.fdatasync(active.handle)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             raise disk_full(active.path) from error
         fresh = log_segment.create(self._disk, self._path, Header(active.number + 1, self.hard_state, self.last))

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.errors import CorruptLog, ReadOnly
-from ddb.storage.disk import NO_ROOM, UNREADABLE, Disk, replace_durably, write_all
+from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, replace_durably, write_all
 from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
 RESERVE_BYTES: Final = 1 << 20
@@ -70,7 +70,7 @@ class Segment:
         try:
             write_all(disk, self.handle, data + reserve, self.end)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             self.may_reserve = False
             self.reserved = max(self.reserved, end + len(reserve))
@@ -114,7 +114,7 @@ def create(disk: Disk, directory: Path, header: Header) -> Segment:
     try:
         replace_durably(disk, path, line)
     except OSError as error:
-        if error.errno in NO_ROOM:
+        if error.errno in NO_SPACE:
             raise disk_full(path) from error
         raise
     return Segment(header.segment, path, disk.open(path), len(line), len(line))

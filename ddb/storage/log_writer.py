@@ -34,7 +34,7 @@ class LogWriter:
     """Makes durable what `save` was given, and then calls these functions through `post`, which runs them on the loop's
     thread:
 
-    - `on_saved(ticket)`: all saves up to that ticket are durable.
+    - `on_saved(save_id)`: all saves up to that one are durable.
     - `on_space(False)`: the disk is full, and the log waits for space. `on_space(True)`: it has found some.
     - `on_failure(error)`: the disk has failed. Nothing is written any more, and the process must end.
     """
@@ -47,10 +47,10 @@ class LogWriter:
         on_failure: Callable[[BaseException], None],
         on_space: Callable[[bool], None],
     ) -> None:
-        self.saved = 0  # the highest ticket that is durable
+        self.saved = 0  # the id of the latest save that is durable
         self.failed = False
         self.sync_times = Histogram()
-        self.make_room: Callable[[], bool] = lambda: False  # called on a full disk: whether to try again at once
+        self.free_up_space: Callable[[], bool] = lambda: False  # called on a full disk: whether to try again at once
         # Called on the writer's thread, again and again while a save in place has stalled. The loop's thread can't go
         # on before this returns, so this may touch what belongs to the loop.
         self.on_loop_stalled: Callable[[], None] = lambda: None
@@ -59,9 +59,9 @@ class LogWriter:
         self._on_saved = on_saved
         self._on_failure = on_failure
         self._on_space = on_space
-        self.room_retry_s = 0.5
+        self.space_retry_s = 0.5
         self._queue: SimpleQueue[_Save | None] = SimpleQueue()  # None only wakes the thread
-        self._tickets = 0
+        self._last_save_id = 0
         self._full = False
         self._slow_syncs = 0  # syncs to go until the disk counts as quick again
         self._in_place_s: float | None = None  # for how long the thread has watched the present save in place
@@ -82,29 +82,29 @@ class LogWriter:
         *,
         in_place: bool = False,
     ) -> int:
-        """Queue what `Log.write` takes. Returns its ticket: 1, 2, 3, …
+        """Queue what `Log.write` takes. Returns its id: 1, 2, 3, …
 
         With `in_place`, the caller's thread does the work itself if the writer's is idle and the disk has been quick
         lately. Then `saved` says so at once, and `on_saved` is not called. If the disk fails, `on_failure` is called at
         once. If it is full, the writer's thread takes over.
         """
-        in_place = in_place and self.saved == self._tickets and self.is_quick
-        self._tickets += 1
+        in_place = in_place and self.saved == self._last_save_id and self.is_quick
+        self._last_save_id += 1
         if not in_place:
             self._queue.put((hard_state, batches, reset))
-            return self._tickets
+            return self._last_save_id
         # The thread has reported all that it was given. It touches the log only when something is queued, which only
         # this thread does.
         self._log.write(hard_state, batches, reset)
         try:
             self._sync_watched()
-            self.saved = self._tickets
+            self.saved = self._last_save_id
         except ReadOnly:
             self._queue.put((None, (), None))  # the log keeps the group: let the thread wait for space
         except OSError as error:
             self.failed = True
             self._on_failure(error)
-        return self._tickets
+        return self._last_save_id
 
     @property
     def is_quick(self) -> bool:
@@ -154,7 +154,7 @@ class LogWriter:
                 if self.failed:  # in place, on the loop's thread: nothing is written any more
                     return
                 while not self.sync():
-                    if self._stopping.wait(self.room_retry_s):
+                    if self._stopping.wait(self.space_retry_s):
                         return
                 self.report(taken)
         except BaseException as error:  # an invariant, too: whatever it is, nothing more may be acknowledged
@@ -179,7 +179,7 @@ class LogWriter:
         try:
             self._sync_timed()
         except ReadOnly as error:
-            if self.make_room():
+            if self.free_up_space():
                 return self.sync()
             if not self._full:
                 self._full = True
@@ -188,7 +188,7 @@ class LogWriter:
             return False
         if self._full:
             self._full = False
-            _log.warning("there is room on the disk again")
+            _log.warning("the disk has free space again")
             self._post(self._on_space, True)
         return True
 

@@ -41,7 +41,7 @@ from ddb.state.system_records import record_checksum
 from ddb.state.table import DIGEST_MASK, Row, checksum
 from ddb.storage import log_record, sqlite_history, sqlite_snapshot
 from ddb.storage.data_directory import Identity, encode_identity, lock_directory
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, read_file, replace_durably
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, read_file, replace_durably
 from ddb.storage.log import Log
 from ddb.storage.sqlite_history import Kept
 from ddb.storage.sqlite_rows import RowWriter
@@ -81,7 +81,7 @@ def migrate(directory: Path, disk: Disk | None = None) -> None:
         ) from error
     except (OSError, ReadOnly) as error:
         origin = error.__cause__ if isinstance(error, ReadOnly) else error
-        if getattr(origin, "errno", None) in NO_ROOM or getattr(origin, "sqlite_errorcode", None) in NOT_WRITTEN:
+        if getattr(origin, "errno", None) in NO_SPACE or getattr(origin, "sqlite_errorcode", None) in NOT_WRITTEN:
             cause = "The disk is full, and a migration needs up to twice as much free space as the data takes"
         else:
             cause = str(error).rstrip(".")

@@ -33,7 +33,7 @@ from ddb.messages import Configuration
 from ddb.state.system_records import record_checksum
 from ddb.state.table import DIGEST_MASK, Row, checksum
 from ddb.storage import sqlite_history
-from ddb.storage.disk import NO_ROOM, Disk, fsync_directory, pause, read_file, remove_database, replace_durably
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, pause, read_file, remove_database, replace_durably
 from ddb.storage.sqlite_history import HISTORY, Kept
 from ddb.storage.sqlite_rows import DATA, KV, PARTS, insert
 from ddb.wire import decode_trusted, encode
@@ -165,7 +165,7 @@ def expect_full(disk: Disk, path: Path) -> None:
         replace_durably(disk, Path(f"{path}.probe"), bytes(4096))
         disk.remove(Path(f"{path}.probe"))
     except OSError as error:
-        if error.errno not in NO_ROOM:
+        if error.errno not in NO_SPACE:
             raise OSError(error.errno, error.strerror, str(path)) from error
 
 
@@ -398,7 +398,7 @@ def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
             (pages,) = reader.execute("PRAGMA page_count").fetchone()
             (page_bytes,) = reader.execute("PRAGMA page_size").fetchone()
             if disk.free_bytes(path.parent) < SPARE_FACTOR * pages * page_bytes:
-                raise ReadOnly(f"The disk has no room for a copy of the snapshot {source}; free some space.")
+                raise ReadOnly(f"The disk has no space for a copy of the snapshot {source}; free some.")
             writer.execute("PRAGMA synchronous=OFF")
             reader.backup(writer)
             writer.execute("PRAGMA journal_mode=DELETE")

@@ -30,17 +30,17 @@ class Observer:
     def received(self, message: Any, now: float) -> None:
         """Raft has handled `message`."""
 
-    def asking(self, ticket: int) -> None:
+    def asking(self, request_id: int) -> None:
         """The node asks for the index that a linearizable read must wait for."""
 
     def ready(self, ready: Ready) -> None:
         """Raft has handed out work: see `Ready`."""
 
-    def saving(self, ticket: int, batches: Sequence[Batch]) -> None:
-        """The node has begun to save `batches`. They are durable when `ticket` is reported as saved."""
+    def saving(self, save_id: int, batches: Sequence[Batch]) -> None:
+        """The node has begun to save `batches`. They are durable when `save_id` is reported as saved."""
 
-    def saved(self, ticket: int) -> None:
-        """All saves up to `ticket` are durable."""
+    def saved(self, save_id: int) -> None:
+        """All saves up to `save_id` are durable."""
 
     def applied(self, machine: StateMachine, batch: Batch, replies: list[bytes]) -> None:
         """The state machine has applied `batch`, with these replies to its entries."""
@@ -63,9 +63,9 @@ def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo
         hook(
             log_writer,
             "save",
-            after=lambda ticket, _, batches=(), *rest, **more: observer.saving(ticket, batches),
+            after=lambda save_id, _, batches=(), *rest, **more: observer.saving(save_id, batches),
         ),
-        hook(replica, "saved", before=lambda ticket, now: observer.saved(ticket)),
+        hook(replica, "saved", before=lambda save_id, now: observer.saved(save_id)),
         hook(replica, "restored", after=lambda _, machine: observer.restored(machine)),
         hook(replica.writes, "applied", before=lambda batch, told, now: observer.applied(replica.machine, batch, told)),
     ]

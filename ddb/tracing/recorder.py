@@ -55,7 +55,7 @@ _REVISION = re.compile(rb'"rev":(\d+)')
 
 Step = tuple[int, float, str, str, str, int, int, int]
 """Its number, when it was, the event, the message and the peer if it has them, the first and last revision, and the
-ticket of a forwarded write."""
+request id of a forwarded write."""
 
 
 class Recorder(Observer):
@@ -76,7 +76,7 @@ class Recorder(Observer):
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT)
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
         self._links = defaultdict[str, Counter[str]](Counter)  # by peer: what was sent to it, and answered
-        self._saving: deque[tuple[int, int, int]] = deque()  # (ticket, first, last)
+        self._saving: deque[tuple[int, int, int]] = deque()  # (save id, first, last)
         self._begins_after = self._raft.log.last_index
         self._told: dict[tuple[str, str, str], int] = {}  # the latest index in each kind of message with each peer
         self._state: object = None
@@ -115,9 +115,9 @@ class Recorder(Observer):
         common = {"event": event, "node": self._raft.name, "n": self._number, "at": round(1000 * self._now(), 3)}
         self._events.append({**common, **fields})
 
-    def _step(self, event: str, first: int, last: int, message: str = "", peer: str = "", ticket: int = 0) -> None:
+    def _step(self, event: str, first: int, last: int, message: str = "", peer: str = "", request_id: int = 0) -> None:
         self._number += 1
-        self._steps.append((self._number, self._now(), event, message, peer, first, last, ticket))
+        self._steps.append((self._number, self._now(), event, message, peer, first, last, request_id))
 
     def _steps_of(self, revs: Collection[int]) -> list[dict[str, Any]]:
         steps = list(self._steps)
@@ -249,12 +249,12 @@ class Recorder(Observer):
             members = [{"name": m.name, "voter": m.voter} for m in raft.config.members]
             self._add("members", members=members, rev=raft.config_index)
 
-    def saving(self, ticket: int, batches: Sequence[Batch]) -> None:
+    def saving(self, save_id: int, batches: Sequence[Batch]) -> None:
         if batches:
-            self._saving.append((ticket, batches[0].first, batches[-1].last))
+            self._saving.append((save_id, batches[0].first, batches[-1].last))
 
-    def saved(self, ticket: int) -> None:
-        while self._saving and self._saving[0][0] <= ticket:
+    def saved(self, save_id: int) -> None:
+        while self._saving and self._saving[0][0] <= save_id:
             _, first, last = self._saving.popleft()
             self._step("saved", first, last)
 

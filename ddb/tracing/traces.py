@@ -196,7 +196,7 @@ class Traces:
         if event["event"] != "state":
             self._latest.append(encoded)
         for reader in self._readers:
-            if not reader.stream.has_room:
+            if not reader.stream.is_writable:
                 reader.missed += 1
                 continue
             if reader.missed:
@@ -217,7 +217,7 @@ class _Reader:
 class _Member:
     """One member's answers. It is the Waiter of each question."""
 
-    has_room = True
+    is_writable = True
 
     def __init__(self, collect: Callable[[_Member, dict[str, Any], float], None], now: Callable[[], float]) -> None:
         self.last = 0  # the number of the last event that it has told

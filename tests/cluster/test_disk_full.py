@@ -230,17 +230,17 @@ def test_a_checkpoint_of_deletions_needs_no_more_room_than_what_is_left(tmp_path
                 if n % 10:
                     remove(store, f"{n:06}")
             before = {file.name: file.stat().st_size for file in disk.path.iterdir()}
-            store.lend_room = lambda grows: None
+            store.lend_space = lambda grows: None
             begun = store.begin_checkpoint(40_001, 1, None)
             with pytest.raises(ReadOnly):
                 begun.write()
             store.abandon_checkpoint(begun)
             assert {file.name: file.stat().st_size for file in disk.path.iterdir()} == before
 
-            def lend_room(grows: bool) -> None:
+            def lend_space(grows: bool) -> None:
                 os.truncate(disk.path / "filler", (disk.path / "filler").stat().st_size - (2 << 20))
 
-            store.lend_room = lend_room
+            store.lend_space = lend_space
             checkpoint(store, 40_001)
             assert path.stat().st_size < before["state.db"] / 5
             put(store, "more", b"x", 40_002)

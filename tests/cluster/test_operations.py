@@ -423,7 +423,7 @@ def full_disks(stages: Stages) -> Iterator[None]:
     )
 
     def recoveries() -> int:
-        return sum(node.log.count("there is room on the disk again") for node in stages.cluster.nodes)
+        return sum(node.log.count("the disk has free space again") for node in stages.cluster.nodes)
 
     before = recoveries()
     try:

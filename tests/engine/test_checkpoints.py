@@ -19,7 +19,7 @@ from ddb.engine import checkpoints
 from ddb.engine.checkpoints import HOLD_PERIOD_S, Background, Checkpoints
 from ddb.engine.disk_space import DiskSpace
 from ddb.errors import Overloaded, ReadOnly
-from ddb.messages import Configuration, Room
+from ddb.messages import Configuration, FreeSpace
 from ddb.messages import Member as Voter
 from ddb.service.watchers import Watchers
 from ddb.sim.disk import SimDisk, sqlite_error
@@ -197,10 +197,10 @@ def test_on_a_nearly_full_disk_deletions_wait_for_small_checkpoints(disk: SimDis
 def test_writes_wait_and_another_member_is_to_lead_while_another_program_locks_the_file(disk: SimDisk) -> None:
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(bytes=40_000))
-    leader.replica.state.configure_mock(read_only=False, log_waits=False, free_space=Room.EVERYTHING)
+    leader.replica.state.configure_mock(read_only=False, log_waits=False, free_space=FreeSpace.EVERYTHING)
     leader.replica.state.raft.transfer_to = None
     hand_over = mock.Mock()
-    ballast: Any = mock.Mock(room=Room.EVERYTHING, lent_bytes=0)
+    ballast: Any = mock.Mock(free_space=FreeSpace.EVERYTHING, lent_bytes=0)
     space = DiskSpace(leader.replica, leader.checkpoints, ballast, mock.Mock(), mock.Mock(), hand_over)
     leader.put(1)
     leader.checkpoints.checkpoint(None, 0.0)

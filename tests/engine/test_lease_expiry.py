@@ -10,7 +10,7 @@ from ddb.cluster.upgrades import LEVELS
 from ddb.engine import lease_expiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.errors import BadRequest, DdbError, NoLeader
-from ddb.messages import HardState, Room
+from ddb.messages import FreeSpace, HardState
 from ddb.state import sessions
 from tests.support.replica_cluster import Asked, ReplicaCluster
 
@@ -63,7 +63,7 @@ class LeaseCluster(ReplicaCluster):
 
     def keep_alive(self, lease: int, at: str) -> Asked:
         asked = Asked(self.now + 5.0)
-        asked.has_room = True  # type: ignore[attr-defined]
+        asked.is_writable = True  # type: ignore[attr-defined]
         self.expiries[at].answer_keepalive({"lease": lease}, asked)  # type: ignore[arg-type]
         return asked
 
@@ -229,10 +229,10 @@ def test_a_leader_that_is_always_late_ends_leases_all_the_same() -> None:
 def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(0.2)
-    cluster.replicas["a"].state.free_space = Room.NOTHING
+    cluster.replicas["a"].state.free_space = FreeSpace.NOTHING
     cluster.wait(1.0)
     assert cluster.has(lease, "a")
-    cluster.replicas["a"].state.free_space = Room.REMOVALS
+    cluster.replicas["a"].state.free_space = FreeSpace.REMOVALS
     assert cluster.lived_s(lease, cluster.now) <= TICK_S + COMMIT_S
 
 

@@ -122,7 +122,7 @@ def test_a_chunk_that_finds_no_room_is_taken_when_there_is_some(
     receiver.disk.room_bytes = 100  # a part of the chunk goes in
     assert receiver.offer(copied, content, CHUNK_BYTES) == []
     assert receiver.offer(copied, content, CHUNK_BYTES) == []
-    assert "no room for the leader's snapshot" in caplog.text
+    assert "no space for the leader's snapshot" in caplog.text
     receiver.disk.room_bytes = None
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
     assert receiver.store.meta == copied.meta
@@ -335,7 +335,7 @@ def test_a_leader_without_room_for_a_copy_says_so_and_tries_again(caplog: pytest
     pair = Pair()
     pair.disk.room_bytes = len(pair.disk.content(HOME / "state.db"))
     pair.snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
-    assert "no room for a copy" in caplog.text and pair.disk.list(HOME) == ["state.db"]
+    assert "no space for a copy" in caplog.text and pair.disk.list(HOME) == ["state.db"]
     pair.disk.room_bytes = None
     pair.snapshots.work(Ready(), RETRY_S / 2)
     assert pair.disk.list(HOME) == ["state.db"], "not at once: each attempt reads the file"

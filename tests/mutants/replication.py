@@ -175,7 +175,7 @@ REPLICATION: list[Mutant] = [
         "any report of the disk stands for all saves",
         "one finished save sends the replies of all that wait",
         REPLICA + "saved",
-        "while self._saving and self._saving[0].ticket <= ticket:",
+        "while self._saving and self._saving[0].save_id <= save_id:",
         "while self._saving:",
     ),
     mutant(

@@ -142,8 +142,8 @@ STORAGE: list[Mutant] = [
         "a full disk acknowledges",
         "a save in place that found no room is reported like one that did",
         "ddb.storage.log_writer:LogWriter.save",
-        "self._sync_watched()\n        self.saved = self._tickets",
-        "self.saved = self._tickets\n        self._sync_watched()",
+        "self._sync_watched()\n        self.saved = self._last_save_id",
+        "self.saved = self._last_save_id\n        self._sync_watched()",
         claim="storage/test_log_writer.py::test_a_save_in_place_on_a_full_disk_is_left_to_the_thread",
     ),
     mutant(

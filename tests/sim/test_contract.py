@@ -67,7 +67,7 @@ class Threads:
 
     def writer(self, log: Log) -> LogWriter:
         writer = LogWriter(log, self._post, *hearing(self.news))
-        writer.room_retry_s = 0.005
+        writer.space_retry_s = 0.005
         return writer
 
     def background(self) -> Worker:

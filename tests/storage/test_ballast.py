@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb.messages import Room
+from ddb.messages import FreeSpace
 from ddb.sim.disk import SimDisk
 from ddb.storage.ballast import Ballast
 from ddb.storage.disk import fsync_directory
@@ -25,13 +25,13 @@ def test_a_full_disk_gets_room_step_by_step_but_not_the_last_of_it() -> None:
     disk = SimDisk()
     one = ballast(disk)
     one.take()
-    assert one.room is Room.EVERYTHING
+    assert one.free_space is FreeSpace.EVERYTHING
     disk.room_bytes = 0
     rooms = []
     while one.give():
-        rooms.append((one.room, disk.room_bytes))
-    assert rooms[0] == (Room.REMOVALS, SIZE // 2)
-    assert rooms[-1] == (Room.NOTHING, SIZE - SIZE // 32)
+        rooms.append((one.free_space, disk.room_bytes))
+    assert rooms[0] == (FreeSpace.REMOVALS, SIZE // 2)
+    assert rooms[-1] == (FreeSpace.NOTHING, SIZE - SIZE // 32)
     one.close()
     ballast(disk)
     assert disk.room_bytes == SIZE, "a start may use all of it"
@@ -54,7 +54,7 @@ def test_as_much_is_taken_back_as_there_is_room_for() -> None:
     one = ballast(disk)
     disk.room_bytes = SIZE // 2 + 100
     one.take()
-    assert (one.room, disk.room_bytes) == (Room.REMOVALS, 100)
+    assert (one.free_space, disk.room_bytes) == (FreeSpace.REMOVALS, 100)
     disk.room_bytes = SIZE
     one.take()
-    assert one.room is Room.EVERYTHING
+    assert one.free_space is FreeSpace.EVERYTHING

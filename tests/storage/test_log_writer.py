@@ -54,9 +54,9 @@ class Loop:
     def __init__(self) -> None:
         self.calls: SimpleQueue[tuple[str, Any]] = SimpleQueue()
 
-    def writer(self, log: Log, room_retry_s: float = 0.5) -> LogWriter:
+    def writer(self, log: Log, space_retry_s: float = 0.5) -> LogWriter:
         writer = LogWriter(log, self.post, self.saved, self.failure, self.space)
-        writer.room_retry_s = room_retry_s
+        writer.space_retry_s = space_retry_s
         return writer
 
     def post(self, call: Callable[..., None], *arguments: Any) -> None:
@@ -152,7 +152,7 @@ def test_a_bug_in_what_is_saved_is_reported_too(tmp_path: Path) -> None:
 
 def test_a_full_disk_is_said_once_and_writing_goes_on_when_there_is_room(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
-    writer = loop.writer(Log(tmp_path / "log", disk=disk), room_retry_s=0.001)
+    writer = loop.writer(Log(tmp_path / "log", disk=disk), space_retry_s=0.001)
     disk.room.clear()
     writer.save(None, [batch(1, 1)])
     assert loop.next() == ("space", False)
@@ -168,7 +168,7 @@ def test_a_full_disk_is_said_once_and_writing_goes_on_when_there_is_room(tmp_pat
 
 def test_closing_does_not_wait_for_room(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
-    writer = loop.writer(Log(tmp_path / "log", disk=disk), room_retry_s=60)
+    writer = loop.writer(Log(tmp_path / "log", disk=disk), space_retry_s=60)
     writer.save(None, [batch(1, 1)])
     assert loop.next() == ("saved", 1)
     disk.room.clear()
@@ -230,7 +230,7 @@ def test_a_slow_disk_is_waited_for_in_the_thread_until_it_has_been_quick_for_a_w
 
 def test_a_save_in_place_on_a_full_disk_is_left_to_the_thread(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
-    writer = loop.writer(Log(tmp_path / "log", disk=disk), room_retry_s=0.001)
+    writer = loop.writer(Log(tmp_path / "log", disk=disk), space_retry_s=0.001)
     disk.room.clear()
     assert writer.save(HardState(1), [batch(1, 1)], in_place=True) == 1
     assert writer.saved == 0

@@ -34,7 +34,7 @@ REGISTER_PAUSE_S = 0.002 if LONG else 0.03
 
 @dataclass(slots=True)
 class Write:
-    """One write: when it began and ended (steady clock), how many attempts it took, what came of it."""
+    """One write: when it began and ended (monotonic clock), how many attempts it took, what came of it."""
 
     key: str
     value: Any

@@ -21,7 +21,7 @@ class Reader:
 
     def __init__(self) -> None:
         self.events: list[dict[str, Any]] = []
-        self.has_room = True
+        self.is_writable = True
         self.connection = SimpleNamespace(await_reply=lambda responder: None, on_close=None, sock="")
 
     def open(self, body: bytes, rev: None, kind: bytes) -> Reader:
@@ -111,10 +111,10 @@ def test_a_slow_reader_and_too_many_events_are_told_of_a_gap() -> None:
     traces = node.service._traces
     sim.cluster.hosts[sim.leader].happens(traces.trace, ({}, reader))
     sim.run(0.5)
-    reader.has_room = False
+    reader.is_writable = False
     write(sim, sim.leader)
     sim.run(2.0)
-    reader.has_room = True
+    reader.is_writable = True
     sim.run(0.5)
     (gap,) = reader.told(event="gap")
     assert gap["count"] > 4

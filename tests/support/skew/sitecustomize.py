@@ -2,7 +2,7 @@
 
 DDB_TEST_CLOCK_FILE names a file that holds two numbers, read again every few milliseconds: how many seconds the wall
 clock is off, and at what rate time passes (1.5: half as fast again). The wall clock jumps when the first changes; the
-steady clock never does, and never goes back. Waits inside the kernel go by the kernel's clock, as ever.
+monotonic clock never does, and never goes back. Waits inside the kernel go by the kernel's clock, as ever.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Clocks:
             return self._set[3:]  # there is no such order
 
     def monotonic(self) -> float:
-        """The steady clock."""
+        """The monotonic clock."""
         passed_s, steady_s, _ = self._look()
         return steady_s + passed_s
 
