@@ -485,7 +485,9 @@ def test_threads_may_share_a_client(server: FakeServer) -> None:
     assert len(answers) == 200 and all(answers)
 
 
-@pytest.mark.parametrize(("package", "loaded"), [("ddb", ["ddb"]), ("ddb.client", ["ddb", "ddb.client"])])
+@pytest.mark.parametrize(
+    ("package", "loaded"), [("ddb", ["ddb", "ddb.version"]), ("ddb.client", ["ddb", "ddb.client", "ddb.version"])]
+)
 def test_importing_the_package_loads_nothing(package: str, loaded: list[str]) -> None:
     code = f"import sys, {package}; print(sorted(m for m in sys.modules if m.startswith('ddb') or m == 'socket'))"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
