@@ -133,7 +133,8 @@ def one(options: Options, say: Say, trace: bool, shrink: bool, progress: Say) ->
     tally = Tally()
     tally.add(result, time.process_time() - began)
     plan = result.plan
-    say(f"seed {options.seed}: {plan.nodes} nodes, election {plan.election}, {plan.clients} clients, {plan.keys} keys")
+    load = f"{plural(plan.clients, 'client')}, {plural(plan.keys, 'key')}"
+    say(f"seed {options.seed}: {plan.nodes} nodes, election {plan.election}, {load}")
     for line in tally.lines(timed=not trace):
         say(line)
     if shrink and result.violation is not None:
