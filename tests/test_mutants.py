@@ -60,6 +60,11 @@ def find(found: Found) -> str | None:
     return simulate(found.aim, found.seed) or str(search(found.aim, SEEDS_MORE) or "") or None
 
 
+def assert_is_the_planted_bug(outcome: str) -> None:
+    """A patch that uses a name which the code no longer has fails too, but proves nothing."""
+    assert not any(sign in outcome for sign in ("does not end", "NameError", "AttributeError")), outcome
+
+
 @pytest.fixture(scope="module")
 def forks(request: pytest.FixtureRequest) -> Iterator[Forks]:
     """The processes of all chosen tests of this file, in the order of these."""
@@ -99,7 +104,7 @@ def test_a_mutant_fits_the_code_and_is_taken_out_again(bug: Mutant) -> None:
 @pytest.mark.parametrize("bug", sampled(CLAIMED, SAMPLE), ids=str)
 def test_a_claim_notices_the_mutant(bug: Mutant, outcome: str | None) -> None:
     assert outcome is not None, f"{bug.claim} does not notice: {bug.wrong}"
-    assert "does not end" not in outcome
+    assert_is_the_planted_bug(outcome)
 
 
 @pytest.mark.parametrize("claim", sampled(CLAIMS, [bug.claim for bug in SAMPLE]), ids=str)
@@ -111,7 +116,7 @@ def test_without_a_mutant_the_claim_holds(claim: str, outcome: str | None) -> No
 @pytest.mark.parametrize("bug", few(SIMULATED, 2), ids=str)
 def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> None:
     assert outcome is not None, f"neither {FOUND[bug.name]} nor more seeds notice: {bug.wrong}"
-    assert "does not end" not in outcome
+    assert_is_the_planted_bug(outcome)
 
 
 def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() -> None:

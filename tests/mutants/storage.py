@@ -173,8 +173,8 @@ STORAGE: list[Mutant] = [
         "SQLite's applied index committed apart from its data",
         "a crash between the two leaves rows of one state under the index of another",
         "ddb.storage.checkpoint_writer:Checkpoint._write_changes",
-        'snapshot.write_meta(connection, self.meta)\n    connection.execute("COMMIT")',
-        'connection.execute("COMMIT")\n    snapshot.write_meta(connection, self.meta)',
+        'sqlite_snapshot.write_meta(connection, self.meta)\n    connection.execute("COMMIT")',
+        'connection.execute("COMMIT")\n    sqlite_snapshot.write_meta(connection, self.meta)',
         claim="test_store_crash.py::test_a_crash_at_every_change_of_a_checkpoint_leaves_the_old_one_or_the_new",
     ),
     mutant(
