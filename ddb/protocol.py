@@ -12,7 +12,7 @@ from typing import Final
 
 
 class Action(enum.Enum):
-    """What an operation does."""
+    """The effect of an operation."""
 
     QUERY = enum.auto()  # it changes nothing that is replicated
     WRITE = enum.auto()  # it becomes a command in the log (state/commands.py)
@@ -20,7 +20,7 @@ class Action(enum.Enum):
 
 
 class Who(enum.Enum):
-    """Who may ask for an operation in a secured cluster. Administrators may ask for all."""
+    """The clients that may ask for an operation in a secured cluster. Administrators may ask for all."""
 
     ANYONE = enum.auto()  # also without credentials
     USERS = enum.auto()

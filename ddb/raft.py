@@ -4,7 +4,7 @@ Every input is a method call: a message, the time, a finished save, a client's w
 done because of them. The caller does it in this order: send, save, apply, answer. Messages that depend on the save are
 sent after it.
 
-Who campaigns and who gets a vote is decided in `election.py`. What a leader does is in `replication.py`.
+`election.py` decides who campaigns and who gets a vote. `replication.py` has the work of a leader.
 
 Invariants:
 - A term has at most one leader, because a member votes once in a term (§5.2).

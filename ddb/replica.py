@@ -45,7 +45,7 @@ LARGE_SAVE_BYTES: Final = 1 << 20  # so much is not written on the loop's thread
 
 @dataclass(slots=True)
 class _Saving:
-    """What becomes true, and may be sent, when the log's writer reports `save_id`."""
+    """A save under way. Its `messages` may be sent when the log's writer reports `save_id`."""
 
     save_id: int
     index: int
@@ -56,7 +56,7 @@ class _Saving:
 
 @dataclass(frozen=True, slots=True)
 class Callbacks:
-    """What a replica asks and tells its surroundings. The defaults suit one without history and snapshot file."""
+    """The calls that a replica makes to its engine. The defaults suit one without history and snapshot file."""
 
     look_up: LookUp = answer
 
@@ -70,7 +70,7 @@ class Callbacks:
     """The state machine has applied a batch."""
 
     on_ready: Callable[[Ready, float], None] = lambda ready, now: None
-    """The end of each `flush`. What the `Ready` says about snapshots is left to this."""
+    """The end of each `flush`. It handles the snapshots of the `Ready`."""
 
     push: Callable[[], None] = lambda: None
     """Writes the messages that were sent so far to their sockets now, and not at the end of the turn."""

@@ -1,4 +1,4 @@
-"""What one member knows of its cluster: who leads, whom it reaches, and whose disks are full or have stalled.
+"""One member's view of its cluster: who leads, whom it reaches, and whose disks are full or have stalled.
 
 `Replica` (replica.py) keeps this up to date. Its reads and writes look at it, and so does `cluster/`. It knows no keys:
 nothing here imports the state machine or the store.

@@ -65,7 +65,7 @@ else:
         "next_page": "requests",
         "State": "servers",
     }
-    """Where to find the names that generated/api.py lacks."""
+    """The modules of the names that generated/api.py lacks."""
 
     _ALIASES = {
         f"ddb.client.{name}": f"ddb.client.generated.{name}"

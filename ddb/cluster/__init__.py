@@ -1,1 +1,1 @@
-"""Who belongs to the cluster. Nothing here knows keys. Begin with cluster.py, which lists the other files."""
+"""The cluster decides who belongs, and knows no keys. Begin with cluster.py, which lists the other files."""

@@ -76,7 +76,7 @@ class Autopilot:
         return self._leaving_since.keys()
 
     def health(self) -> dict[str, MemberHealth]:
-        """What the leader knows of the other members, by id. A follower knows nothing."""
+        """The health of the other members, by id. Only the leader knows it."""
         state = self._state
         now = self._now()
         stalled = state.stalled_members

@@ -251,7 +251,7 @@ class Cluster:
     # --- warnings -----------------------------------------------------------------------------------------------
 
     def warnings(self) -> Iterator[str]:
-        """What keeps a node from taking part, and what to do."""
+        """A sentence for each problem that keeps a node from taking part, with its remedy."""
         state = self._state
         yield from self.contacts.warnings()
         yield from self._identity.certificate_warnings

@@ -82,7 +82,7 @@ class Contacts:
         self._peers.keep(wanted - self._recently_too_old().keys())
 
     def warnings(self) -> Iterator[str]:
-        """What is wrong with the registry, or with the version of another node."""
+        """A sentence for each problem with the registry, or with the version of another node."""
         if self.discovery is not None and self.discovery.warning:
             yield self.discovery.warning
         for why, _ in self._recently_too_old().values():
@@ -91,7 +91,7 @@ class Contacts:
     # --- the registry -------------------------------------------------------------------------------------------
 
     def describe(self) -> dict[str, Any]:
-        """What this node says of itself, to the registry and to other nodes."""
+        """The fields with which this node introduces itself, to the registry and to other nodes."""
         identity = self._identity
         said: dict[str, Any] = {
             "id": identity.id,

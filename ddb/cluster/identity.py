@@ -1,4 +1,4 @@
-"""Who this node is: its id, name, address and certificate, and the cluster that it belongs to."""
+"""The identity of this node: its id, name, address and certificate, and the cluster that it belongs to."""
 
 from __future__ import annotations
 

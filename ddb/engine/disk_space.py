@@ -1,4 +1,4 @@
-"""What a node does while its disk is full.
+"""A node keeps working while its disk is full.
 
 It serves reads, and takes only writes that remove data, for which the ballast keeps space (storage/ballast.py). A
 leader hands over to a member that has free space. If there is none, it goes on. The same goes for a leader whose

@@ -216,7 +216,7 @@ class Engine:
         self.replica.writes.change(config, Continuation(deadline), self._now())
 
     def warnings(self) -> Iterator[str]:
-        """What is wrong with the data or the disk here, and what to do."""
+        """A sentence for each problem with the data or the disk here, with its remedy."""
         replica = self.replica
         name = replica.raft.name
         if self.checkpoints.failure:

@@ -71,7 +71,7 @@ _IGNORED: Final = Tally()
 
 
 class Service(Protocol):
-    """What a server serves."""
+    """The application behind a server."""
 
     @property
     def routes(self) -> http_api.Routes:

@@ -29,7 +29,7 @@ OUTPUT_BYTES_MAX: Final = 128 << 20
 
 
 class PeerEvents(Protocol):
-    """What the connections ask of their owner, and tell it."""
+    """The calls that the connections make to their owner."""
 
     def encryption(self, peer: str, failure: str) -> Encrypt | None:
         """How to connect to `peer`, or None for a plain connection. `failure` is why the last one ended."""

@@ -66,7 +66,7 @@ class Child:
             )
 
     def output(self) -> bytes:
-        """What the process has logged since it was last started."""
+        """The output of the process since it was last started."""
         with self.log.open("rb") as log:
             log.seek(self.log_start)
             return log.read()

@@ -1,1 +1,1 @@
-"""What clients may ask of a node. Begin with handlers.py, which names the handler of each operation."""
+"""The service answers clients. Begin with handlers.py, which names the handler of each operation."""

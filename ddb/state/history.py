@@ -148,7 +148,7 @@ class History:
         return before < applied
 
     def extract(self, applied: int) -> Extract:
-        """What a checkpoint of the state after `applied`, the last index recorded, should write."""
+        """The history to write with a checkpoint of the state after `applied`, the last index recorded."""
         written = self.base if self.stored is None else self.stored.history_span[1]
         floor = max(self.floor, applied - self.policy.retain_entries)
         begin = bisect_right(self._pages, max(written, floor), key=_last)

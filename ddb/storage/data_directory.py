@@ -63,7 +63,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What identity.json says. cluster/incarnations.py explains what `starts` are for."""
+    """The content of identity.json. cluster/incarnations.py explains what `starts` are for."""
 
     id: str
     cluster: str | None = None

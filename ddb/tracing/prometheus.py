@@ -33,7 +33,7 @@ def memory_bytes() -> int | None:
 
 
 def _of_process() -> Iterator[Metric]:
-    """What Prometheus knows of every process, and the version."""
+    """The standard metrics of a process, and the version."""
     yield "ddb_info", "The version of ddb.", {f'version="{__version__}"': 1}
     yield "ddb_time_seconds", "The time of day here, in seconds since 1970.", time.time()
     yield "ddb_stderr_dropped_lines_total", "Lines that were not logged, because nobody read them.", dropped_lines()

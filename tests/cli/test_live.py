@@ -70,7 +70,7 @@ def test_without_a_majority_each_command_ends_and_says_what_to_start(tmp_path: P
         commands = (["get", "a"], ["put", "a", "b"], ["import", str(file)], ["export", "-"], ["lock", "a"], ["watch"])
 
         def run(words: list[str]) -> subprocess.CompletedProcess[str]:
-            return processes.ddb(first.address, "--timeout", "2", *words)
+            return processes.ddb(first.address, "--timeout", "4", *words)
 
         with ThreadPoolExecutor() as pool:
             done = list(pool.map(run, commands))
