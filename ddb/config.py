@@ -155,14 +155,14 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
         dest="entries",
         type=whole(1, 1 << 40),
         metavar="ENTRIES",
-        help="update the snapshot after this many log entries",
+        help="update the snapshot after this many log entries (default: 100,000)",
     )
     add(
         "--retain",
         dest="retain_entries",
         type=whole(0, 1 << 40),
         metavar="ENTRIES",
-        help="how many entries to keep, both in the log for lagging members and as history for watches",
+        help="how many entries to keep in the log for lagging members, and as history (default: 20,000)",
     )
     add(
         "--retain-bytes",

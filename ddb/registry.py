@@ -159,10 +159,11 @@ class Registry:
         known = {**self._silent, **self.nodes}.values()
         left = sorted(n.name for n in known if n.cluster == self.cluster and n.id != successor.id)
         if left:
+            wait = f"{SURELY_GONE_TTLS * self._ttl_s:g} s"
             raise WrongCluster(
-                f"Node {successor.name} belongs to another cluster, but nodes of the cluster {self.cluster} still run, "
-                f"or did so in the last {SURELY_GONE_TTLS * self._ttl_s:g} s: {', '.join(left)}. Stop them, or give "
-                "this node another registry."
+                f"Node {successor.name} belongs to a new cluster, but nodes of the old cluster {self.cluster} still "
+                f"run, or did so in the last {wait}: {', '.join(left)}. The registry switches to the new cluster once "
+                f"those old nodes have been stopped for {wait}. To keep both, give this node another registry."
             )
         if self._now() - self._began_s < self._ttl_s * (1 if self._has_met_members else SURELY_GONE_TTLS):
             raise WrongCluster(f"This registry has just started, and still listens for the cluster {self.cluster}.")

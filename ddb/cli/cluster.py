@@ -210,8 +210,7 @@ def log(client: Client, args: argparse.Namespace) -> int:
 
     Each line shows an entry's index, term and contents.
     """
-    start = {} if args.from_ is None else {"from": args.from_}
-    reply = client.call({"op": "log", "limit": args.limit, **start})
+    reply = _log_pages(client, args.from_, args.limit)
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("index", "term", "at", "entry"), "entry"):
@@ -220,6 +219,21 @@ def log(client: Client, args: argparse.Namespace) -> int:
         for entry in reply["entries"]:
             say(f"{entry['index']:>8} @{entry['term']}  {entry_shown(entry)}")
     return OK
+
+
+def _log_pages(client: Client, first: int | None, limit: int) -> dict[str, Any]:
+    """The reply to `log`, with all pages joined. Large entries end a page before it has `limit` of them."""
+    start = {} if first is None else {"from": first}
+    reply = client.call({"op": "log", "limit": limit, **start})
+    entries = reply["entries"]
+    while entries and len(entries) < limit and entries[-1]["index"] < reply["last"]:
+        after = entries[-1]["index"]
+        page = client.call({"op": "log", "from": after + 1, "limit": limit - len(entries)})
+        following = [entry for entry in page["entries"] if entry["index"] > after]
+        if not following:
+            break
+        entries += following
+    return reply
 
 
 def entry_shown(entry: dict[str, Any]) -> str:

@@ -48,7 +48,7 @@ def invite(_: None, args: argparse.Namespace) -> int:
     with connect(str(path), discover=False) as registry:
         reply = registry.call({"op": "invite", "cluster_of": args.cluster_of, "uses": args.uses})
     if (node := args.cluster_of) is not None:
-        said = f"For the next ten minutes, the cluster of {node} may replace one whose nodes are all stopped."
+        said = f"For the next ten minutes, the registry may switch to the cluster of {node} once the old nodes stop."
         return show(args, reply, said)
     if reply.get("uses", 1) != args.uses:
         raise UsageError("The registry runs an older version, whose codes work only once. Upgrade it first.")

@@ -34,7 +34,7 @@ ELSEWHERE: Final = {
     "then": ("ops", "operations", "do"),
     "op": ("verb", "result", "type", "action", "operation", "operator"),
     "rev": ("revision", "modrevision", "mod", "index", "modifyindex", "previndex", "cas"),
-    "exists": ("prevexist", "prevexists", "createrevision", "absent"),
+    "exists": ("exist", "prevexist", "prevexists", "createrevision", "absent"),
     "end": ("rangeend",),
     "lease": ("ttl", "session"),
     "by": ("amount", "delta"),

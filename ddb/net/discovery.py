@@ -182,7 +182,7 @@ class Discovery:
         if is_ours:
             self._warn(f"The registry at {where} refuses this node: {why}")
         else:
-            self._warn(f"{where} is not the registry of this node: {why}")
+            self._warn(f"{where} is not this node's registry: {why}")
         self._schedule(1.0, self.register)
 
     def _warn(self, message: str, is_new: bool = True) -> None:

@@ -279,7 +279,7 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
 def outlook(failures: int) -> str:
     """The end of a sentence about a cluster that survives so many more `failures`."""
     if failures < 1:
-        return "does not survive another failure"
+        return "cannot survive another failure"
     return f"survives {plural(failures, 'more failure')}"
 
 

@@ -100,7 +100,7 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         elif view.status is None:
             yield f"{view.name} at {view.address} does not answer. Restart it, or run `ddb remove {view.name}`."
     if cluster_status.survives(cluster_status.leader_of(views)) == 0:
-        yield "The cluster does not survive another failure. Run three nodes to survive one, or five to survive two."
+        yield "The cluster cannot survive another failure. Run three nodes to survive one, or five to survive two."
 
 
 def _metrics(members: Sequence[Member]) -> Iterator[str]:
@@ -169,7 +169,7 @@ def _backup(members: Sequence[Member]) -> Iterator[str]:
     last_s = max(((member.status.get("backup") or {"at": 0})["at"] / 1000 for member in members), default=0.0)
     age_s = time.time() - last_s
     if not last_s:
-        yield "The members that answer know of no backup. Make one each day with `ddb backup`."
+        yield "No reachable member has a record of a backup. Take one each day with `ddb backup`."
     elif age_s > BACKUP_S:
         yield f"The last backup is {age_s / 86400:.0f} days old. Make one each day with `ddb backup`."
 

@@ -324,7 +324,7 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
             pem = str(ask(registry, context, {"op": "authority"})["authority"])
             authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))  # what follows in `pem` is not hashed
             if not fingerprint(authority).startswith(prefix):
-                raise StartupError(f"The server at {where} is not the registry that has made this join code.")
+                raise StartupError(f"The server at {where} is not the registry that issued this join code.")
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.load_verify_locations(cadata=authority)

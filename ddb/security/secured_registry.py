@@ -66,11 +66,11 @@ class SecuredRegistry:
                 self._bootstrap.change(admin=hash_token(token))
         self._issuer = issuer = Issuer(directory, hosts, authority)
         try:
-            self._show_code("Secured. To add a node, run on its host")
+            self._show_code("Secured. To add a node, run this on its host")
         except ReadOnly as error:
             say(error.message)
         if self._bootstrap.grant.open:
-            say("Restart each node of the running cluster so, too. Then close plain access with `ddb secure`.")
+            say("Restart each existing node with a join code. Then run `ddb secure` to refuse plain connections.")
         elif (directory / ADMIN).exists():
             say(f"The administrator's credentials are in {directory / ADMIN}.")
             self._check_credentials(directory / ADMIN)
@@ -186,9 +186,9 @@ class SecuredRegistry:
         stderr = os.fstat(2)
         journal = os.environ.get("JOURNAL_STREAM")  # systemd sets it for all its children
         if journal == f"{stderr.st_dev}:{stderr.st_ino}":
-            say(f"{why.partition('To add')[0]}`{self._invite_command}` makes codes for new nodes.")
+            say(f"{why.partition('To add')[0]}`{self._invite_command}` creates codes for new nodes.")
         else:
-            say(f"{why} (valid for one hour, `{self._invite_command}` makes another code):")
+            say(f"{why} (the code is valid for one hour; `{self._invite_command}` creates another):")
             say(f"  {join_command(self.address, self._secured().invite())}")
 
     def authority(self, request: Request) -> Request:
@@ -203,7 +203,7 @@ class SecuredRegistry:
         if is_new:
             log.info("Node %s has a new certificate, for %.3000a", request["id"], request["hosts"])
         if is_new and not had_joined:
-            self._show_code(f"Node {request['id']} has joined. To add another one, run on its host")
+            self._show_code(f"Node {request['id']} has joined. To add another one, run this on its host")
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:

@@ -163,7 +163,7 @@ class Authentication:
                     "ddb --server DATA-DIR/ddb.sock user add NAME --admin"
                 )
             if user is None:
-                raise Unauthorized("Nobody has this token (any more); ask an administrator for new credentials.")
+                raise Unauthorized("This token is invalid or was revoked; ask an administrator for new credentials.")
             return user
 
         replica = self._replica

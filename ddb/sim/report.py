@@ -54,8 +54,8 @@ class Tally:
             simulated = f"{self.simulated_s / 3600:,.1f} simulated hours"
         speed = f"; {self.simulated_s / self.took_s:,.0f} times faster than real time" if timed and self.took_s else ""
         yield f"{runs}, {plural(self.steps, 'step')}, {simulated}, {plural(self.operations, 'operation')}{speed}"
-        faults = [f"{n:,} {e.removeprefix(FAULT)}" for e, n in sorted(self.events.items()) if e.startswith(FAULT)]
-        events = [f"{n:,} {e}" for e, n in sorted(self.events.items()) if not e.startswith(FAULT)]
+        faults = [f"{n:,}× {e.removeprefix(FAULT)}" for e, n in sorted(self.events.items()) if e.startswith(FAULT)]
+        events = [f"{n:,}× {e}" for e, n in sorted(self.events.items()) if not e.startswith(FAULT)]
         yield f"faults: {', '.join(faults) or 'none'}"
         yield f"events: {', '.join(events) or 'none'}"
 

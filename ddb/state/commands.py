@@ -94,7 +94,7 @@ def prepare(request: dict[str, Any], user: int = 0) -> Prepared:
         prepared = b'["as",%d,%b]' % (user, prepared[0]), ["as", user, prepared[1]]
     size = len(prepared[0])
     if size > ENTRY_BYTES_MAX:
-        raise TooLarge(f"The write takes {size} bytes in the log, where {ENTRY_BYTES_MAX} are allowed; split it.")
+        raise TooLarge(f"The write takes {size} bytes in the log, but the limit is {ENTRY_BYTES_MAX}; split it.")
     return prepared
 
 
@@ -330,7 +330,7 @@ def _operations(
     if type(operations) is not list:
         raise BadRequest(f"`{field}` must be a list of operations, not {_shown(operations)}.")
     if len(operations) > OPERATIONS_MAX:
-        raise TooLarge(f"`{field}` has {len(operations)} operations, where {OPERATIONS_MAX} are allowed; split it.")
+        raise TooLarge(f"`{field}` has {len(operations)} operations, but the limit is {OPERATIONS_MAX}; split it.")
     entries: list[bytes] = []
     commands: list[Command] = []
     for number, operation in enumerate(operations):
@@ -367,7 +367,7 @@ def _conditions(request: dict[str, Any], own_key: str | None) -> list[dict[str, 
         return None
     conditions = given if type(given) is list else [given]
     if len(conditions) > OPERATIONS_MAX:
-        raise TooLarge(f"`if` has {len(conditions)} conditions, where {OPERATIONS_MAX} are allowed.")
+        raise TooLarge(f"`if` has {len(conditions)} conditions, but the limit is {OPERATIONS_MAX}.")
     checked = [_condition(condition, own_key) for condition in conditions]
     if sum("start" in condition for condition in checked) > RANGES_MAX:
         raise TooLarge(f"`if` has more than {RANGES_MAX} conditions on ranges; join some of them.")
@@ -485,7 +485,7 @@ def _check_key_size(key: Any, name: str, bytes_max: int = KEY_BYTES_MAX) -> None
     except UnicodeEncodeError:
         raise BadRequest(f"{name} holds an unpaired surrogate.") from None
     if size > bytes_max:
-        raise TooLarge(f"{name} has {size} bytes, where {bytes_max} are allowed.")
+        raise TooLarge(f"{name} is {size} bytes long, but the limit is {bytes_max}.")
 
 
 def _shown(value: Any) -> str:

@@ -199,7 +199,7 @@ class History:
     def compacted(self) -> Compacted:
         """The error that says which revision is the first one kept."""
         oldest = self.floor + 1
-        return Compacted(f"What was before revision {oldest} is not kept here any more; ask from there.", oldest=oldest)
+        return Compacted(f"The history before revision {oldest} has been compacted; start there.", oldest=oldest)
 
     # --- answer -------------------------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class History:
     def _at(self, table: Table, rev: int, read: Command, applied: int) -> bytes:
         """The reply that the get, scan or count `read` had at the revision `rev`."""
         if rev > applied:
-            raise BadRequest(f"Revision {rev} is not here yet; the last one is {applied}.")
+            raise BadRequest(f"Revision {rev} does not exist here yet; the latest is {applied}.")
         if read[0] == "get":
             start = read[1]
             end = start + "\0"

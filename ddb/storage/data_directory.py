@@ -251,7 +251,9 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
             raise StartupError(f"The directory {path} holds other files, such as {min(foreign)}; give an empty one.")
         lock = disk.lock(path / "lock")
     except BlockingIOError:
-        raise StartupError(f"The data directory {path} is in use by another process; give each its own.") from None
+        raise StartupError(
+            f"The data directory {path} is in use by another process. Stop that one, or choose another directory."
+        ) from None
     except OSError as error:
         place = error.filename or path
         raise StartupError(f"The data directory {path} can't be used: {error.strerror} at {place}.") from error

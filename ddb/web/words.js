@@ -1,6 +1,7 @@
 // What an event means, in words: `label` for the picture, `sentence` for the list beside it.
 
 const range = (e) => (e.first === e.last ? `${e.last}` : `${e.first}–${e.last}`);
+const revisions = (e) => `${e.first < e.last ? "revisions" : "revision"} ${range(e)}`;
 
 const answers = {
   leader: ["no, we have a leader", (to) => `tells ${to} that the leader is alive`],
@@ -9,7 +10,7 @@ const answers = {
 };
 
 const messages = {
-  append: [(e) => `write ${range(e)}`, (e, to) => `sends revision ${range(e)} to ${to}`],
+  append: [(e) => `write ${range(e)}`, (e, to) => `sends ${revisions(e)} to ${to}`],
   append_reply: [(e) => `have ${e.last} on disk`, (e, to) => `tells ${to} that revision ${e.last} is on its disk`],
   commit: [(e) => `${e.last} is committed`, (e, to) => `tells ${to} that revision ${e.last} is committed`],
   append_refused: [
@@ -17,7 +18,7 @@ const messages = {
     (e, to) => (e.rejected ? `tells ${to} that their logs differ` : `tells ${to} that it is term ${e.term} now`),
   ],
   forward: [() => "a client's write", (_, to) => `forwards a client's write to ${to}, the leader`],
-  forward_reply: [(e) => `done: ${range(e)}`, (e, to) => `tells ${to} that the write is done, as revision ${range(e)}`],
+  forward_reply: [(e) => `done: ${range(e)}`, (e, to) => `tells ${to} that the write is done, as ${revisions(e)}`],
   election_request: [() => "may I lead?", (_, to) => `asks ${to} whether it may campaign`],
   election_reply: [(e) => answers[e.answer]?.[0], (e, to) => answers[e.answer]?.[1](to)],
   vote_request: [(e) => `vote for me, term ${e.term}`, (e, to) => `asks ${to} for its vote in term ${e.term}`],
@@ -45,10 +46,10 @@ const roles = {
 };
 
 const marks = {
-  appended: [(e) => `new: ${range(e)}`, (e) => `appends revision ${range(e)} to its log`],
-  saved: [() => "on disk", (e) => `has revision ${range(e)} on disk`],
+  appended: [(e) => `new: ${range(e)}`, (e) => `appends ${revisions(e)} to its log`],
+  saved: [() => "on disk", (e) => `has ${revisions(e)} on disk`],
   committed: [() => "committed", (e) => `commits revision ${e.last}: a majority has it on disk`],
-  applied: [() => "applied", (e) => `applies revision ${range(e)}, so readers see it`],
+  applied: [() => "applied", (e) => `applies ${revisions(e)}, for readers to see`],
   role: [(e) => roles[e.role](e), (e) => roles[e.role](e)],
   connected: [(e) => `reaches ${e.peer}`, (e) => `is connected to ${e.peer}`],
   disconnected: [(e) => `lost ${e.peer}`, (e) => `has lost its connection to ${e.peer}`],

@@ -496,3 +496,13 @@ def test_a_cluster_that_is_away_for_too_long_is_a_lost_lock(tmp_path: Path) -> N
             said = process.stderr.read()
             assert "ddb: 'cut' may have been lost, so the command was killed.\n" in said
             assert all(line.startswith("ddb: ") for line in said.splitlines())
+
+
+def test_log_goes_on_behind_an_entry_that_fills_a_page(client: Client) -> None:
+    revs = [client.put(key, value).rev for key, value in (("a", 1), ("large", "x" * 5_000_000), ("b", '"😀\\'))]
+    for words, expected in (
+        (["--from", str(revs[0]), "--limit", "3"], revs),
+        (["--from", str(revs[0]), "--limit", "2"], revs[:2]),
+    ):
+        shown = json.loads(ddb(client, "log", "--json", *words).stdout)
+        assert [entry["index"] for entry in shown["entries"]] == expected

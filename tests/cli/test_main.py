@@ -465,7 +465,7 @@ def test_count_incr_and_the_cluster_commands_show_their_result(server: FakeServe
     assert server.requests[0]["read"] == "stale"
     assert ddb("incr", "n", "-3").out == "-2\n"
     assert server.requests[1]["by"] == -3
-    outlook = "The cluster does not survive another failure.\n"
+    outlook = "The cluster cannot survive another failure.\n"
     assert ddb("remove", "n3").out == f"n3 was removed at revision 9\n{outlook}"
     assert ddb("transfer").out == "the leader is n2 at h:2\n"
 
@@ -474,7 +474,7 @@ def test_a_member_that_runs_is_removed_only_if_the_user_agrees(server: FakeServe
     members = [voter(f"n{n}", "h:1") | {"alive": n > 1} for n in range(1, 6)]
     server.answer = lambda request: {"ok": True, "rev": 9, "members": members}
     for words, answer, said in (
-        (["n2"], "n", "n2 is still running. Without it, the cluster does not survive another failure."),
+        (["n2"], "n", "n2 is still running. Without it, the cluster cannot survive another failure."),
         (["n2"], "y", "n2 was removed at revision"),
         (["n2", "--yes"], "", "n2 was removed at revision"),
         (["n1"], "", "The cluster survives 1 more failure."),
@@ -547,7 +547,7 @@ def test_status_asks_every_member_and_shows_one_aligned_table(server: FakeServer
         f"n1    follower, read-only     4  {server.address:{width}}  5.0.0          88   12",
         f"n2    leader                  4  {other.address:{width}}  5.0.0         100    0",
         f"n3    unreachable             -  {silent:{width}}  -               -    -",
-        "The cluster does not survive another failure.",
+        "The cluster cannot survive another failure.",
     ]
     assert shown["ok"] and shown["warnings"] == []
     assert [(one["ok"], one["node"]) for one in shown["members"]] == [(True, "n1"), (True, "n2"), (False, "n3")]

@@ -26,6 +26,7 @@ FREE = '{"key":"owner","exists":false}'
         (f'{{"iff":[{FREE}],"then":[{PUT}]}}', "Did you mean `if`?"),
         (f'{{"if":[{FREE}],"if":[],"then":[{PUT}]}}', "`if` twice"),
         (f'{{"if":{{"key":"owner","mod_revision":0}},"then":[{PUT}]}}', "Did you mean `rev`?"),
+        (f'{{"if":[{{"key":"owner","exist":true}}],"then":[{PUT}]}}', "Did you mean `exists`?"),
         (f'{{"if":[{{"key":"owner","key":"x","exists":false}}],"then":[{PUT}]}}', "`key` twice"),
         ('{"then":[{"op":"put","key":"owner","value":"bob","rev":0}]}', "belongs in the `if`"),
         ('{"then":[{"op":"put","key":"owner","value":"bob","prevValue":"x"}]}', "belongs in the `if`"),

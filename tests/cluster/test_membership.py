@@ -395,11 +395,11 @@ def test_nodes_of_two_clusters_keep_apart(cluster: Clusters) -> None:
     stranger.kill()
     stranger.registry = ours.registry  # somebody has given it the wrong one
     stranger.start()
-    ours.wait(lambda: "not the registry of this node" in stranger.log, what="the stranger says why it can't register")
+    ours.wait(lambda: "not this node's registry" in stranger.log, what="the stranger says why it can't register")
     assert "Traceback" not in stranger.log
     assert stranger.status()["cluster"] == their_id
     assert stranger.ask(op="put", key="k", value="theirs")["ok"], "its own cluster, of one, goes on"
-    assert "not the registry of this node" in stranger.status()["warnings"][0]
+    assert "not this node's registry" in stranger.status()["warnings"][0]
     assert voters(ours.leader()) == {"n1", "n2", "n3"}
     our_id = ours.leader().status()["cluster"]
     introduction = {"op": "peer", "to": ours.nodes[0].status()["id"], "id": "x", "name": "x", "cluster": their_id}

@@ -194,7 +194,7 @@ def test_doctor_checks_what_a_user_may_see(cluster: Cluster, tmp_path: Path, rig
     command(cluster, "add", "low", "--file", file, *right)
     found = run_ddb(cluster.nodes[0].address, "doctor", DDB_CREDENTIALS=file)
     assert (found.returncode, found.stderr) == (1, "") and found.stdout.count("an administrator may find more.") == 1
-    assert "does not show" not in found.stdout and "know of no backup" in found.stdout
+    assert "does not show" not in found.stdout and "has a record of a backup" in found.stdout
     command(cluster, "remove", "low")
 
 
@@ -241,7 +241,7 @@ def test_both_clients_say_who_they_are(cluster: Cluster, use: Any, monkeypatch: 
     monkeypatch.delenv("DDB_CREDENTIALS")
     refusals = [
         (None, Unauthorized, "--credentials"),
-        (Credentials((), known.authority, "wrong"), Unauthorized, "Nobody has this token"),
+        (Credentials((), known.authority, "wrong"), Unauthorized, "invalid or was revoked"),
         (Credentials((), Authority.new().certificate, known.token), Unreachable, "not from the authority"),
     ]
     for credentials, error, why in refusals:

@@ -85,7 +85,7 @@ def test_each_check_finds_its_fault_and_no_other_does(healthy: Answers, check: s
     assert found == check and sentence in message
 
 
-@pytest.mark.parametrize(("age_s", "sentence"), [(None, "know of no backup"), (3 * 86400, "is 3 days old")])
+@pytest.mark.parametrize(("age_s", "sentence"), [(None, "has a record of a backup"), (3 * 86400, "is 3 days old")])
 def test_a_backup_must_be_there_and_recent(healthy: Answers, age_s: float | None, sentence: str) -> None:
     views, members = healthy
     last = None if age_s is None else {"at": (time.time() - age_s) * 1000, "rev": 1}

@@ -154,7 +154,7 @@ def test_a_backup_under_load_restores_to_the_state_of_its_revision(busy: Simulat
     operator = Operator(new)
     rev = operator.call({"op": "put", "key": "k", "value": 1})["rev"]
     assert rev > told + 1_000_000
-    with pytest.raises(DdbError, match="is not kept here any more"):
+    with pytest.raises(DdbError, match="has been compacted"):
         operator.call({"op": "history", "from": made["rev"]})
 
     n2 = operator.servers[1]

@@ -242,7 +242,7 @@ def test_a_key_is_measured_in_bytes_of_utf_8(character: str) -> None:
     for request in ({"op": "put", "value": 1}, {"op": "delete"}, {"op": "get"}, {"op": "incr"}):
         judge = prepare_read if request["op"] == "get" else prepare
         judge({**request, "key": character * fitting})
-        assert "4096 are allowed" in error_of({**request, "key": character * (fitting + 1)}, TooLarge)
+        assert "the limit is 4096" in error_of({**request, "key": character * (fitting + 1)}, TooLarge)
     assert "allowed" in error_of({"op": "scan", "prefix": character * (fitting + 1)}, TooLarge)
 
 
