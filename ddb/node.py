@@ -223,6 +223,17 @@ def _open_directory_and_port(
     return NodeIdentity(data, name, address, started_at, certificate, warnings), server
 
 
+def _set_aside_to_rejoin(settings: NodeSettings, node: Node | None, why: str, is_damaged: bool) -> NodeSettings:
+    """Close `node`, if it has started, and set its data aside. Returns the settings for the node that follows it."""
+    system = OperatingSystem() if node is None else node.system
+    if node is not None:
+        node.close()
+        settings = replace(settings, port=node.server.address[1])
+    id = member_after_repair(settings.data_dir, settings.registry, why, system) if is_damaged else None
+    set_data_aside(settings.data_dir, why, system, id)
+    return replace(settings, accept_outdated=False, repair=False)
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run a node until it is told to end. Returns the exit code, which `--help` explains."""
     settings = node_settings(arguments)
@@ -247,12 +258,12 @@ def main(arguments: list[str] | None = None) -> int:
         if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
             log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
         migrate(settings.data_dir)
-        while True:
+        while True:  # again after the data was set aside
             try:
                 node = Node(settings)
                 if asked_to_leave:
                     node.loop.post(node.leave)
-                node.service.health.begin()
+                node.service.health.begin()  # for the live page, which simulated nodes don't have
                 gc.unfreeze()  # a node before this one may have set its data aside
                 gc.collect()
                 gc.freeze()  # what the start has made stays until the end
@@ -266,15 +277,7 @@ def main(arguments: list[str] | None = None) -> int:
                     raise
                 why = error.message
                 is_damaged = True
-            system = OperatingSystem()
-            if node is not None:
-                node.close()
-                system = node.system
-                settings = replace(settings, port=node.server.address[1])
-            id = member_after_repair(settings.data_dir, settings.registry, why, system) if is_damaged else None
-            set_data_aside(settings.data_dir, why, system, id)
-            del system  # its loop refers to the old node, which has all its data in memory
-            settings = replace(settings, accept_outdated=False, repair=False)
+            settings = _set_aside_to_rejoin(settings, node, why, is_damaged)
     except StartupError as error:
         log.error("%s", error.message)
     except Removed as error:

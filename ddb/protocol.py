@@ -60,7 +60,7 @@ class Operation:
     between_members: bool = False
     """Members may pass it on to each other. Mostly, only the leader can answer it."""
     takes_user: bool = False
-    """Its handler gets the user who asks, and checks the rights against the state from which it answers."""
+    """Its handler gets the argument `user`. For `BY_KEYS` and `OWNER`, only the handler can check the rights."""
     local: bool = False
     """It is about the server that is asked, so a client does not send it to the leader instead."""
     without_leader: bool = False

@@ -7,15 +7,16 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from ddb.errors import Forbidden
-from ddb.protocol import OPERATIONS, Action, Ordering, Retry, Who, properties
+from ddb.protocol import OPERATIONS, Action, Operation, Ordering, Retry, Who, properties
 from ddb.state.commands import WRITES
 from ddb.state.rights import Rights
 from tests.support.processes import REPOSITORY, environment
-from tests.support.secured import Talk
+from tests.support.secured import Talk, add_user, secured
 from tests.support.simulated import Simulated
 
 
@@ -75,3 +76,26 @@ def test_an_operation_is_added_as_contributing_says(tmp_path: Path) -> None:
     command = [sys.executable, "-c", program]  # which finds the ddb in its directory first
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120)
     assert done.stdout.split() == ["True", "unauthorized"], done.stderr
+
+
+@pytest.mark.parametrize("who", [Who.ADMINISTRATORS, Who.MONITORS, Who.WRITERS, Who.USERS], ids=str)
+def test_a_handler_that_takes_the_user_gets_it_at_the_leader_and_need_not_check_who_may_ask(
+    who: Who, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def tell_user(request: dict, responder: Any, user: int = 0) -> None:
+        responder.reply(b'{"ok":true,"user":%d}' % user)
+
+    operation = Operation(Action.QUERY, who, Retry.HARMLESS, Ordering.READ, between_members=True, takes_user=True)
+    with secured():
+        three = Simulated(3, expect=3)
+        three.settle()
+        add_user(three, "bob", {"a": "r"})
+        add_user(three, "ada", {"": "admin"})
+        monkeypatch.setitem(OPERATIONS, "whoami", operation)
+        for node in three.cluster.running:
+            node.service._ops["whoami"] = operation, node.service._forwarding.at_leader(tell_user)
+            node.service._answered["whoami"] = node.service._answered["ping"]
+        for name in (three.leader, three.followers[0]):
+            of_bob, of_ada = (Talk(three, name, token).ask(op="whoami") for token in ("bob", "ada"))
+            assert of_ada["user"] > 0
+            assert 0 < of_bob["user"] != of_ada["user"] if who is Who.USERS else of_bob["error"] == "forbidden"

@@ -11,7 +11,7 @@
 | founder.py | Should this node found a cluster? |
 | departure.py | How does it leave? |
 
-All of them see the consensus through `ReplicaState`, and the rest of the node through `Application`. Neither has keys.
+They know `Raft` and `ReplicaState`, and reach the rest of the node through `Application`. None of these has keys.
 """
 
 from __future__ import annotations

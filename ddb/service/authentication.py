@@ -26,7 +26,7 @@ from ddb.errors import BadRequest, NoLeader, Unauthorized
 from ddb.messages import Command
 from ddb.net.client_connection import PLAIN_REFUSED, HttpResponder, Responder, attempt
 from ddb.net.request_order import Begin, RequestOrder
-from ddb.protocol import OPERATIONS, Operation, Who
+from ddb.protocol import OPERATIONS, Action, Operation, Who
 from ddb.replica import Replica
 from ddb.security.credentials import hash_token
 from ddb.state.users import User
@@ -67,18 +67,23 @@ class Authentication:
     def _begin(
         self, operation: Operation, begin: Begin, request: dict[str, Any], responder: Responder, user: User | None
     ) -> None:
-        if user is None:
-            pass  # nobody has to say who asks
-        elif operation.takes_user:
-            begin = partial(begin, user=user.id)
-        elif operation.without_leader:
-            self.check(user.id, [request["op"]])
-        elif operation.who is not Who.USERS:
-            begin = partial(self._begin_checked, begin, user.id)
+        if user is not None:
+            begin = self._for_user(operation, begin, request["op"], user.id)
         if operation.ordering is None:
             begin(request, responder)
         else:
             self._order.add(operation.ordering, begin, request, responder)
+
+    def _for_user(self, operation: Operation, begin: Begin, op: str, user: int) -> Begin:
+        """`begin`, for a `user` who has the right that `operation` declares. Raises Forbidden."""
+        if operation.takes_user:
+            begin = partial(begin, user=user)
+        if operation.action is Action.WRITE or operation.who in (Who.USERS, Who.BY_KEYS, Who.OWNER):
+            return begin  # any check needs the command, so it is made when that is applied or answered
+        if operation.without_leader or operation.takes_user:  # a trace has to show an election, too
+            self.check(user, [op])
+            return begin
+        return partial(self._begin_checked, begin, user)
 
     def _begin_checked(self, begin: Begin, user: int, request: dict[str, Any], responder: Responder) -> None:
         def checked() -> None:

@@ -12,6 +12,7 @@ from ddb.errors import NoLeader, NotLeader, Overloaded
 from ddb.messages import Member
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
+from ddb.net.request_order import Begin
 from ddb.replica_state import ReplicaState
 
 PASSED_ON: Final = frozenset(
@@ -36,17 +37,19 @@ class Forwarding:
             leader = self._leader()
             raise NotLeader(f"The leader is {leader.name!r}; ask it.", leader=leader.address)
 
-    def at_leader(
-        self, handle: Callable[[Request, Responder], None], request: Request, responder: Responder, user: int = 0
-    ) -> None:
-        """Handle the request if this member leads, or else pass it on."""
-        self.check(request)
-        if not self._state.is_leader:
-            self.ask_leader(request, responder, user)
-        elif responder.deadline <= self._now():
-            raise Overloaded("The request waited too long, and nothing was done; try again.")
-        else:
-            handle(request, responder)
+    def at_leader(self, handler: Begin) -> Begin:
+        """A handler that calls `handler` if this member leads, and otherwise passes the request on."""
+
+        def handle(request: Request, responder: Responder, **user: int) -> None:
+            self.check(request)
+            if not self._state.is_leader:
+                self.ask_leader(request, responder, **user)
+            elif responder.deadline <= self._now():
+                raise Overloaded("The request waited too long, and nothing was done; try again.")
+            else:
+                handler(request, responder, **user)
+
+        return handle
 
     def ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Have the leader answer. Raises NoLeader."""

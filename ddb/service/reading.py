@@ -42,6 +42,7 @@ class Reading:
         self._checkpoints = checkpoints
         self._lease_expiry = lease_expiry
         self._forwarding = forwarding
+        self._keep_alive_at_leader = forwarding.at_leader(lease_expiry.answer_keepalive)
         self._now = now
 
     @property
@@ -107,7 +108,7 @@ class Reading:
     def keep_alive(self, request: Request, responder: Responder, user: int = 0) -> None:
         """`lease_keepalive`. Only the leader keeps the time of leases."""
         whole(request, "lease")  # raises what is wrong with it, also at a follower
-        self._forwarding.at_leader(partial(self._lease_expiry.answer_keepalive, user=user), request, responder, user)
+        self._keep_alive_at_leader(request, responder, user=user)
 
     def list_leases(self, request: Request, responder: Responder, user: int = 0) -> None:
         """`lease_list`."""
