@@ -255,7 +255,7 @@ def test_a_get_at_a_revision() -> None:
     for rev in range(6):
         for key in ("a", "b", "c"):
             assert db.ask(op="get", key=key, rev=rev) == state_of(db, key, rev), (key, rev)
-    with pytest.raises(BadRequest, match="the last one is 5"):
+    with pytest.raises(BadRequest, match="the latest is 5"):
         db.ask(op="get", key="a", rev=6)
 
 

@@ -243,7 +243,7 @@ def test_a_key_is_measured_in_bytes_of_utf_8(character: str) -> None:
         judge = prepare_read if request["op"] == "get" else prepare
         judge({**request, "key": character * fitting})
         assert "the limit is 4096" in error_of({**request, "key": character * (fitting + 1)}, TooLarge)
-    assert "allowed" in error_of({"op": "scan", "prefix": character * (fitting + 1)}, TooLarge)
+    assert "the limit is" in error_of({"op": "scan", "prefix": character * (fitting + 1)}, TooLarge)
 
 
 def test_a_write_over_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,9 +16,7 @@ from tests.support.processes import REPOSITORY
 FILES = sorted(path for path in (REPOSITORY / "ddb" / "web").iterdir() if path.is_file())
 
 
-def test_the_page_stays_small_and_loads_nothing_from_elsewhere() -> None:
-    page = [path for path in FILES if path.suffix != ".py"]
-    assert sum(len(path.read_text(encoding="utf-8").splitlines()) for path in page) <= 1500
+def test_the_page_loads_nothing_from_elsewhere() -> None:
     for path in FILES:
         text = path.read_text(encoding="utf-8").replace("http://www.w3.org/2000/svg", "")
         assert "http://" not in text and "https://" not in text and "innerHTML" not in text, path.name

@@ -69,7 +69,7 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
         f"{served_by}\thas revision {rev} on disk",
         f"{served_by}\ttells {leader} that revision {rev} is on its disk",
         f"{leader}\ttells {served_by} that revision {rev} is committed",
-        f"{served_by}\tapplies revision {rev}, so readers see it",
+        f"{served_by}\tapplies revision {rev}, for readers to see",
     ]
     for part in (way[:5], way[:3] + way[5:]):  # a majority may have it before this follower
         assert [lines.index(step) for step in part] == sorted(lines.index(step) for step in part)
