@@ -72,3 +72,19 @@ def test_an_interrupted_benchmark_ends_its_servers_and_removes_their_data(tmp_pa
     os.kill(process.pid, signal.SIGTERM)
     process.communicate(timeout=30)
     assert process.returncode == 130 and not servers() and not list(tmp_path.iterdir())
+
+
+def test_a_signal_that_arrives_in_a_finalizer_still_interrupts_a_benchmark() -> None:
+    program = """if True:
+        import signal, sys, time
+        from bench.servers import INTERRUPTED, run_command
+        class Garbage:
+            def __del__(self):
+                signal.raise_signal(signal.SIGTERM)
+        def work():
+            Garbage()
+            time.sleep(60)
+        print(run_command("test", work) == INTERRUPTED)
+    """
+    done = subprocess.run([sys.executable, "-c", program], cwd=REPOSITORY, capture_output=True, text=True, timeout=120)
+    assert (done.stdout, done.stderr) == ("True\n", "")

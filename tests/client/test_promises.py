@@ -572,8 +572,13 @@ def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
 
 def test_a_forgotten_client_keeps_no_lock(alone: Cluster, client: Client) -> None:
     assert ddb.connect(alone.addresses).lock("forgotten", 0.5).acquire()
-    gc.collect()
-    assert client.lock("forgotten").acquire(wait_s=HANG_S)
+    lock = client.lock("forgotten")
+
+    def is_free_after_a_collection() -> bool:
+        gc.collect()  # which misses the client while its thread is renewing the lease
+        return bool(lock.acquire(wait_s=1.0))
+
+    wait(is_free_after_a_collection, HANG_S)
 
 
 def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: FakeServer) -> None:
