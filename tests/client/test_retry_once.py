@@ -88,8 +88,10 @@ def test_no_error_of_a_numbered_write_is_definite_after_an_attempt_that_may_have
     script = in_turn([*outcomes, REFUSED])
 
     def serve(request: dict[str, Any]) -> Answer:
-        told.append(script(request))
-        return told[-1]
+        answer = script(request)
+        if request["op"] == "incr":  # a `ping` that gets lost leaves no doubt
+            told.append(answer)
+        return answer
 
     world = World(a=serve, b=serve)
     world.rng = random.Random(seed)

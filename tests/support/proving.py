@@ -19,7 +19,8 @@ from hypothesis import settings
 LONG = os.environ.get("DDB_TEST_PROOFS") == "long"
 SEED = int(os.environ.get("DDB_TEST_PROOFS_SEED", "1"))
 
-settings.register_profile("ddb", max_examples=100 if LONG else 25, deadline=None)
+# The default run tries the same examples each time, so that it fails only for a change. The long form draws new ones.
+settings.register_profile("ddb", max_examples=100 if LONG else 25, deadline=None, derandomize=not LONG)
 settings.load_profile("ddb")
 
 Size = TypeVar("Size")
