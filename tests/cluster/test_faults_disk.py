@@ -18,7 +18,7 @@ import pytest
 
 from tests.cluster.test_disk_full import Small, read_only, small, use_up_reserve
 from tests.support.faulting import LONG, SEED, FailingDisk, cases, judged, shim
-from tests.support.harness import Cluster, NodeServer
+from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.load import flood, rows
 from tests.support.proving import few
 
@@ -192,16 +192,27 @@ def rot(path: Path, lot: random.Random) -> int:
 
 
 def serves(node: NodeServer) -> bool:
-    """Start the node and read all that it has. If it ends over that, it must say what is damaged."""
+    """Start the node and read all that it has. If it ends over that, it must say what is damaged.
+
+    Damage in the log's last write looks like a torn write. The node starts, learns that it has lost an entry, and closes
+    its connections to join again as a new member. So a failed read is repeated while the process lives.
+    """
+
+    def outcome() -> str | None:
+        if not node.alive:
+            return "ended"
+        with contextlib.suppress(OSError, AssertionError):
+            node.wait_listening()
+            if node.ask(5.0, op="get", key="k", timeout=4)["ok"]:
+                rows(node)
+                return "serves"
+        return None
+
     node.spawn()
-    try:
-        node.wait_listening()
-        node.ask(5.0, op="get", key="k", timeout=4)
-        rows(node)
+    if wait(outcome, 30.0, f"{node.name} serves or ends") == "serves":
         return True
-    except (OSError, AssertionError):
-        ended(node, "damaged")
-        return False
+    ended(node, "damaged")
+    return False
 
 
 @pytest.mark.parametrize("what", few(["log", "snapshot"]))
