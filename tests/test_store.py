@@ -1197,3 +1197,21 @@ def test_a_copy_can_be_made_while_the_file_is_being_verified(path: Path, tmp_pat
         with mock.patch.object(target, "go_on", lambda: sqlite_snapshot.copy(target.disk, path, tmp_path / "copy.db")):
             target.verify()
         assert target.verified and verify(Disk(), tmp_path / "copy.db") == target.meta
+
+
+def test_a_count_that_fails_does_not_pin_later_reads_to_an_old_checkpoint(tmp_path: Path) -> None:
+    read_meta = sqlite_snapshot.read_meta
+
+    def read_then_fail(connection: sqlite3.Connection, path: Path) -> Meta:
+        read_meta(connection, path)
+        raise ReadOnly("full")
+
+    with closing(Store.open(tmp_path / "state.db", cache_bytes_max=0)) as target:
+        fill(target, 10)
+        checkpoint(target, 1)
+        with mock.patch.object(sqlite_snapshot, "read_meta", read_then_fail), pytest.raises(ReadOnly):
+            target.count("key", "kez")
+        rows = fill(target, 12, rev=2)
+        checkpoint(target, 2)
+        assert dict(target.rows()) == rows
+        assert target.count("key", "kez") == 12

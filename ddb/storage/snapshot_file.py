@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -141,20 +141,21 @@ class SnapshotFile:
         Returns the applied index that the transaction sees, and a function that the caller must call once. That counts
         up to a limit (-1: none), and ends the transaction.
         """
-        with errors(self.path):
+        with errors(self.path), ExitStack() as opened:
             connection = sqlite_snapshot.connect(self.disk, self.path) if for_worker else self._connection
+            if for_worker:
+                opened.callback(connection.close)
             connection.execute("BEGIN")
+            opened.callback(connection.execute, "ROLLBACK")  # or later reads would not see later checkpoints
             applied = sqlite_snapshot.read_meta(connection, self.path).applied  # the first read fixes what it sees
+            transaction = opened.pop_all()
         where = "key >= ?" if end is None else "key >= ? AND key < ?"
         bounds = [start] if end is None else [start, end]
         sql = f"SELECT count(*) FROM (SELECT 1 FROM kv WHERE {where} LIMIT ?)"
 
         def count(limit: int) -> int:
-            with errors(self.path), closing(connection) if for_worker else nullcontext():
-                try:
-                    (found,) = connection.execute(sql, (*bounds, limit)).fetchone()
-                finally:
-                    connection.execute("ROLLBACK")
+            with errors(self.path), transaction:
+                (found,) = connection.execute(sql, (*bounds, limit)).fetchone()
             return int(found)
 
         return applied, count
