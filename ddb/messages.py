@@ -34,7 +34,7 @@ class Role(enum.Enum):
 
 
 class FreeSpace(enum.IntEnum):
-    """Which writes a member's disk has space for."""
+    """The kinds of writes that a member's disk has space for."""
 
     NOTHING = 0  # except votes and changes of the configuration
     REMOVALS = 1  # writes that only remove data
@@ -333,8 +333,7 @@ Message = RaftMessage | Forward | ForwardReply | Call | CallReply | Newcomer | L
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """Where a node can be reached, and when it said so. The time is by the monotonic clock of the process that keeps
-    this."""
+    """A node's address, and the time at which the node gave it, by this process's monotonic clock."""
 
     id: str
     name: str

@@ -1,4 +1,4 @@
-"""Which other nodes this one connects to, and how it learns where they are.
+"""This node learns the addresses of other nodes, and chooses those that it connects to.
 
 It learns of them from the configuration, from the registry, from nodes that introduce themselves, and from its own
 disk. A *newcomer* is a node that has introduced itself and is no member yet. It may not know who leads, and the leader

@@ -76,7 +76,6 @@ class RareEvents(Observer):
     """Calls `count(event)` for rare events of the consensus."""
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
-        self._node = node
         self._raft = node.engine.replica.raft
         self._count = count
         self._leading_in = 0  # the term in which the node led at its last turn

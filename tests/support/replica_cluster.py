@@ -75,7 +75,7 @@ class SlowLog:
 
 @dataclass
 class FakeCheckpoints:
-    """What a member's checkpoints would tell its replica."""
+    """The answers that a member's checkpoints would give its replica."""
 
     may_apply: bool = True
     holds_writes: bool = False
