@@ -7,7 +7,7 @@ A client is built in four layers, and each class extends the one before it:
 
 - aio_operations.py: `Operations` builds requests and reads replies.
 - aio_leases.py: `LeaseOwner` adds leases.
-- aio_core.py: `Core` adds sessions and watches.
+- aio_core.py: `Core` adds sessions (aio_sessions.py, aio_session_pool.py) and watches.
 - aio_client.py: `Client` adds pipelines, transactions and recipes, which use only the layers below.
 
 Connections and threads can't be generated, so connections.py and runtime.py are written by hand beside their aio_

@@ -39,6 +39,7 @@ def connect(
     timeout_s: float = TIMEOUT_S,
     discover: bool = True,
     unreachable_s: float | None = None,
+    exactly_once: bool = False,
 ) -> Client:
     """Return a client of the cluster whose nodes are at `servers`: "HOST:PORT,HOST:PORT", or a list of such addresses.
 
@@ -51,6 +52,10 @@ def connect(
     `unreachable_s`, which defaults to `timeout_s`. Nothing is sent before the first call. Raises BadRequest if an
     address is invalid or missing.
 
+    With `exactly_once`, the client retries each write until it is answered, and the cluster applies it only once. So a
+    program does not notice that a node fails, as long as a majority serves within `timeout_s`. The client opens, renews
+    and closes the sessions for this by itself.
+
     >>> async with connect(servers) as other:
     ...     (await other.put("city", "Oslo")).applied
     True
@@ -58,7 +63,13 @@ def connect(
     if unreachable_s is None:
         unreachable_s = timeout_s
     return Client(
-        servers, timeout_s, registry=registry, credentials=credentials, discover=discover, unreachable_s=unreachable_s
+        servers,
+        timeout_s,
+        registry=registry,
+        credentials=credentials,
+        discover=discover,
+        unreachable_s=unreachable_s,
+        exactly_once=exactly_once,
     )
 
 
@@ -78,6 +89,7 @@ class Client(Core):
         credentials: str | PathLike[str] | Credentials | None = None,
         discover: bool = True,
         unreachable_s: float = TIMEOUT_S,
+        exactly_once: bool = False,
     ) -> None:
         """The arguments are those of `connect`."""
         timeout_s = seconds(timeout_s, "timeout_s")
@@ -85,7 +97,7 @@ class Client(Core):
             known = servers
         else:
             known = know(servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s"))
-        super().__init__(Connections(known, timeout_s))
+        super().__init__(Connections(known, timeout_s), exactly_once)
 
     # ------------------------------------------------- several at a time
 

@@ -11,17 +11,17 @@ import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, Self, TypeVar
 
-from ddb.client import requests
+from ddb.client import requests, results
 from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease
+from ddb.client.aio_numbering import Request, end
 from ddb.client.aio_recipes import CLEAN_UP_S, Recipe
 from ddb.client.aio_runtime import INTERRUPTS, Background, surely
-from ddb.client.aio_sessions import Session, current, within
 from ddb.client.clock import Deadline
 from ddb.client.recipe_keys import is_numbered
 from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
-from ddb.errors import BadRequest, DdbError, LockLost, NotInTime, SessionExpired
+from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
 
 T = TypeVar("T")
 PAGE: Final = 16
@@ -39,22 +39,14 @@ class Sessional(Recipe):
     async def close(self) -> None:
         """Does nothing, because the sessions belong to the client, which closes them."""
 
-    async def _once(self, work: Callable[[Session], Awaitable[T]]) -> T:
-        """Do `work` in a session. If the cluster has forgotten it, open a new one."""
-        around = current(self._db)
-        if around is not None and around.is_open:
-            return await work(around)
-        while True:
-            session = self._db.idle_session()
-            try:
-                with within(await session.open()):
-                    return await work(session)
-            except SessionExpired as error:
-                if not error.definite:
-                    raise
-                await session.close()
-            finally:
-                self._db.idle_sessions.append(session)
+    async def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
+        """Apply the write `request` exactly once, and `read` the reply."""
+        try:
+            reply = await self._db.call_once(request)
+        except BadRequest as error:
+            requests.explain(error)
+            raise
+        return results.read(request, read, reply)
 
     async def __aenter__(self) -> Self:
         return self
@@ -88,28 +80,22 @@ class Queue(Sessional):
         values = requests.listed(values, "`values` must be a list")
         if not values:
             raise BadRequest("`values` must contain at least one item.")
-
-        async def add(session: Session) -> int:
-            # The numbers are drawn first, so that the items have the order of their puts.
-            last = (await self._db.incr(f"{self.prefix}tickets", len(values))).value
-            numbers = range(last - len(values) + 1, last + 1)
-            keys = [f"{self.prefix}item/{priority:02x}{number:014x}" for number in numbers]
-            await self._db.update(dict(zip(keys, values, strict=True)))
-            return last
-
-        return await self._once(add)
+        # The numbers are drawn first, so that the items have the order of their puts.
+        last = (await self._once(requests.incr(f"{self.prefix}tickets", len(values)), results.incr_result)).value
+        puts = [
+            {"op": "put", "key": f"{self.prefix}item/{priority:02x}{number:014x}", "value": value}
+            for number, value in enumerate(values, last - len(values) + 1)
+        ]
+        await self._once(requests.batch(puts), results.rev)
+        return last
 
     async def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
         consumer then dies, the item is lost; `take` prevents that."""
         deadline = Deadline(wait_s, self._db.timeout_s)
         undo: list[Callable[[Background], Any]] = []
-
-        async def remove(item: Item) -> bool:
-            return await self._once(lambda session: self._remove(session, item, deadline, undo))
-
         try:
-            return (await self._first(remove, deadline, wait_s)).value
+            return (await self._first(lambda item: self._remove(item, deadline, undo), deadline, wait_s)).value
         except (DdbError, *INTERRUPTS) as error:
             if undo and not getattr(error, "definite", False):
                 # An item may be gone. In the background, no second interrupt ends what puts it back.
@@ -118,23 +104,32 @@ class Queue(Sessional):
                     await putting.wait()
             raise
 
-    async def _remove(self, session: Session, item: Item, deadline: Deadline, undo: list[Callable[..., Any]]) -> bool:
+    async def _remove(self, item: Item, deadline: Deadline, undo: list[Callable[..., Any]]) -> bool:
         """Delete `item`, unless somebody else has it. `undo` is then what puts it back."""
         free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": self._claim(item), "exists": False}]
         delete = requests.txn(free, requests.delete(item.key), ())  # a delete with conditions may reply with the value
-        (request,) = await session.begin([delete], deadline.timeout_s)
+        begun: list[Request] = []
+        reply: dict[str, Any] = {}
 
         async def put_back(background: Background) -> None:
-            with within(session), contextlib.suppress(DdbError):
-                if (await self._db.call(request))["succeeded"]:  # the first answer, however often it is asked
-                    await self._db.put(item.key, item.value)
+            with contextlib.suppress(DdbError):
+                try:  # the cluster gives the first answer, however often it is asked
+                    removed = begun and (reply or await self._db.call(begun[-1]))["succeeded"]
+                finally:
+                    end(begun)
+                if removed:
+                    await self._db.call_once(requests.put(item.key, item.value))
 
         undo[:] = [put_back]
         try:
-            if not (await self._db.call(request, timeout_s=deadline.timeout_s))["succeeded"]:
-                undo.clear()
-        finally:
-            session.end([request])
+            reply = await self._db._send(delete, begun, True, deadline.timeout_s)
+        except DdbError as error:
+            if error.definite:
+                end(begun)
+            raise
+        end(begun)
+        if not reply["succeeded"]:
+            undo.clear()
         return bool(undo)
 
     def take(self, wait_s: float | None = None, ttl_s: float = 10.0) -> Task:
@@ -159,7 +154,7 @@ class Queue(Sessional):
         claim = self._claim(item)
         mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
         remove = [requests.delete(item.key), requests.delete(claim)]
-        if not await self._once(lambda session: self._db.txn(mine, [*remove, *writes])):
+        if not await self._once(requests.txn(mine, [*remove, *writes], ()), results.txn_result):
             raise LockLost(f"The claim on an item of the queue {self.name!r} ran out before it was done.")
 
     async def size(self) -> int:
@@ -314,4 +309,4 @@ class Counter(Sessional):
 
     async def incr(self, by: int = 1) -> int:
         """Add `by`, exactly once. Returns the new value."""
-        return (await self._once(lambda session: self._db.incr(self.key, by))).value
+        return (await self._once(requests.incr(self.key, by), results.incr_result)).value

@@ -11,6 +11,7 @@ time that it needs them.
 from __future__ import annotations
 
 import contextvars
+import itertools
 import logging
 import os
 import sys
@@ -128,22 +129,32 @@ class Monitor:
 
     def _renew(self) -> None:
         self.lock = threading.RLock()  # used itself, because Ctrl-C in a wrapper's __enter__ would leave it locked
-        self._condition = threading.Condition(self.lock)
-
-    def _of_lock(self) -> threading.Condition:
-        """The condition of `lock`. When eventlet patches Python, it replaces all locks, but not their conditions."""
-        if self._condition.acquire != self.lock.acquire:
-            self._condition = threading.Condition(self.lock)
-        return self._condition
+        self._waiting: weakref.WeakKeyDictionary[threading.Condition, bool] = weakref.WeakKeyDictionary()
+        """For each waiter, in order: whether it was woken. Weak, because Ctrl-C may keep one from leaving."""
 
     def notify(self, count: int = sys.maxsize) -> None:
         """Let the first `count` of those who wait look again. Call it in the `with` block."""
-        self._of_lock().notify(count)
+        if self._waiting:
+            for place in list(itertools.islice((place for place, woken in self._waiting.items() if not woken), count)):
+                place.notify()
+                self._waiting[place] = True
 
     def wait_for(self, ready: Callable[[], object], timeout_s: float, in_line: bool = False) -> bool:
-        """Wait until `ready()` is true, at most `timeout_s`. Returns whether it is. Call it in the `with` block. Only
-        tasks wait `in_line`, because threads rarely share a session."""
-        return bool(ready() or self._of_lock().wait_for(ready, min(timeout_s, threading.TIMEOUT_MAX)))
+        """Wait until `ready()` is true, at most `timeout_s`. Returns whether it is. Call it in the `with` block. With
+        `in_line`, it is only asked when nobody waits who came before."""
+        if not (in_line and self._waiting) and ready():
+            return True
+        waiting = self._waiting
+        place = threading.Condition(self.lock)
+
+        def is_ready() -> object:
+            waiting[place] = False
+            return not (in_line and next(iter(waiting)) is not place) and ready()
+
+        try:
+            return bool(place.wait_for(is_ready, min(timeout_s, threading.TIMEOUT_MAX)) or ready())
+        finally:
+            waiting.pop(place, None)
 
 
 renewed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()

@@ -126,7 +126,7 @@ def test_an_example_for_asyncio_answers_what_it_says(alone: Cluster, text: str) 
 def test_every_method_of_a_client_has_an_example(client: type) -> None:
     methods = inspect.getmembers(client, inspect.isfunction)
     missing = {name for name, method in methods if not name.startswith("_") and ">>>" not in (method.__doc__ or "")}
-    assert missing <= {"enter", "idle_session", "ping", "transfer", "lease_keepalive", "lease_revoke"}
+    assert missing <= {"enter", "ping", "transfer", "lease_keepalive", "lease_revoke"}
 
 
 def test_the_table_of_other_clients_names_methods_that_exist() -> None:

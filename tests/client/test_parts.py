@@ -28,6 +28,7 @@ from ddb.client.aio_connections import Link
 from ddb.client.aio_runtime import tell
 from ddb.client.connections import Stream, ready
 from ddb.client.generated.client import Client
+from ddb.client.generated.numbering import end
 from ddb.client.results import Event
 from ddb.client.runtime import surely
 from ddb.security.credentials import Credentials
@@ -404,11 +405,11 @@ def test_a_write_with_a_large_reply_goes_alone_whatever_ends_meanwhile(server: F
     server.answer = lambda request: {"ok": True, "client": 9}
     with client_of(server) as db, db.session() as session:
         large = session.begin([{"op": "txn"}], 0)
-        session.end(session.begin([{"op": "get"}], 0))
+        db.call({"op": "get", "key": "k"})
         with pytest.raises(errors.Overloaded):
             session.begin([{"op": "put"}], 0)
-        session.end(large)
-        session.end(session.begin([{"op": "put"}, {"op": "put"}], 0))
+        end(large)
+        end(session.begin([{"op": "put"}, {"op": "put"}], 0))
 
 
 def test_a_write_that_must_go_alone_is_not_overtaken_by_later_ones_of_other_tasks(server: FakeServer) -> None:

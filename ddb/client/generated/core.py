@@ -8,15 +8,17 @@ It adds sessions and watches to the operations and leases. Its `close` ends all 
 
 from __future__ import annotations
 
-import time
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ddb.client.connections import Connections
 from ddb.client.generated.leases import CLOSE_S, LeaseOwner, end_all
-from ddb.client.generated.sessions import Session, close_all, current, is_numbered
+from ddb.client.generated.numbering import OF_LEASES, Numbering, Request, end, is_write
+from ddb.client.generated.session_pool import SessionPool
+from ddb.client.generated.sessions import Session, current
 from ddb.client.generated.watch import Feed, Watch
-from ddb.client.clock import seconds
+from ddb.client.clock import countdown, seconds
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.retry import Outcome
@@ -28,9 +30,10 @@ from ddb.errors import BadRequest, DdbError
 class Core(LeaseOwner):
     """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them."""
 
-    def __init__(self, connections: Connections) -> None:
+    def __init__(self, connections: Connections, exactly_once: bool = False) -> None:
         super().__init__(connections)
-        self.idle_sessions: list[Session] = []  # queues and counters borrow these
+        self._exactly_once = exactly_once
+        self._pool = SessionPool(connections)
 
     # ------------------------------------------------ requests and sessions
 
@@ -45,35 +48,99 @@ class Core(LeaseOwner):
         >>> db.call({"op": "put", "key": "city", "value": "Oslo"})["version"]
         1
         """
-        session = current(self)
-        if session is None or not is_numbered(request):
+        if not self._exactly_once and current(self) is None:
             return self._connections.call(request, at, timeout_s, repeat)
-        began_s = time.monotonic()
-        (numbered,) = session.begin([request], timeout_s)
+        begun: list[Request] = []
         try:
-            left_s = None if timeout_s is None else max(began_s + timeout_s - time.monotonic(), 0.0)
-            return self._connections.call(numbered, at, left_s)
+            return self._send(request, begun, self._exactly_once, timeout_s, at, repeat)
         finally:
-            session.end([numbered])
+            end(begun)
 
-    def _call_many(self, wanted: Sequence[Mapping[str, Any]], timeout_s: float | None) -> list[Outcome]:
-        """Send the requests of a pipeline. In a session's block, send as many at a time as the session allows."""
+    def call_once(self, request: Mapping[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]:
+        """Like `call`, but a write is applied exactly once, even if the client was not made with `exactly_once`.
+
+        >>> db.call_once({"op": "incr", "key": "visits"})["value"]
+        1
+        """
+        begun: list[Request] = []
+        try:
+            return self._send(request, begun, True, timeout_s)
+        finally:
+            end(begun)
+
+    def _send(
+        self,
+        request: Request,
+        begun: list[Request],
+        once: bool,
+        timeout_s: float | None,
+        at: str | None = None,
+        repeat: bool = False,
+    ) -> dict[str, Any]:
+        """Send `request`, with a number if `_numbering` has one for it. The numbered write is added to `begun`, which
+        the caller must `end`. Until then, the cluster gives the same reply to it again."""
+        if once and _only_reads(request):
+            return self._connections.call(request, at, timeout_s, True)
+        began_s = now()
+        while (numbering := self._numbering(request, once)) is not None:
+            for write in numbering.begin([request], numbering._left_s(began_s, timeout_s)):
+                begun.append(write)
+                try:
+                    reply = self._connections.call(write, at, numbering._left_s(began_s, timeout_s), repeat)
+                except DdbError as error:
+                    if not numbering._note(write, error):
+                        raise
+                else:
+                    numbering._note(write, reply)
+                    return reply
+        return self._connections.call(request, at, self._pool._left_s(began_s, timeout_s), repeat)
+
+    def _numbering(self, request: Request, once: bool) -> Numbering | None:
+        """The source of a number for `request`: the session of the caller's block, or else the client's own sessions if
+        it must be applied `once`."""
+        if not is_write(request):
+            return None
         session = current(self)
-        if session is None:
+        if session is not None and request["op"] not in OF_LEASES and (session.is_open or not once):
+            return session
+        if not once:
+            return None
+        if self._pool.is_parents:
+            self._pool = SessionPool(self._connections)
+        return self._pool
+
+    def _call_many(self, wanted: Sequence[Request], timeout_s: float | None) -> list[Outcome]:
+        """Send the requests of a pipeline. If its writes get numbers, send as many at a time as the sessions allow."""
+        if not self._exactly_once and current(self) is None:
             return self._connections.call_many(wanted, timeout_s)
-        end_s = now() + (self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s"))
+        left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
         outcomes: list[Outcome] = []
         while len(outcomes) < len(wanted):
             try:
-                some = session.begin(wanted[len(outcomes) :], max(end_s - now(), 0.0))
-            except DdbError as error:  # the session can't start any more of them
+                outcomes += self._call_some(wanted[len(outcomes) :], left_s)
+            except DdbError as error:  # no more of them can begin
                 outcomes += [error] * (len(wanted) - len(outcomes))
-                break
-            try:
-                outcomes += self._connections.call_many(some, max(end_s - now(), 0.0))
-            finally:
-                session.end(some)
         return outcomes
+
+    def _call_some(self, wanted: Sequence[Request], left_s: Callable[[], float | None]) -> list[Outcome]:
+        """Send the first requests of a pipeline together. Returns the outcomes of those that need not begin anew."""
+        numbering = self._numbering(wanted[0], self._exactly_once)
+        if numbering is None:
+            plain = itertools.takewhile(lambda request: not self._numbering(request, self._exactly_once), wanted)
+            return self._connections.call_many(list(plain), left_s())
+        begun = numbering.begin(wanted, left_s())
+        try:
+            outcomes = self._connections.call_many(begun, left_s())
+            anew = [numbering._note(*sent) for sent in zip(begun, outcomes, strict=True)]
+        finally:
+            end(begun)
+        first = None
+        for index in reversed(range(len(begun))):
+            if anew[index]:
+                first = index
+            elif is_write(wanted[index]) and not getattr(outcomes[index], "definite", False):
+                break  # it took effect, or may have, so nothing before it may come after it
+        return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
         """Return a session. Every write in its `with` block is applied exactly once, even if the client must
@@ -85,11 +152,6 @@ class Core(LeaseOwner):
         1
         """
         return Session(self, timeout_s)
-
-    def idle_session(self) -> Session:
-        """Borrow one of the `idle_sessions`, or create one. The caller must append it to that list afterwards."""
-        with self._state.lock:
-            return self.idle_sessions.pop() if self.idle_sessions else self.session()
 
     # --------------------------------------------------------- changes
 
@@ -197,12 +259,22 @@ class Core(LeaseOwner):
         closables = self._begin_closing()
         try:
             end_all(self, list(self._kept), CLOSE_S)
-            close_all(self, self.idle_sessions, CLOSE_S)
+            self._pool.close(CLOSE_S)
         finally:
             self._known.closed = True
             for closable in closables:
                 closable.close()
             self._connections.close()
+
+
+def _only_reads(request: Request) -> bool:
+    """Whether `request` is a transaction without writes. It needs no session, because repeating it does no harm."""
+    if request.get("op") != "txn":
+        return False
+    branches = (request.get("then", ()), request.get("else", ()))
+    if not all(isinstance(branch, list | tuple) for branch in branches):
+        return False
+    return all(isinstance(one, dict) and one.get("op") == "get" for branch in branches for one in branch)
 
 
 def known_ids(db: Core) -> Sequence[Any]:

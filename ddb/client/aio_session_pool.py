@@ -1,0 +1,172 @@
+"""The sessions that a client opens, renews and closes by itself. All its tasks share them.
+
+A write takes a number from the first session that admits it. If none does, one task at a time opens another, up to
+SESSIONS_MAX. The others wait for whichever comes first.
+
+Invariants:
+- A write begins anew in another session only if it was surely not applied in the first.
+- No write goes into a session that may have expired. If its first attempt got no reply, nobody could tell whether the
+  session ended before or after it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import os
+import weakref
+from collections.abc import Sequence
+from typing import Final
+
+from ddb.client import connections as blocking
+from ddb.client.aio_connections import Connections
+from ddb.client.aio_numbering import Numbered, Numbering, Request, Window, end, next_write, take
+from ddb.client.retry import CLOSED, Outcome
+from ddb.clock import now
+from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
+
+SESSIONS_MAX: Final = 32
+PIPELINE_SESSIONS_MAX: Final = 16  # for one pipeline at a time, so that it leaves some to other writes
+UNUSED_S: Final = 30.0  # then a session is replaced; a crowded cluster keeps it for twice as long
+OPENING_S: Final = 5.0  # then another task may try, too, because an interrupt may have ended the first one anywhere
+SPARE_S: Final = 1.0  # for opening a session that a call can do without, and from a failure to the next try
+FORGOTTEN_S: Final = 1.0  # for closing the sessions of a client that its program did not close
+
+
+class SessionPool(Numbering):
+    """The sessions of one client in one process."""
+
+    def __init__(self, connections: Connections) -> None:
+        super().__init__(connections)
+        self._windows: list[Window] = []
+        self._opening_until_s = 0.0
+        self._grows_after_s = 0.0
+        self._closed = False
+        _pools.add(self)
+
+    @property
+    def is_parents(self) -> bool:
+        """Whether this process was forked from the one that made it."""
+        return self._process != os.getpid()
+
+    async def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
+        """See `Numbering.begin`. It opens a session if need be, and raises the error if that fails."""
+        began_s = now()
+        begun: list[Request] = []
+
+        def ready() -> bool:
+            if self._closed:
+                raise BadRequest(CLOSED)
+            return self._take(requests, begun) or self._may_open()
+
+        try:
+            while not begun:
+                with self._state.lock:
+                    await self._wait_for(ready, began_s, timeout_s)
+                    if begun and not (_wants_more(requests, begun) and self._may_open()):
+                        break
+                    self._opening_until_s = now() + OPENING_S
+                await self._open(requests, begun, self._wait_s(began_s, timeout_s))
+        except (ReadOnly, Forbidden):
+            # A full disk still takes deletes, and a user who may not write can still read in a transaction. Without
+            # a number, a write is sent once at most, and the cluster says whether it is allowed.
+            return list(requests)
+        except BaseException:
+            end(begun)
+            raise
+        return begun
+
+    def _usable(self) -> list[Window]:
+        """The sessions that take new writes."""
+        oldest_s = now() - UNUSED_S
+        return [window for window in self._windows if window.used_s > oldest_s and not window.expired]
+
+    def _take(self, requests: Sequence[Request], begun: list[Request]) -> bool:
+        free = [window for window in self._usable() if window.admits(requests[0])]
+        return take(requests, free[:PIPELINE_SESSIONS_MAX], begun)
+
+    def _may_open(self) -> bool:
+        count = len(self._usable())
+        return now() >= self._opening_until_s and (not count or (count < SESSIONS_MAX and now() >= self._grows_after_s))
+
+    async def _open(self, requests: Sequence[Request], begun: list[Request], timeout_s: float) -> None:
+        """Open a session, and close those that are no longer usable. If no request has `begun`, they go first."""
+        with self._state.lock:
+            usable = self._usable()
+            old = [window for window in self._windows if window not in usable and not window.under_way]
+            self._windows = [window for window in self._windows if window not in old]
+        try:
+            wanted = [*_closing(old), {"op": "session_open"}]
+            *_, opened = await self._connections.call_many(wanted, min(timeout_s, SPARE_S if usable else math.inf))
+            if isinstance(opened, DdbError):
+                raise opened
+            with self._state.lock:
+                self._windows.append(Window(int(opened["client"]), self._state))
+                self._opened_s = now()
+                if not begun and not self.is_parents:
+                    self._take(requests, begun)
+        except DdbError:
+            if not usable:
+                raise
+            self._grows_after_s = now() + SPARE_S
+        finally:
+            with self._state.lock:
+                self._opening_until_s = 0.0
+                self._state.notify(1)
+
+    def _note(self, begun: Request, outcome: Outcome) -> bool:
+        if not (isinstance(begun, Numbered) and isinstance(outcome, SessionExpired)):
+            return super()._note(begun, outcome)
+        with self._state.lock:
+            if not begun.window.expired:
+                for window in self._windows:  # a restore or a change of rights ends them all
+                    window.expired = True
+        return outcome.definite
+
+    async def close(self, timeout_s: float) -> None:
+        """Close the sessions together. Writes that have no number yet raise BadRequest."""
+        with self._state.lock:
+            self._closed = True
+            self._state.notify()
+        if requests := self._give_up():
+            with contextlib.suppress(DdbError):
+                await self._connections.call_many(requests, timeout_s)
+
+    def _give_up(self) -> list[Request]:
+        """Forget all sessions, and return the requests that close them. If the last call has found no node, the cluster
+        forgets them by itself."""
+        windows = self._windows
+        self._windows = []
+        return _closing(windows) if self._connections.known.state == "connected" and not self.is_parents else []
+
+    def _close_forgotten(self) -> None:
+        """Close the sessions if the program has not. Else short programs could use up those of the cluster. This needs
+        no event loop, because that may have ended."""
+        if requests := self._give_up():
+            connections = blocking.Connections(self._connections.known, FORGOTTEN_S)
+            with contextlib.suppress(DdbError), contextlib.closing(connections):
+                connections.call_many(requests, None)
+
+    def __del__(self) -> None:
+        self._close_forgotten()
+
+
+def _wants_more(requests: Sequence[Request], begun: Sequence[Request]) -> bool:
+    """Whether another session would have let more of a pipeline's `requests` begin."""
+    if next_write(requests, begun) is None or not isinstance(begun[-1], Numbered):
+        return False
+    return len({request["client"] for request in begun}) < PIPELINE_SESSIONS_MAX
+
+
+def _closing(windows: Sequence[Window]) -> list[Request]:
+    return [{"op": "session_close", "client": window.client} for window in windows]
+
+
+_pools: Final[weakref.WeakSet[SessionPool]] = weakref.WeakSet()
+
+
+@atexit.register
+def _close_all_forgotten() -> None:
+    for pool in list(_pools):
+        pool._close_forgotten()
