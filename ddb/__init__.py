@@ -33,7 +33,7 @@ else:
             return importlib.import_module(f"ddb.{name}")
         if name == "__all__":
             return [*importlib.import_module("ddb.client.generated.api").__all__, "__version__", "aio"]
-        if name == "connect" or name[0].isupper():  # any other one is a module that is being imported
+        if name in ("command", "connect") or name[0].isupper():  # any other one is a module that is being imported
             return getattr(importlib.import_module("ddb.client.generated.api"), name)
         raise AttributeError(f"module 'ddb' has no attribute {name!r}")
 

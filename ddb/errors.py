@@ -183,6 +183,25 @@ class LockLost(DdbError):
     code = "lock_lost"
 
 
+class WrongVersion(DdbError):
+    """A replicated object has another version than the program's class. Nothing was called."""
+
+    code = "wrong_version"
+
+
+class Diverged(DdbError):
+    """A program's copy of a replicated object differs from the stored one. Nothing was called."""
+
+    code = "diverged"
+
+
+class ResultLost(DdbError):
+    """A call on a replicated object was done, but its result is not known. Don't repeat the call."""
+
+    code = "result_lost"
+    definite = False
+
+
 class StartupError(DdbError):
     """A server can't start: a busy port, a data directory in use, settings that don't fit."""
 

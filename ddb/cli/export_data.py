@@ -27,7 +27,7 @@ from ddb.cli.changes import ask_about_the_past, history_pages
 from ddb.cli.console import OK, UsageError, complain, new_file
 from ddb.cli.progress import Progress, Show, insist
 from ddb.client.generated.client import Client, next_page
-from ddb.client.recipe_keys import is_held
+from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.plural import plural
 from ddb.state.commands import KEY_BYTES_MAX
@@ -139,7 +139,7 @@ class Exporter:
                 self._from_rev = rev
                 about = {"version": VERSION, "cluster": self._cluster, "from": rev, "range": self._range}
                 self._write(out, [_line({MARK: "export", **about})], about_keys=False)
-            self._write(out, [put(i["key"], i["value"]) for i in page["items"] if not is_held(i["key"])])
+            self._write(out, [put(i["key"], value_to_copy(i)) for i in page["items"] if not is_held(i["key"])])
             rate = (sums.keys - before) / max(time.monotonic() - began_s, 1e-9)
             self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
         is_consistent = self.is_consistent = self._changes(out, rev)
@@ -183,7 +183,7 @@ class Exporter:
                 if changes and not self.sums.in_changes:
                     self._write(out, [_line({MARK: "changes", "to": to_rev})], about_keys=False)
                     self.sums.in_changes = True
-                lines = [put(c["key"], c["value"]) if "value" in c else deleted(c["key"]) for c in changes]
+                lines = [put(c["key"], value_to_copy(c)) if "value" in c else deleted(c["key"]) for c in changes]
                 self._write(out, lines)
                 self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
         except (Compacted, BadRequest):  # BadRequest: a node that has no history

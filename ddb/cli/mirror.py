@@ -31,7 +31,7 @@ from ddb.cli.changes import history_pages
 from ddb.cli.console import OK, UsageError, complain
 from ddb.cli.progress import Progress, Show, weight
 from ddb.client.generated.client import Client, connect, next_page
-from ddb.client.recipe_keys import is_held
+from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.plural import plural
 from ddb.state.commands import prefix_end
@@ -220,7 +220,7 @@ class Mirror:
 
     def _differences(self, items: list[dict[str, Any]], begin: str, end: str | None) -> Iterator[Op]:
         """The operations that make the target's keys between `begin` and `end` equal to `items`."""
-        wanted = {self._into + item["key"]: item["value"] for item in items if not is_held(item["key"])}
+        wanted = {self._into + item["key"]: value_to_copy(item) for item in items if not is_held(item["key"])}
         low = self._into + begin
         high = self._into + end if end is not None else prefix_end(self._into)
         request: dict[str, Any] = {"op": "scan", "limit": PAGE_ITEMS, **({"start": low} if low else {})}
@@ -270,7 +270,7 @@ class Mirror:
             if key.startswith(NOTES) or (change["event"] == "put" and is_held(change["key"])):
                 continue
             if change["event"] == "put":
-                yield {"op": "put", "key": key, "value": change["value"]}
+                yield {"op": "put", "key": key, "value": value_to_copy(change)}
             else:
                 yield {"op": "delete", "key": key}
 

@@ -5,10 +5,12 @@ from ddb.client.aio_client import Client, connect
 from ddb.client.aio_leases import Lease
 from ddb.client.aio_queues import Counter, Queue, Task
 from ddb.client.aio_recipes import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio_replicated import Replicated
 from ddb.client.aio_sessions import Session
 from ddb.client.aio_transactions import Attempt, Attempts, Later, Pipeline
 from ddb.client.aio_watch import Watch
 from ddb.client.recipe_keys import Leader
+from ddb.client.replicated_class import Migration, command
 from ddb.client.requests import Condition
 from ddb.client.results import (
     Change,
@@ -28,6 +30,7 @@ from ddb.errors import (
     Compacted,
     Conflict,
     DdbError,
+    Diverged,
     Forbidden,
     LockLost,
     NoLeader,
@@ -35,12 +38,14 @@ from ddb.errors import (
     OutcomeUnknown,
     Overloaded,
     ReadOnly,
+    ResultLost,
     SessionExpired,
     SessionLost,
     Timeout,
     TooLarge,
     Unauthorized,
     Unreachable,
+    WrongVersion,
 )
 
 __all__ = [
@@ -56,6 +61,7 @@ __all__ = [
     "Counter",
     "DdbError",
     "DeleteResult",
+    "Diverged",
     "DoubleBarrier",
     "Election",
     "Event",
@@ -70,6 +76,7 @@ __all__ = [
     "Lock",
     "LockLost",
     "MemberInfo",
+    "Migration",
     "NoLeader",
     "NotInTime",
     "OutcomeUnknown",
@@ -80,6 +87,8 @@ __all__ = [
     "Queue",
     "ReadLock",
     "ReadOnly",
+    "Replicated",
+    "ResultLost",
     "ScanResult",
     "Semaphore",
     "Session",
@@ -93,5 +102,7 @@ __all__ = [
     "Unreachable",
     "Watch",
     "WriteLock",
+    "WrongVersion",
+    "command",
     "connect",
 ]

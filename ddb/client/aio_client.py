@@ -17,8 +17,10 @@ from ddb.client.aio_connections import Connections
 from ddb.client.aio_core import Core
 from ddb.client.aio_queues import Counter, Queue
 from ddb.client.aio_recipes import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio_replicated import Replicated
 from ddb.client.aio_transactions import Attempt, Attempts, Pipeline
 from ddb.client.clock import seconds
+from ddb.client.replicated_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.servers import Knowledge, know
 from ddb.security.credentials import Credentials
@@ -249,6 +251,35 @@ class Client(Core):
         (1, 6)
         """
         return Counter(self, name)
+
+    def replicated(
+        self,
+        name: str,
+        cls: type[T],
+        *,
+        version: int = 1,
+        migrations: Sequence[Migration] = (),
+        timeout_s: float | None = None,
+    ) -> Replicated[T]:
+        """Return the object called `name`, of your own class `cls`. All programs that use this name share its state.
+
+        Its first call creates it as `cls()`. Raise `version` whenever the commands or attributes of the class change,
+        and list `migrations` from the earlier versions. `timeout_s` limits each request and each wait of a call.
+
+        >>> import ddb
+        >>> class Seats:
+        ...     def __init__(self):
+        ...         self.taken = {}
+        ...     @ddb.command
+        ...     def book(self, seat, who):
+        ...         return self.taken.setdefault(seat, who) == who
+        >>> seats = db.replicated("seats", Seats)
+        >>> await seats.call(Seats.book, "1A", "Ada"), await seats.call(Seats.book, "1A", "Bob")
+        (True, False)
+        >>> await seats.read(lambda state: state.taken)
+        {'1A': 'Ada'}
+        """
+        return Replicated(self, name, cls, version, migrations, self.timeout_s if timeout_s is None else timeout_s)
 
     async def __aenter__(self) -> Client:
         return self

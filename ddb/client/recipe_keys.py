@@ -1,4 +1,4 @@
-"""The keys of locks, barriers, queues and counters, all below `ddb/`.
+"""The keys of locks, barriers, queues, counters and replicated objects, all below `ddb/`.
 
 To get a lock, a program puts a key below `ddb/lock/NAME/` with a lease. The key's name ends with the lease's id. The
 revision that created it is its place in the line and its fencing token.
@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ ROOT: Final = "ddb/"
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # the longest that stands behind one
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
+_CALL: Final = re.compile(f"{ROOT}object/[^/]+/log/[0-9a-f]+/[0-9a-f]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +85,23 @@ def is_held(key: str) -> bool:
     """Whether this is the key of a program that holds or awaits something. Without its lease, it would stay for
     ever."""
     return _HELD.fullmatch(key) is not None
+
+
+def value_to_copy(item: Mapping[str, Any]) -> Any:
+    """The value that an export or a mirror writes for an `item` of a scan or of the history.
+
+    The calls of a replicated object are ordered by their revisions, and a copy gets new ones. So each copy of a call
+    adds the old revision to its value: `[text]` becomes `[text, rev]`.
+    """
+    value = item["value"]
+    return [*value, item["rev"]] if isinstance(value, list) and _CALL.fullmatch(item["key"]) else value
+
+
+def call_order(item: Item) -> tuple[int, int]:
+    """The place of a call in its log. A call that was copied more often is older. Among the others of its cluster, its
+    first revision decides."""
+    revs = [*item.value[1:], item.rev]
+    return -len(revs), revs[0]
 
 
 def leader_of(item: Item) -> Leader:

@@ -8,10 +8,12 @@ from ddb.client.generated.client import Client, connect
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.queues import Counter, Queue, Task
 from ddb.client.generated.recipes import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.replicated import Replicated
 from ddb.client.generated.sessions import Session
 from ddb.client.generated.transactions import Attempt, Attempts, Later, Pipeline
 from ddb.client.generated.watch import Watch
 from ddb.client.recipe_keys import Leader
+from ddb.client.replicated_class import Migration, command
 from ddb.client.requests import Condition
 from ddb.client.results import (
     Change,
@@ -31,6 +33,7 @@ from ddb.errors import (
     Compacted,
     Conflict,
     DdbError,
+    Diverged,
     Forbidden,
     LockLost,
     NoLeader,
@@ -38,12 +41,14 @@ from ddb.errors import (
     OutcomeUnknown,
     Overloaded,
     ReadOnly,
+    ResultLost,
     SessionExpired,
     SessionLost,
     Timeout,
     TooLarge,
     Unauthorized,
     Unreachable,
+    WrongVersion,
 )
 
 __all__ = [
@@ -59,6 +64,7 @@ __all__ = [
     "Counter",
     "DdbError",
     "DeleteResult",
+    "Diverged",
     "DoubleBarrier",
     "Election",
     "Event",
@@ -73,6 +79,7 @@ __all__ = [
     "Lock",
     "LockLost",
     "MemberInfo",
+    "Migration",
     "NoLeader",
     "NotInTime",
     "OutcomeUnknown",
@@ -83,6 +90,8 @@ __all__ = [
     "Queue",
     "ReadLock",
     "ReadOnly",
+    "Replicated",
+    "ResultLost",
     "ScanResult",
     "Semaphore",
     "Session",
@@ -96,5 +105,7 @@ __all__ = [
     "Unreachable",
     "Watch",
     "WriteLock",
+    "WrongVersion",
+    "command",
     "connect",
 ]

@@ -20,8 +20,10 @@ from ddb.client.connections import Connections
 from ddb.client.generated.core import Core
 from ddb.client.generated.queues import Counter, Queue
 from ddb.client.generated.recipes import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.replicated import Replicated
 from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
 from ddb.client.clock import seconds
+from ddb.client.replicated_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.servers import Knowledge, know
 from ddb.security.credentials import Credentials
@@ -252,6 +254,35 @@ class Client(Core):
         (1, 6)
         """
         return Counter(self, name)
+
+    def replicated(
+        self,
+        name: str,
+        cls: type[T],
+        *,
+        version: int = 1,
+        migrations: Sequence[Migration] = (),
+        timeout_s: float | None = None,
+    ) -> Replicated[T]:
+        """Return the object called `name`, of your own class `cls`. All programs that use this name share its state.
+
+        Its first call creates it as `cls()`. Raise `version` whenever the commands or attributes of the class change,
+        and list `migrations` from the earlier versions. `timeout_s` limits each request and each wait of a call.
+
+        >>> import ddb
+        >>> class Seats:
+        ...     def __init__(self):
+        ...         self.taken = {}
+        ...     @ddb.command
+        ...     def book(self, seat, who):
+        ...         return self.taken.setdefault(seat, who) == who
+        >>> seats = db.replicated("seats", Seats)
+        >>> seats.call(Seats.book, "1A", "Ada"), seats.call(Seats.book, "1A", "Bob")
+        (True, False)
+        >>> seats.read(lambda state: state.taken)
+        {'1A': 'Ada'}
+        """
+        return Replicated(self, name, cls, version, migrations, self.timeout_s if timeout_s is None else timeout_s)
 
     def __enter__(self) -> Client:
         return self

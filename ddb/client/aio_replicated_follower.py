@@ -1,0 +1,183 @@
+"""Keeps a program's copy of a replicated object up to date with the log, and creates or migrates the object if needed.
+
+One task at a time may use a `Follower`.
+
+Invariants:
+- The copy gets the calls in the order of the log, and each of them once.
+- The copy is dropped if anything interrupts a command, because the command may have done half of its work.
+- No call is lost in a migration. The new state is stored only if the log has not grown since it was replayed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Generic, TypeVar
+
+from ddb.client.aio_replicated_log import Call, CallLog, End, Head, View
+from ddb.client.aio_runtime import sleep
+from ddb.client.replicated_class import Migration, Outcome, ReplicatedClass
+from ddb.client.replicated_copy import Copy, Snapshot
+from ddb.clock import now
+from ddb.errors import Conflict, DdbError, Diverged, Unreachable, WrongVersion
+
+S = TypeVar("S")
+
+PROMPT_ATTEMPTS: Final = 3
+PAUSE_S: Final = 0.02
+
+
+class Follower(Generic[S]):
+    """A copy of the object in `log`, whose class is `kind` at `version`. `on_applied` gets the key and the outcome of
+    each call that it applies."""
+
+    def __init__(
+        self,
+        log: CallLog,
+        kind: ReplicatedClass[S],
+        version: int,
+        migrations: Mapping[int, Migration],
+        on_applied: Callable[[str, Outcome], None],
+    ) -> None:
+        self.copy: Copy[S] | None = None
+        self.view = View(None, 0, End(0, 0, 0))  # the object as the copy has it
+        self._synced_s = -math.inf  # the copy has every call that was done before this time
+        self._log = log
+        self._kind = kind
+        self._version = version
+        self._migrations = migrations
+        self._on_applied = on_applied
+
+    async def sync(self, since_s: float, create: bool = False) -> Copy[S]:
+        """Return the copy, with every call that was done before the time `since_s`. An object that does not exist has
+        the initial state, and `create` stores that."""
+        if self.copy is not None and self._synced_s > since_s and (self.view.head is not None or not create):
+            return self.copy
+        attempts = Attempts(self._log)
+        copy = None
+        while copy is None:
+            await attempts.next()
+            asked_s = now()
+            view = await self._log.view()
+            head = view.head
+            if head is None and not create:
+                copy = self._apply(Copy(self._kind, Snapshot(0, self._kind.initial_text())), [], view, asked_s)
+            elif head is None or head.version != self._version:
+                await self._set_up(view)
+            else:
+                copy = await self._catch_up(head, view, asked_s)
+        return copy
+
+    async def sync_to(self, head: Head, call: Call, previous_rev: int, end: End, sent_s: float) -> None:
+        """Apply the log up to `call`, which this program has appended. The other arguments describe that append."""
+        copy = self._copy_of(head)
+        start = self.view.end
+        is_next = (start.calls + 1, start.call_rev) == (end.calls, previous_rev)  # this saves a round trip
+        calls = [call] if is_next else await self._log.between(head, start, end)
+        if copy is None or calls is None:
+            await self.sync(now())
+        else:
+            self._apply(copy, calls, self.view._replace(end=end), sent_s)
+
+    async def _catch_up(self, head: Head, view: View, asked_s: float) -> Copy[S] | None:
+        """Bring the copy up to `view`, or load a new one. Returns None if the head has changed meanwhile."""
+        self._check_class(head)
+        copy = self._copy_of(head)
+        calls = None if copy is None else await self._log.between(head, self.view.end, view.end)
+        if copy is None or calls is None:
+            contents = await self._log.load(head, view)
+            if contents is None:
+                return None
+            copy = Copy(self._kind, contents.snapshot)
+            calls = contents.calls
+        self._apply(copy, calls, view, asked_s)
+        if not copy.agrees_with(head.calls, head.digest):
+            self.copy = None
+            raise Diverged(
+                f"After {head.calls:,} calls, this program's copy of {self._log.name!r} differed from the snapshot. A "
+                "command is not deterministic, a read has changed the state, or two programs run different code. "
+                "Nothing was called now, and the next use starts from the snapshot."
+            )
+        return copy
+
+    def _copy_of(self, head: Head) -> Copy[S] | None:
+        """The copy, if it belongs to the epoch of `head`."""
+        known = self.view.head
+        return self.copy if known is not None and known.epoch == head.epoch else None
+
+    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_s: float) -> Copy[S]:
+        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_s`."""
+        self.copy = None  # in case a command is interrupted
+        for call in calls:
+            self._on_applied(call.key, copy.apply(call.text))
+        self.view = view
+        self._synced_s = asked_s
+        self.copy = copy
+        return copy
+
+    # --- versions -----------------------------------------------------------------------------------------------
+
+    def _check_class(self, head: Head) -> None:
+        """Raise WrongVersion if a class with other commands or attributes has made the object."""
+        stored = {*head.commands, *head.attributes}
+        if differences := stored.symmetric_difference([*self._kind.commands, *self._kind.attributes]):
+            raise WrongVersion(
+                f"{self._kind.name} differs from version {head.version} of the object {self._log.name!r} in "
+                f"{', '.join(sorted(differences))}. If the class is newer, pass version={head.version + 1} and "
+                f"migrations=[ddb.Migration({head.version})]. To discard the state, `reset` the object."
+            )
+
+    async def _set_up(self, view: View) -> None:
+        """Create the object of `view`, or migrate it to this version, unless another program is faster."""
+        try:
+            if view.head is None:
+                await self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), view)
+            else:
+                await self._migrate(view.head, view)
+        except DdbError as error:
+            if error.definite:
+                raise
+            # The program asks about its call, and there is no doubt about that.
+            raise Unreachable(f"Setting up {self._log.name!r} got no answer, so nothing was called.") from error
+
+    async def _migrate(self, head: Head, view: View) -> None:
+        """Replay the log with the old class, convert the state, and begin an epoch with it."""
+        migration = self._migrations.get(head.version)
+        if migration is None:
+            is_newer = head.version > self._version
+            cure = "Update this program" if is_newer else f"Add ddb.Migration({head.version}) to `migrations`"
+            raise WrongVersion(
+                f"The object {self._log.name!r} has version {head.version}, and this program {self._version}. {cure}."
+            )
+        old = self._kind if migration.old is None else ReplicatedClass(migration.old)
+        if missing := set(head.commands).difference(old.commands):
+            raise WrongVersion(
+                f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't apply the calls "
+                f"on {self._log.name!r}. Give the ddb.Migration the class of that version as `old`."
+            )
+        # Without the pause, the calls of older programs could overtake every attempt.
+        async with await self._log.pause(view):
+            view = await self._log.view()
+            contents = await self._log.load(head, view) if view.head == head else None
+            if contents is None:
+                return
+            state = contents.replay(old).state
+            state = self._kind.decode(old.encode(state)) if migration.convert is None else migration.convert(state)
+            await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view)
+
+
+class Attempts:
+    """Limits the attempts at something that fails if another program changes the head of `log` meanwhile."""
+
+    def __init__(self, log: CallLog) -> None:
+        self._name = log.name
+        self._end_s = now() + log.timeout_s
+        self._count = 0
+
+    async def next(self) -> None:
+        """Wait until the next attempt is due. Raises Conflict if there is no time for it."""
+        self._count += 1
+        if self._count > PROMPT_ATTEMPTS:
+            if now() >= self._end_s:
+                raise Conflict(f"Another program is migrating or replacing {self._name!r}, so nothing was called.")
+            await sleep(PAUSE_S)

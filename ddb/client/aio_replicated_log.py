@@ -1,0 +1,244 @@
+"""The log of a replicated object: how its calls and its snapshot are kept in keys below `ddb/object/NAME/`.
+
+    info/head      the object's epoch and version, and which calls its snapshot covers
+    info/count     the number of calls in this epoch
+    info/pause     exists while a program migrates the object
+    log/EPOCH/ID   a call that the snapshot does not cover; revisions give the order
+    state          the snapshot
+
+An *epoch* begins whenever a state is put in place of the old one: at creation, at a reset and at a migration.
+
+Invariants:
+- A call is appended only if the head is still the one that its caller knows.
+- One transaction puts a call and counts it. One transaction stores a snapshot and deletes the calls that it covers. So
+  the count tells a reader whether it has every call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ddb.client import requests
+from ddb.client.aio_core import Core
+from ddb.client.aio_leases import Lease
+from ddb.client.recipe_keys import call_order, prefix_of
+from ddb.client.replicated_class import ReplicatedClass
+from ddb.client.replicated_copy import Copy, Snapshot
+from ddb.client.requests import Condition
+from ddb.client.results import Event, Item
+from ddb.errors import Compacted, DdbError, Diverged, OutcomeUnknown
+from ddb.state.history import HISTORY_LIMIT_MAX
+
+S = TypeVar("S")
+
+PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program has died
+COVERED_MAX: Final = 9000
+"""A new snapshot covers at most this many more calls, because its transaction must delete each."""
+
+
+class Head(NamedTuple):
+    """The value of `info/head`. The snapshot is the state after the first `calls` calls, and has this `digest`."""
+
+    epoch: str
+    version: int
+    commands: list[str]
+    attributes: list[str]
+    calls: int
+    digest: str
+
+
+class End(NamedTuple):
+    """The end of the log as of the revision `rev`: it has `calls` calls, and the last one came at `call_rev`."""
+
+    calls: int
+    call_rev: int
+    rev: int
+
+
+class View(NamedTuple):
+    """The object at one revision. `head` is None if there is no such object."""
+
+    head: Head | None
+    head_rev: int
+    end: End
+
+
+class Call(NamedTuple):
+    """A call in the log."""
+
+    key: str
+    text: str
+
+
+class Contents(NamedTuple):
+    """A snapshot, and the calls after it."""
+
+    snapshot: Snapshot
+    calls: list[Call]
+
+    def replay(self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
+        """Apply the calls, or the first `calls_max` of them, to a new copy."""
+        copy = Copy(kind, self.snapshot)
+        for call in self.calls[:calls_max]:
+            copy.apply(call.text)
+        return copy
+
+
+class CallLog:
+    """The log of the object called `name`. Each request may take `timeout_s`."""
+
+    def __init__(self, db: Core, name: str, timeout_s: float) -> None:
+        prefix = prefix_of("object", name)
+        self.name = name
+        self.timeout_s = timeout_s
+        self.count_key = f"{prefix}info/count"
+        self._head_key = f"{prefix}info/head"
+        self._pause_key = f"{prefix}info/pause"
+        self._state_key = f"{prefix}state"
+        self._db = db
+        self._prefix = prefix
+
+    # --- read ---------------------------------------------------------------------------------------------------
+
+    async def view(self) -> View:
+        """Read the head and the end of the log. Raises Diverged if they are damaged."""
+        page = await self._db.scan(f"{self._prefix}info/", timeout_s=self.timeout_s)
+        items = {item.key: item for item in page}
+        head = items.get(self._head_key)
+        count = items.get(self.count_key)
+        if head is None and count is None:
+            return View(None, 0, End(0, 0, page.rev))
+        if head is None or count is None:
+            raise self._damaged()
+        try:
+            fields = {name: head.value[name] for name in Head._fields}  # a later release may add more
+            return View(Head(**fields), head.rev, End(int(count.value), count.rev, page.rev))
+        except (KeyError, TypeError, ValueError):
+            raise self._damaged() from None
+
+    async def load(self, head: Head, view: View) -> Contents | None:
+        """Read the snapshot of `view`, and the calls after it. Returns None if the head has changed meanwhile. Raises
+        Diverged if something is missing."""
+        text = await self._db.get(self._state_key, "", timeout_s=self.timeout_s)
+        snapshot = Snapshot(head.calls, str(text))
+        items, _ = await self._db._read(self._calls_prefix(head.epoch), self.timeout_s)
+        try:
+            calls = _calls_of(sorted((item for item in items if item.rev <= view.end.rev), key=call_order))
+        except (LookupError, TypeError):
+            raise self._damaged() from None
+        if snapshot.digest == head.digest and head.calls + len(calls) == view.end.calls:
+            return Contents(snapshot, calls)
+        if (await self.view()).head_rev == view.head_rev:
+            raise self._damaged()
+        return None
+
+    async def between(self, head: Head, start: End, end: End) -> list[Call] | None:
+        """Read the calls after `start` up to `end` from the history, which also has those that a snapshot has deleted.
+        Returns None if it does not lead from one to the other, because it was compacted, or a backup was restored."""
+        if (start.calls, start.call_rev) == (end.calls, end.call_rev):
+            return []
+        puts: list[Event] = []
+        rev = start.rev
+        while rev < end.rev:
+            try:
+                page = await self._db.history(
+                    prefix=self._calls_prefix(head.epoch),
+                    from_rev=rev + 1,
+                    to_rev=end.rev,
+                    limit=HISTORY_LIMIT_MAX,
+                    timeout_s=self.timeout_s,
+                )
+            except Compacted:
+                return None
+            puts += [change for change in page if change.kind == "put"]
+            rev = page.changes[-1].rev if page.more else end.rev
+        is_whole = puts and start.calls + len(puts) == end.calls and puts[-1].rev == end.call_rev
+        return _calls_of(puts) if is_whole else None
+
+    # --- write --------------------------------------------------------------------------------------------------
+
+    def new_key(self, head: Head) -> str:
+        """A key for a call that no other call has."""
+        return self._calls_prefix(head.epoch) + os.urandom(12).hex()
+
+    async def append(self, view: View, call: Call) -> tuple[int, End] | None:
+        """Append `call`, exactly once. Returns the revision of the call before it, and the new end of the log. Returns
+        None, and does nothing, if the head is not that of `view` any more, or the object is paused. Raises
+        OutcomeUnknown, or a `definite` error."""
+        is_open: list[Condition] = [self._has_head(view), {"key": self._pause_key, "exists": False}]
+        writes = [requests.get(self.count_key), requests.incr(self.count_key), requests.put(call.key, [call.text])]
+        try:
+            reply = await self._write(is_open, writes)
+        except DdbError as error:
+            if error.definite:
+                raise
+            raise OutcomeUnknown(f"The call on {self.name!r} may or may not have been done. {error}") from error
+        if not reply["succeeded"]:
+            return None
+        before, count, _ = reply["results"]
+        return before["rev"], End(count["value"], reply["rev"], reply["rev"])
+
+    async def compact(self, epoch: str, kind: ReplicatedClass[Any]) -> None:
+        """Replay the log of `epoch`, store its last checkpoint, and delete the calls that this covers. Does nothing if
+        the head changes meanwhile."""
+        view = await self.view()
+        head = view.head
+        if head is None or head.epoch != epoch or (contents := await self.load(head, view)) is None:
+            return
+        snapshot = contents.replay(kind, COVERED_MAX).snapshot
+        if deletes := [requests.delete(call.key) for call in contents.calls[: snapshot.calls - head.calls]]:
+            new_head = head._replace(calls=snapshot.calls, digest=snapshot.digest)
+            await self._write([self._has_head(view)], [*self._puts(new_head, snapshot), *deletes])
+
+    async def pause(self, view: View) -> Lease:
+        """Refuse calls, unless the head has changed. Returns a lease. The pause ends with it, or with the epoch."""
+        lease = await self._db.lease(PAUSE_TTL_S, timeout_s=self.timeout_s)
+        await self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
+        return lease
+
+    async def begin_epoch(self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None) -> None:
+        """Put the state `text` in place of the object. With a `view`, only if the object is still exactly that."""
+        snapshot = Snapshot(0, text)
+        head = Head(os.urandom(6).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest)
+        unchanged: list[Condition] = []
+        if view is not None:
+            unchanged = [self._has_head(view), {"key": self.count_key, "rev": view.end.call_rev}]
+        await self._end_epoch(unchanged, [*self._puts(head, snapshot), requests.put(self.count_key, 0)])
+
+    async def delete(self) -> None:
+        """Delete the object."""
+        await self._end_epoch([], [requests.delete(key) for key in (self._head_key, self.count_key, self._state_key)])
+
+    async def _end_epoch(self, conditions: list[Condition], writes: list[dict[str, Any]]) -> None:
+        """Replace or delete the head with `writes`. Then delete the old calls, which may be too many for one step."""
+        reply = await self._write(conditions, [requests.get(self._head_key), requests.delete(self._pause_key), *writes])
+        old = reply["results"][0]["value"] if reply["succeeded"] else None
+        if isinstance(old, dict) and "epoch" in old:
+            with contextlib.suppress(DdbError):  # nobody reads them any more
+                await self._db.delete_prefix(self._calls_prefix(old["epoch"]), timeout_s=self.timeout_s)
+
+    async def _write(self, conditions: list[Condition], writes: list[dict[str, Any]]) -> dict[str, Any]:
+        request = {"op": "txn", "if": conditions, "then": writes}
+        return await self._db.call_once(request, timeout_s=self.timeout_s)
+
+    def _puts(self, head: Head, snapshot: Snapshot) -> list[dict[str, Any]]:
+        return [requests.put(self._head_key, head._asdict()), requests.put(self._state_key, snapshot.text)]
+
+    def _has_head(self, view: View) -> Condition:
+        return {"key": self._head_key, "rev": view.head_rev}
+
+    def _calls_prefix(self, epoch: str) -> str:
+        return f"{self._prefix}log/{epoch}/"
+
+    def _damaged(self) -> Diverged:
+        return Diverged(
+            f"The keys below {self._prefix} don't fit together, because something else has changed them. Restore a "
+            "backup, or `reset` the object."
+        )
+
+
+def _calls_of(puts: Iterable[Item | Event]) -> list[Call]:
+    return [Call(put.key, put.value[0]) for put in puts]
