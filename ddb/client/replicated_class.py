@@ -134,7 +134,7 @@ class ReplicatedClass(Generic[S]):
         """The name of the command `method`, which may be that of a base class. Raises BadRequest if it is none."""
         for base in self.cls.__mro__:
             for name in self._commands:
-                if vars(base).get(name) is method:
+                if name in vars(base) and vars(base)[name] is method:
                     return name
         known = ", ".join(f"{self.name}.{name}" for name in self._commands)
         raise BadRequest(

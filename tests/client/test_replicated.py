@@ -1,0 +1,559 @@
+"""Replicated objects at a real node. Two objects of one name stand for two programs."""
+
+import asyncio
+import contextlib
+import itertools
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+
+import pytest
+
+import ddb
+from ddb import aio
+from ddb.client.generated import replicated, replicated_log
+from ddb.client.replicated_copy import CALLS_MIN
+from tests.client.timing import HANG_S, HOUR_S
+from tests.support import processes
+from tests.support.alone import node_alone
+from tests.support.harness import wait
+
+NAME = 'a/"b"\\ 🪑'
+HOSTILE = ['say "hi"\\', "🦆", 10**30, {"": [None, 1.5]}, b"\x00\xff"]
+
+
+@dataclass
+class Journal:
+    lines: list = field(default_factory=list)
+
+    @ddb.command
+    def add(self, line):
+        self.lines.append(line)
+        return len(self.lines)
+
+    @ddb.command
+    def add_and_fail(self, line):
+        self.lines.append(line)
+        raise KeyError(line)
+
+    @ddb.command
+    def everything(self, lazily=False):
+        return (line for line in self.lines) if lazily else self.lines
+
+    @ddb.command
+    def add_set(self, really):
+        self.lines.append({1} if really else None)
+
+    @ddb.command
+    def remove_sets(self):
+        self.lines = [line for line in self.lines if not isinstance(line, set)]
+
+
+@dataclass
+class Numbered:
+    by_number: dict = field(default_factory=dict)
+
+    @ddb.command
+    def put(self, line):
+        self.by_number[str(len(self.by_number))] = line
+
+
+def numbered(old):
+    return Numbered({str(number): line for number, line in enumerate(old.lines)})
+
+
+TO_NUMBERED = {"version": 2, "migrations": [ddb.Migration(1, Journal, numbered)]}
+
+
+@pytest.fixture
+def db(client):
+    client.timeout_s = HANG_S
+    return client
+
+
+def journal(db, **options):
+    return db.replicated(NAME, Journal, **options)
+
+
+def add_all(one, lines):
+    return [one.call(Journal.add, line) for line in lines]
+
+
+def stored_calls(db):
+    return sum("/log/" in key for key in db)
+
+
+def before_next(monkeypatch, method, action):
+    """Run `action` once, before the next use of this `method` of the log."""
+    real = getattr(replicated_log.CallLog, method)
+
+    def hooked(*args):
+        monkeypatch.setattr(replicated_log.CallLog, method, real)
+        action()
+        return real(*args)
+
+    monkeypatch.setattr(replicated_log.CallLog, method, hooked)
+
+
+def fail(error):
+    raise error
+
+
+# --- calls and reads
+
+
+def test_programs_apply_the_same_calls_in_one_order(db):
+    ada, bob = journal(db), journal(db)
+    assert [one.call(Journal.add, line) for one, line in zip(itertools.cycle([ada, bob]), HOSTILE)] == [1, 2, 3, 4, 5]
+    assert ada.read() == bob.read() == journal(db).read() == Journal(HOSTILE)
+    assert db.replicated("other", Journal).read() == Journal()
+
+
+def test_reading_an_object_that_does_not_exist_writes_nothing(db):
+    reader = journal(db)
+    assert reader.read(lambda state: state.lines) == []
+    assert len(db) == 0
+    assert reader.call(Journal.add, line="a") == 1
+
+
+def test_only_the_caller_gets_the_exception_of_a_command_and_its_changes_stay(db):
+    with pytest.raises(KeyError, match="a"):
+        journal(db).call(Journal.add_and_fail, "a")
+    assert journal(db).call(Journal.add, "b") == 2
+
+
+def test_arguments_and_results_share_nothing_with_the_state(db):
+    one = journal(db)
+    line = ["a"]
+    one.call(Journal.add, line)
+    line.append("changed")
+    one.call(Journal.everything)[0].append("changed")
+    one.read(lambda state: state.lines)[0].append("changed")
+    one.read().lines.clear()
+    assert one.read() == Journal([["a"]])
+
+
+def test_a_lone_writer_needs_one_request_for_a_call(db, monkeypatch):
+    monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
+    one = journal(db)
+    one.call(Journal.add, 0)
+    asked = []
+    real = db._connections.call
+    monkeypatch.setattr(
+        db._connections, "call", lambda request, *rest: asked.append(request["op"]) or real(request, *rest)
+    )
+    add_all(one, range(5))
+    assert asked == ["txn"] * 5
+
+
+def test_threads_share_an_object(db):
+    objects = [journal(db), journal(db)]
+    with ThreadPoolExecutor(16) as pool:
+        places = list(pool.map(lambda n: objects[n % 2].call(Journal.add, n), range(700)))
+    lines = journal(db).read().lines
+    assert len(lines) == 700 and [lines[place - 1] for place in places] == list(range(700))
+
+
+def test_a_read_that_uses_the_object_gets_an_error_instead_of_a_deadlock(db):
+    one = journal(db)
+    one.read()
+
+    def nested(state):
+        one._log.timeout_s = 0.01
+        return one.call(Journal.add, "a")
+
+    with pytest.raises(ddb.Overloaded, match="uses the object itself"):
+        one.read(nested)
+    assert len(db) == 0
+
+
+def test_wait_for_returns_when_another_program_meets_the_condition(db):
+    looked = threading.Semaphore(0)
+
+    def third(state):
+        looked.release()
+        return state.lines[2:]
+
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(journal(db).wait_for, third)
+        assert looked.acquire(timeout=HANG_S) and looked.acquire(timeout=HANG_S)
+        add_all(journal(db), "abc")
+        assert waiting.result() == ["c"]
+    for wait_s in (0, 0.05):
+        with pytest.raises(ddb.NotInTime):
+            journal(db).wait_for(lambda state: state.lines[3:], wait_s)
+
+
+def test_reset_and_delete_reach_every_program_and_leave_no_calls(db):
+    ada, bob = journal(db), journal(db)
+    add_all(ada, "ab")
+    bob.reset(Journal(["x"]))
+    assert stored_calls(db) == 0
+    assert ada.call(Journal.add, "y") == 2
+    bob.delete()
+    assert len(db) == 0 and ada.read() == Journal()
+    assert ada.call(Journal.add, "z") == 1
+
+
+@pytest.mark.parametrize("options", [{"version": 0}, {"migrations": [ddb.Migration(1)]}, {"migrations": {1: len}}])
+def test_wrong_options_are_refused_at_once(db, options):
+    with pytest.raises(ddb.BadRequest):
+        journal(db, **options)
+
+
+# --- snapshots
+
+
+def test_snapshots_bound_the_log_even_if_each_program_calls_only_a_few_times(db):
+    follower = journal(db)
+    for start in range(0, 2 * CALLS_MIN + 30, 43):
+        add_all(journal(db), range(start, start + 43))
+        assert follower.read(lambda state: len(state.lines)) == start + 43
+    assert stored_calls(db) == 30
+    assert journal(db).read() == Journal(list(range(430)))
+
+
+def test_large_calls_bring_the_snapshot_forward(db):
+    add_all(journal(db), ['"' * 300_000] * 2)
+    assert stored_calls(db) == 0
+    assert journal(db).read() == Journal(['"' * 300_000] * 2)
+
+
+def test_a_snapshot_that_fails_does_not_fail_the_call_and_is_made_up_for(db, monkeypatch, caplog):
+    before_next(monkeypatch, "compact", lambda: fail(ddb.OutcomeUnknown("lost")))
+    one = journal(db)
+    assert add_all(one, range(CALLS_MIN))[-1] == stored_calls(db) == CALLS_MIN
+    assert "no snapshot" in caplog.text
+    add_all(one, range(CALLS_MIN))
+    assert stored_calls(db) == 0
+
+
+def test_a_snapshot_during_a_load_does_not_lose_calls(db, monkeypatch):
+    writer = journal(db)
+    add_all(writer, range(5))
+    before_next(monkeypatch, "load", lambda: add_all(writer, range(5, CALLS_MIN + 1)))
+    assert journal(db).read() == Journal(list(range(CALLS_MIN + 1)))
+
+
+def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
+    with pytest.raises(ddb.BadRequest, match=r"was not called.*Journal\.lines\[0\] is of type set"):
+        journal(db).call(Journal.add_set, True)
+    assert journal(db).read() == Journal()
+
+
+def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_mend_it(db):
+    one = journal(db)
+    add_all(one, range(CALLS_MIN - 2))
+    one.call(Journal.add_set, False)
+    one.call(Journal.add_set, True)
+    for program in (one, journal(db)):
+        with pytest.raises(ddb.BadRequest, match="is of type set"):
+            program.call(Journal.add, "a")
+        assert program.read().lines[-1] == {1}
+    assert stored_calls(db) == CALLS_MIN
+    one.call(Journal.remove_sets)
+    add_all(one, range(CALLS_MIN))
+    assert stored_calls(db) == 1
+
+
+# --- divergence
+
+
+def test_a_read_that_changes_the_state_is_noticed_and_never_stored(db):
+    one = journal(db)
+    add_all(one, range(5))
+    one.read(lambda state: state.lines.pop())
+    add_all(one, range(5, CALLS_MIN))
+    with pytest.raises(ddb.Diverged, match="After 200 calls") as caught:
+        one.call(Journal.add, "refused")
+    assert caught.value.definite
+    assert one.read() == Journal(list(range(CALLS_MIN)))
+
+
+def test_a_program_with_other_code_notices_even_after_later_calls(db):
+    class Other(Journal):
+        @ddb.command
+        def add(self, line):
+            self.lines.append(str(line))
+
+    other = db.replicated(NAME, Other)
+    one = journal(db)
+    one.call(Journal.add, 0)
+    other.read()
+    add_all(one, range(2 * CALLS_MIN + 5))
+    with pytest.raises(ddb.Diverged):
+        other.read()
+
+
+@pytest.mark.parametrize("part", ["/log/", "/state", "/info/head", "/info/count"])
+@pytest.mark.parametrize("harm", [lambda db, key: db.delete(key), lambda db, key: db.put(key, None)])
+def test_damaged_keys_are_reported_and_a_reset_helps(db, part, harm):
+    add_all(journal(db), "abc")
+    harm(db, next(key for key in db if part in key))
+    with pytest.raises(ddb.Diverged, match="don't fit together"):
+        journal(db).read()
+    journal(db).reset()
+    assert journal(db).call(Journal.add, "a") == 1
+
+
+# --- not done, unknown, done
+
+
+@pytest.mark.parametrize(
+    ("error", "told"),
+    [
+        (ddb.NoLeader("x"), ddb.NoLeader),
+        (ddb.Timeout("x"), ddb.OutcomeUnknown),
+        (ddb.SessionLost("x"), ddb.OutcomeUnknown),
+    ],
+)
+def test_a_failed_append_says_whether_it_may_have_been_done(db, monkeypatch, error, told):
+    one = journal(db)
+    one.call(Journal.add, "a")
+    before_next(monkeypatch, "_write", lambda: fail(error))
+    with pytest.raises(told) as caught:
+        one.call(Journal.add, "b")
+    assert caught.value.definite == error.definite
+
+
+def test_a_call_is_surely_not_done_if_the_creation_before_it_is_in_doubt(db, monkeypatch):
+    before_next(monkeypatch, "_write", lambda: fail(ddb.OutcomeUnknown("x")))
+    with pytest.raises(ddb.DdbError, match="nothing was called") as caught:
+        journal(db).call(Journal.add, "a")
+    assert caught.value.definite
+
+
+def test_a_failed_read_after_the_append_does_not_look_safe_to_retry(db, monkeypatch):
+    one = journal(db)
+    one.call(Journal.add, "a")
+
+    def overtake():
+        journal(db).call(Journal.add, "b")
+        before_next(monkeypatch, "between", lambda: fail(ddb.Unreachable("x")))
+
+    before_next(monkeypatch, "append", overtake)
+    with pytest.raises(ddb.ResultLost, match="was done") as caught:
+        one.call(Journal.add, "c")
+    assert not caught.value.definite and not caught.value.retry
+    assert one.read() == Journal(["a", "b", "c"])
+
+
+def test_a_result_that_cannot_be_copied_is_lost(db):
+    with pytest.raises(ddb.ResultLost, match="can't be copied"):
+        journal(db).call(Journal.everything, lazily=True)
+    with pytest.raises(ddb.BadRequest, match="can't be copied"):
+        journal(db).read(lambda state: vars(state).keys())
+
+
+def test_a_short_history_costs_a_reload_and_at_worst_a_result(tmp_path, monkeypatch):
+    with node_alone(tmp_path, "--retain", "10") as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
+        slow, fast = journal(db), journal(db)
+        slow.call(Journal.add, 0)
+        add_all(fast, range(1, 50))
+        assert slow.call(Journal.add, 50) == 51
+
+        def overtake():
+            fast.call(Journal.add, 51)
+            before_next(monkeypatch, "between", lambda: add_all(fast, range(53, CALLS_MIN + 50)))
+
+        before_next(monkeypatch, "append", overtake)
+        with pytest.raises(ddb.ResultLost, match="A snapshot replaced the call"):
+            slow.call(Journal.add, 52)
+        assert slow.read() == Journal(list(range(CALLS_MIN + 50)))
+
+
+def test_an_interrupt_in_a_command_leaves_no_half_applied_call(db):
+    interrupts = []
+
+    class Pairs(Journal):
+        @ddb.command
+        def add(self, line):
+            self.lines.append(line)
+            if interrupts:
+                raise interrupts.pop()
+            self.lines.append(line)
+
+    one = db.replicated(NAME, Pairs)
+    one.call(Pairs.add, "a")
+    interrupts.append(KeyboardInterrupt)
+    with pytest.raises(KeyboardInterrupt):
+        one.call(Pairs.add, "b")
+    assert one.read().lines == list("aabb")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_uses_the_object_though_a_thread_of_its_parent_held_it(db):
+    one = journal(db)
+    one.call(Journal.add, "parent")
+    inside, forked = threading.Event(), threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(one.read, lambda state: inside.set() or forked.wait(HANG_S))
+        assert inside.wait(HANG_S)
+        pid = os.fork()
+        if not pid:
+            status = 1
+            with contextlib.suppress(BaseException):
+                status = one.call(Journal.add, "child")
+            os._exit(status)
+        forked.set()
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 2
+    assert one.call(Journal.add, "parent") == 3
+
+
+# --- versions
+
+
+def test_a_migration_keeps_the_calls_since_the_snapshot_and_locks_out_the_old_version(db):
+    old = journal(db)
+    add_all(old, HOSTILE)
+    new = db.replicated(NAME, Numbered, **TO_NUMBERED)
+    new.call(Numbered.put, "new")
+    assert new.read() == numbered(Journal([*HOSTILE, "new"]))
+    assert stored_calls(db) == 1
+    for use in (old.read, lambda: old.call(Journal.add, "late")):
+        with pytest.raises(ddb.WrongVersion, match="has version 2, and this program 1"):
+            use()
+
+
+def test_a_new_command_needs_a_new_version_and_then_no_code(db):
+    @dataclass
+    class Titled(Journal):
+        title: str = "untitled"
+
+        @ddb.command
+        def name(self, title):
+            self.title = title
+
+    add_all(journal(db), "ab")
+    with pytest.raises(ddb.WrongVersion, match=r"in name\(self, title\), title\."):
+        db.replicated(NAME, Titled).read()
+    with pytest.raises(ddb.WrongVersion, match=r"Add ddb\.Migration\(1\)"):
+        db.replicated(NAME, Titled, version=2).read()
+    assert db.replicated(NAME, Titled, version=2, migrations=[ddb.Migration(1)]).read() == Titled(["a", "b"])
+
+
+@pytest.mark.parametrize(
+    ("migration", "error"),
+    [
+        (ddb.Migration(1), ddb.WrongVersion),
+        (ddb.Migration(1, Journal, lambda old: 1 / 0), ZeroDivisionError),
+        (ddb.Migration(1, Journal, lambda old: old), ddb.BadRequest),
+        (ddb.Migration(1, Journal, lambda old: Numbered({1: 2})), ddb.BadRequest),
+    ],
+)
+def test_a_migration_that_fails_leaves_the_old_version_working(db, migration, error):
+    old = journal(db)
+    old.call(Journal.add, "a")
+    with pytest.raises(error):
+        db.replicated(NAME, Numbered, version=2, migrations=[migration]).read()
+    assert old.call(Journal.add, "b") == 2
+
+
+def test_calls_go_on_if_the_migrating_program_dies(db, monkeypatch):
+    monkeypatch.setattr(replicated_log, "PAUSE_TTL_S", 0.3)
+    old = journal(db)
+    old.call(Journal.add, "a")
+    old._log.pause(old._log.view())
+    assert old.call(Journal.add, "b") == 2
+
+
+def test_a_call_that_comes_after_the_pause_has_ended_is_not_lost(db, monkeypatch):
+    old = journal(db)
+    old.call(Journal.add, "a")
+
+    def slip_in():
+        db.delete(old._log._pause_key)
+        old.call(Journal.add, "b")
+
+    before_next(monkeypatch, "begin_epoch", slip_in)
+    assert db.replicated(NAME, Numbered, **TO_NUMBERED).read() == numbered(Journal(["a", "b"]))
+
+
+def test_a_migration_under_load_keeps_every_acknowledged_call(db):
+    acknowledged = []
+
+    def write(writer):
+        old = journal(db)
+        with contextlib.suppress(ddb.WrongVersion):
+            for number in itertools.count():
+                old.call(Journal.add, line := f"{writer}/{number}")
+                acknowledged.append(line)
+
+    with ThreadPoolExecutor(6) as pool:
+        writers = [pool.submit(write, writer) for writer in range(4)]
+        wait(lambda: len(acknowledged) > 100, HANG_S)
+        reads = [pool.submit(db.replicated(NAME, Numbered, **TO_NUMBERED).read) for _ in range(2)]
+        for future in writers:
+            future.result()
+    assert reads[0].result() == reads[1].result()
+    assert sorted(reads[0].result().by_number.values()) == sorted(acknowledged)
+
+
+# --- copies of the data
+
+
+def test_a_program_goes_on_from_a_restored_backup_and_forgets_the_later_calls(tmp_path, monkeypatch):
+    monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
+    with node_alone(tmp_path) as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
+        reader, caller = journal(db), journal(db)
+        caller.call(Journal.add, "kept")
+        assert processes.ddb(node.address, "backup", str(tmp_path / "b.db")).returncode == 0
+        caller.call(Journal.add, "lost")
+        reader.read()
+        node.wipe()
+        assert processes.run("ddb.cli.main", "restore", tmp_path / "b.db", "--data-dir", node.directory).returncode == 0
+        node.start()
+        journal(db).call(Journal.add, "new")  # now the log is as long as before
+        assert reader.read() == Journal(["kept", "new"])
+        assert caller.call(Journal.everything) == ["kept", "new"]
+
+
+@pytest.mark.parametrize("how", ["export", "mirror"])
+def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how):
+    def copy(source, target):
+        file = str(tmp_path / "all.jsonl")
+        steps = [(source, "export", file, "--force"), (target, "import", file)]
+        for step in steps if how == "export" else [(source, "mirror", target, "ddb/", "--once")]:
+            done = processes.ddb(*step)
+            assert done.returncode == 0, done.stderr
+
+    add_all(journal(db), range(CALLS_MIN + 20))
+    with node_alone(tmp_path) as node, ddb.connect(node.address, timeout_s=HANG_S) as other:
+        copy(alone.addresses, node.address)
+        add_all(journal(other), range(CALLS_MIN + 20, CALLS_MIN + 40))
+        db.delete_prefix("")
+        copy(node.address, alone.addresses)
+    assert journal(db).read() == Journal(list(range(CALLS_MIN + 40)))
+
+
+# --- asyncio
+
+
+def test_tasks_share_an_object_and_wait_for_each_other(alone, db):
+    async def main():
+        async with aio.connect(alone.addresses, timeout_s=HANG_S) as client:
+            one = journal(client)
+            waiting = asyncio.create_task(journal(client).wait_for(lambda state: state.lines[499:]))
+            places = await asyncio.gather(*(one.call(Journal.add, n) for n in range(500)))
+            lines = (await one.read()).lines
+            assert [lines[place - 1] for place in places] == list(range(500))
+            assert await waiting == lines[499:]
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_call_is_done_at_most_once_and_harms_no_other(alone, db):
+    async def main():
+        async with aio.connect(alone.addresses, timeout_s=HANG_S) as client:
+            objects = [journal(client), journal(client)]
+            for steps in range(40):
+                doomed, kept = (asyncio.create_task(objects[steps % 2].call(Journal.add, f"{k}{steps}")) for k in "dk")
+                for _ in range(steps):
+                    await asyncio.sleep(0 if steps < 20 else 0.0001)
+                doomed.cancel()
+                place = await kept
+                lines = (await objects[0].read()).lines
+                assert lines[place - 1] == f"k{steps}" and len(set(lines)) == len(lines)
+
+    asyncio.run(main())
