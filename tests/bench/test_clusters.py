@@ -35,6 +35,7 @@ def start(module: str, directory: Path, *arguments: str) -> subprocess.Popen[str
                 ["--databases", "ddb", "--clients", "4", "--rounds", "1", "--failovers", "1"],
                 ["put, 4", "killed"],
             ),
+            ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
             ("profile", ["--clients", "4"], ["µs a request", "| all"]),
         ]
     ),
