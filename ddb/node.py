@@ -20,7 +20,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 import ddb.unix_only  # noqa: F401
-from ddb import web, wire
+from ddb import parent, web, wire
 from ddb.cluster.cluster import Application, Cluster
 from ddb.cluster.identity import NodeIdentity, default_address, default_name, load_certificate
 from ddb.cluster.repair import member_after_repair, set_data_aside
@@ -251,6 +251,7 @@ def main(arguments: list[str] | None = None) -> int:
             node.loop.post(node.leave)
 
     end_on_signals(leave)
+    parent.follow()
     try:
         is_secured = settings.join or (settings.data_dir / CERTIFICATE).exists()
         if not is_secured and not settings.insecure and is_exposed(settings.host):

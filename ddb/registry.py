@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import ddb.unix_only  # noqa: F401
-from ddb import web, wire
+from ddb import parent, web, wire
 from ddb.bootstrap import Bootstrap, GrantFile
 from ddb.config import end_on_signals, registry_settings
 from ddb.errors import BadRequest, DdbError, Overloaded, StartupError, WrongCluster
@@ -274,6 +274,7 @@ def main(arguments: list[str] | None = None) -> int:
         with contextlib.ExitStack() as stack:
             loop = stack.enter_context(Loop())
             end_on_signals(lambda *_: loop.stop())
+            parent.follow()
             file = GrantFile(settings.data_dir)
             stack.callback(file.close)
             registry = Registry(file, settings.ttl)

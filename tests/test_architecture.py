@@ -25,7 +25,7 @@ LAYERS = (
     "net web",
     "state",
     "storage store",
-    "bootstrap operating_system security",
+    "bootstrap operating_system parent security",
     "client",
     "cluster",
     "reads writes replica",

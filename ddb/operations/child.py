@@ -1,89 +1,186 @@
-"""One server process of a local cluster: a registry or a node, with its own log.
+"""One server as a child process: a registry or a node, with its own log.
+
+`ddb.start_node`, `ddb.testing`, `ddb up`, `ddb verify` and the tests of ddb all run their servers with this class.
 
 Invariants:
-- A child runs in a session of its own, so Ctrl-C reaches only its parent.
-- If the parent is killed, the kernel kills the child (Linux only).
+- A child ends with the process that has started it, whichever thread did that (parent.py).
+- A child has a process group of its own, so Ctrl-C reaches only its parent.
+- A child stays in its parent's session. So if the parent dies, the child's group is orphaned, and the kernel resumes a
+  frozen child (POSIX, `_exit`). The exception is a container whose first process is in that session, too.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import signal
 import subprocess
 import sys
 import sysconfig
+import time
+import weakref
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final
 
-from ddb.tracing import faults
+from ddb import parent
+from ddb.errors import StartupError
+from ddb.tracing.faults import FILE as FAULTS_VARIABLE
 
 FAULTS: Final = "faults"
 """The file beside the logs in which nodes write the faults that the live page asks for."""
+LISTENING: Final = re.compile(rb"listening on (\S+:\d+)\D")
+POLL_S: Final = 0.01
+STOP_TIMEOUT_S: Final = parent.LEAVE_S
+SIGNAL_TIMEOUT_S: Final = 10.0  # a process that waits for its disk obeys even SIGKILL and SIGSTOP late
 
-# Runs a command that is killed when its parent dies. prctl can't be called between fork and exec, because a process
-# with threads can do almost nothing safely there.
-_DIE_WITH_PARENT: Final = """
-import os, sys
-parent, *command = sys.argv[1:]
-try:
-    import ctypes
-    ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)  # PR_SET_PDEATHSIG, SIGKILL
-except (ImportError, OSError, AttributeError):
-    pass
-if os.getppid() == int(parent):  # else the parent died before the call
-    os.execv(command[0], command)
-"""
+
+def server_command(module: str, *flags: str) -> list[str]:
+    """The command that runs `ddb.node` or `ddb.registry`."""
+    return [sys.executable, "-P", "-m", module, *flags]  # -P: nothing is imported from the current directory
 
 
 @dataclass(slots=True)
 class Child:
-    """One server process."""
+    """One server process. Signals to a server that does not run do nothing."""
 
     name: str
     command: list[str]
     log: Path
-    join: str = ""  # the join code, in a secured cluster
-    process: subprocess.Popen[bytes] = field(init=False)
+    join: str = field(default="", repr=False)  # the join code, in a secured cluster
+    process: subprocess.Popen[bytes] = field(init=False, repr=False, compare=False)  # of the last start
     address: str = ""
     log_start: int = 0  # the size of the log when the process was last started
+    faults: Path | None = None  # with this file, a node offers the operation `fault` (tracing/faults.py)
+
+    # --- start --------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the process, or restart it with the same data and address. Does not wait until it is ready."""
-        launcher = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid())]
-        join = {"DDB_JOIN": self.join} if self.join else {}
-        self.log.touch(0o600)  # the registry's log contains a join code
-        with self.log.open("ab") as log:
-            self.log_start = log.tell()
-            self.process = subprocess.Popen(
-                [*(launcher if sys.platform.startswith("linux") else []), *self.command],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**_environment(), faults.FILE: str(self.log.parent / FAULTS), **join},
-                start_new_session=True,
-            )
+        log = os.open(self.log, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)  # the registry logs a join code
+        try:
+            parent.trim_log(log, parent.LOG_BYTES_KEPT)
+            self.log_start = os.fstat(log).st_size
+            self.process = self._create_process(log)
+        finally:
+            os.close(log)
+
+    def _create_process(self, log: int) -> subprocess.Popen[bytes]:
+        variables = {**self._environment(), parent.PID: str(os.getpid())}
+        if self.join:
+            variables["DDB_JOIN"] = self.join  # other users can read a command line
+        if self.faults:
+            variables[FAULTS_VARIABLE] = str(self.faults)
+        process = subprocess.Popen(
+            self.command, stdin=subprocess.PIPE, stdout=log, stderr=log, env=variables, process_group=0
+        )
+        assert process.stdin is not None
+        weakref.finalize(process, process.stdin.close).atexit = False
+        return process
+
+    def _environment(self) -> dict[str, str]:
+        """The environment has this package on the path, so that a checkout works from any directory."""
+        # DDB_… variables would add options that nobody has given.
+        clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
+        package = str(Path(__file__).resolve().parents[2])
+        given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
+        own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
+        standard = sysconfig.get_path("stdlib")  # no file beside the package may shadow a standard module
+        path = [*own, standard, os.path.join(standard, "lib-dynload"), package]
+        return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
+
+    def wait_listening(self, timeout_s: float) -> None:
+        """Wait until the server has logged its `address`, which it then keeps for a restart.
+
+        Raises StartupError if it ends first, or after `timeout_s`. In the second case, it still runs.
+        """
+        deadline = time.monotonic() + timeout_s
+        while not (found := LISTENING.search(self.output())):
+            if not self.running or time.monotonic() >= deadline:
+                raise self.failure("did not start")
+            time.sleep(POLL_S)
+        self.address = found[1].decode()
+        if "--port" in self.command:
+            self.command[self.command.index("--port") + 1] = self.address.rpartition(":")[2]
+
+    # --- look ---------------------------------------------------------------------------------------------------
+
+    @property
+    def running(self) -> bool:
+        """Whether the process has started and not ended. A frozen one is running."""
+        return hasattr(self, "process") and self.process.poll() is None
+
+    @property
+    def pid(self) -> int:
+        """The process id of the last start."""
+        return self.process.pid
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code of the last start, or the negative number of the signal that ended it. None while it runs."""
+        return self.process.poll()
 
     def output(self) -> bytes:
         """The output of the process since it was last started."""
-        with self.log.open("rb") as log:
+        with contextlib.suppress(FileNotFoundError), self.log.open("rb") as log:
             log.seek(self.log_start)
             return log.read()
+        return b""
 
     def last_message(self) -> str:
         """The last message in the log, including its indented continuation lines."""
         found = re.findall(r"^\S.*(?:\n[ \t].*)*", self.output().decode(errors="replace"), re.MULTILINE)
         return found[-1] if found else "it logged nothing"
 
+    def failure(self, what: str) -> StartupError:
+        """An error that says `what` happened, like "did not start", followed by the server's last message."""
+        return StartupError(f"{self.name} {what}: {self.last_message()} (its log: {self.log})")
 
-def _environment() -> dict[str, str]:
-    """The environment of a child. It has this package on the path, so that a checkout works from any directory."""
-    # DDB_… variables would override the options of `ddb up`.
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
-    package = str(Path(__file__).resolve().parents[2])
-    given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
-    own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
-    standard = sysconfig.get_path("stdlib")  # no file beside the package may shadow a standard module
-    path = [*own, standard, os.path.join(standard, "lib-dynload"), package]
-    return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
+    # --- signals ------------------------------------------------------------------------------------------------
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal, and return at once."""
+        if self.running:
+            self.process.send_signal(number)
+
+    def freeze(self) -> None:
+        """Stop the process with SIGSTOP. Its connections stay open, and it answers nothing."""
+        self.send_signal(signal.SIGSTOP)
+        # The kernel resumes an orphan only if it has already stopped. On macOS, `waitid` needs Python 3.13.
+        deadline = time.monotonic() + SIGNAL_TIMEOUT_S
+        with contextlib.suppress(ChildProcessError):
+            while hasattr(os, "waitid") and self.running and time.monotonic() < deadline:
+                if os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT):
+                    return
+                time.sleep(POLL_S / 10)
+
+    def resume(self) -> None:
+        """Let a frozen process go on."""
+        self.send_signal(signal.SIGCONT)
+
+    def terminate(self) -> None:
+        """Tell the server to leave gracefully, even if it is frozen, and return at once."""
+        self.send_signal(signal.SIGTERM)
+        self.resume()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for the process to end. Returns whether it has."""
+        deadline = time.monotonic() + timeout_s
+        while self.running and time.monotonic() < deadline:
+            time.sleep(POLL_S / 5)
+        return not self.running
+
+    def kill(self) -> None:
+        """End the process with SIGKILL, and wait until it is gone. That loses no acknowledged write."""
+        self.send_signal(signal.SIGKILL)
+        self.wait(SIGNAL_TIMEOUT_S)
+
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Let the server leave gracefully. Kill it after `timeout_s`, or if the wait is interrupted."""
+        try:
+            self.terminate()
+            self.wait(timeout_s)
+        finally:
+            self.kill()

@@ -227,7 +227,7 @@ def _spawn(name: str, flags: list[str], settings: Settings, children: list[Child
     module = "ddb.registry" if name == "registry" else "ddb.node"
     command = [sys.executable, "-P", "-m", module, *flags]  # -P: nothing is imported from the current directory
     directory = settings.directory.resolve()
-    child = Child(name, command, directory / f"{name}.out")
+    child = Child(name, command, directory / f"{name}.out", faults=directory / FAULTS)
     if settings.credentials and name != "registry":  # a code is only used if the node has no certificate
         with connect(str(directory / "registry" / SOCKET)) as client:
             child.join = client.call({"op": "invite"})["code"]

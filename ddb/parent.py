@@ -1,0 +1,53 @@
+"""A server that a program has started (operations/child.py) ends with that program, and keeps its own log short.
+
+The program names itself in a variable, and holds the other end of the server's standard input. It has ended when the
+server has another parent, or when that input ends. Neither sign is enough alone: a program that replaces itself with
+`exec` keeps its process id, and the forks of a program keep the pipe open.
+
+Invariants:
+- Once the program has ended, the server leaves as on SIGTERM. After LEAVE_S, it kills itself.
+- A log that grows beyond LOG_BYTES_MAX is cut to its last LOG_BYTES_KEPT.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import threading
+import time
+from typing import Final
+
+PID: Final = "DDB_PARENT"  # the variable that holds the program's process id
+POLL_S: Final = 0.2
+LEAVE_S: Final = 10.0  # longer than all steps of cluster/departure.py
+LOG_BYTES_MAX: Final = 8 << 20
+LOG_BYTES_KEPT: Final = 1 << 20
+STDIN: Final = 0
+STDERR: Final = 2
+
+
+def follow() -> None:
+    """End this server with the program that has started it, if there is one."""
+    if pid := os.environ.get(PID):
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the program's thread may have blocked SIGTERM
+        threading.Thread(target=_watch, args=(pid,), name="parent", daemon=True).start()
+
+
+def _watch(pid: str) -> None:
+    while str(os.getppid()) == pid and not select.select([STDIN], [], [], POLL_S)[0]:
+        trim_log(STDERR, LOG_BYTES_MAX)
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(LEAVE_S)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def trim_log(handle: int, bytes_max: int) -> None:
+    """Keep only the last lines of a log that is longer than `bytes_max`. It is open for reading and appending."""
+    with contextlib.suppress(OSError):  # a full disk is no reason to end
+        size = os.fstat(handle).st_size
+        if size > bytes_max:
+            _, _, lines = os.pread(handle, bytes_max, size - LOG_BYTES_KEPT).partition(b"\n")
+            os.ftruncate(handle, 0)
+            os.write(handle, lines)
