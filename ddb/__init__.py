@@ -8,8 +8,8 @@
 To read how the database works, begin with election.py, raft.py, replication.py, reads.py and replica.py. The whole
 order is in docs/architecture.md.
 
-client/generated/api.py lists what else is in `ddb`. It is loaded on first use, because every server and tool imports
-this package.
+embedded.py has `start_node`, and client/generated/api.py lists what else is in `ddb`. Both are loaded on first use,
+because every server and tool imports this package.
 """
 
 import sys
@@ -26,13 +26,19 @@ if TYPE_CHECKING:
     from ddb import aio as aio
     from ddb import errors as errors
     from ddb.client.generated.api import *  # noqa: F403
+    from ddb.embedded import NodeProcess as NodeProcess
+    from ddb.embedded import start_node as start_node
+    from ddb.errors import StartupError as StartupError
 else:
+    _OF_NODES = {"start_node": "ddb.embedded", "NodeProcess": "ddb.embedded", "StartupError": "ddb.errors"}
 
     def __getattr__(name: str) -> Any:
         if name in ("aio", "errors"):
             return importlib.import_module(f"ddb.{name}")
+        if name in _OF_NODES:
+            return getattr(importlib.import_module(_OF_NODES[name]), name)
         if name == "__all__":
-            return [*importlib.import_module("ddb.client.generated.api").__all__, "__version__", "aio"]
+            return [*importlib.import_module("ddb.client.generated.api").__all__, *_OF_NODES, "__version__", "aio"]
         if name in ("command", "connect") or name[0].isupper():  # any other one is a module that is being imported
             return getattr(importlib.import_module("ddb.client.generated.api"), name)
         raise AttributeError(f"module 'ddb' has no attribute {name!r}")

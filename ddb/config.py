@@ -103,8 +103,8 @@ class NodeSettings:
     join: str | Path | None = None  # the code for which the registry gives a certificate, or a file that has it
 
 
-def node_settings(arguments: list[str] | None) -> NodeSettings:
-    """The settings of `ddb-node`. Ends the process with exit code 2 if they can't be used."""
+def node_parser() -> ServerParser:
+    """The options of `ddb-node`."""
     parser = ServerParser(
         "DDB",
         8050,
@@ -194,7 +194,12 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
     parser.add_argument(
         "--repair", action="store_true", help="if the data is damaged, quarantine it and rejoin the cluster"
     )
-    found = vars(parser.read(arguments))
+    return parser
+
+
+def node_settings(arguments: list[str] | None) -> NodeSettings:
+    """The settings of `ddb-node`. Ends the process with exit code 2 if they can't be used."""
+    found = vars(node_parser().read(arguments))
     policy = {name: found.pop(name) for name in ("entries", "retain_entries", "retain_bytes") if name in found}
     if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):
         found["join"] = file  # unless the command line has a code

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import sys
 from contextlib import ExitStack
 from dataclasses import replace
@@ -23,6 +24,7 @@ import ddb.unix_only  # noqa: F401
 from ddb import parent, web, wire
 from ddb.cluster.cluster import Application, Cluster
 from ddb.cluster.identity import NodeIdentity, default_address, default_name, load_certificate
+from ddb.cluster.readiness import Readiness
 from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.engine.engine import Engine
@@ -110,6 +112,15 @@ class Node:
         self.cluster.start()
         for warning in self.service.status.warnings():
             log.warning("%s", warning)
+
+    def report_readiness(self, expect: int) -> None:
+        """Tell the program that has started this node when the start is over."""
+        Readiness(self.identity, self.engine.replica.state, self.cluster, expect, self._can_answer, self.loop)
+
+    def _can_answer(self) -> bool:
+        replica = self.engine.replica
+        lacks_administrator = self.service.authentication.requires_tls() and not replica.machine.users.by_id
+        return math.isfinite(replica.reads.lag_s(self.loop.now())) and not lacks_administrator
 
     # --- from the engine to the cluster -------------------------------------------------------------------------
 
@@ -265,6 +276,8 @@ def main(arguments: list[str] | None = None) -> int:
                 if asked_to_leave:
                     node.loop.post(node.leave)
                 node.service.health.begin()  # for the live page, which simulated nodes don't have
+                if parent.exists():
+                    node.report_readiness(settings.expect)
                 gc.unfreeze()  # a node before this one may have set its data aside
                 gc.collect()
                 gc.freeze()  # what the start has made stays until the end

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import signal
 import threading
@@ -28,11 +29,28 @@ STDIN: Final = 0
 STDERR: Final = 2
 
 
+def exists() -> bool:
+    """Whether a program has started this server."""
+    return bool(os.environ.get(PID))
+
+
+def started_message(address: str, doing: str) -> str:
+    """The line with which a node says that its start is over. Two nodes may have been given one log by mistake, so
+    the line names the process."""
+    return f"process {os.getpid()} has started at {address} and {doing}"
+
+
+def started_address(pid: int, log: bytes) -> str | None:
+    """The address in the `started_message` of the process `pid`, if the log has that."""
+    found = re.search(rb"process %d has started at (\S+) and " % pid, log)
+    return found[1].decode() if found else None
+
+
 def follow() -> None:
     """End this server with the program that has started it, if there is one."""
-    if pid := os.environ.get(PID):
+    if exists():
         signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the program's thread may have blocked SIGTERM
-        threading.Thread(target=_watch, args=(pid,), name="parent", daemon=True).start()
+        threading.Thread(target=_watch, args=(os.environ[PID],), name="parent", daemon=True).start()
 
 
 def _watch(pid: str) -> None:

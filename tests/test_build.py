@@ -49,6 +49,18 @@ def test_a_program_imports_the_client_from_the_file_by_either_path(tmp_path: Pat
     assert done.stdout.startswith(environment["PYTHONPATH"]), done.stderr
 
 
+def test_a_program_starts_a_node_from_the_file(tmp_path: Path) -> None:
+    """The node imports nothing from the directory of that file, which is the current one."""
+    code = (
+        "import sys; sys.path.append('ddb.pyz'); import ddb\n"
+        "with ddb.start_node('data', ballast_mib=1, timeout_s=60) as node, ddb.connect(node.address, timeout_s=60) as db:\n"
+        "    print(db.put('k', 1).applied, ddb.__file__)"
+    )
+    plant_modules(build(tmp_path).parent)
+    done = subprocess.run([sys.executable, "-ISc", code], cwd=tmp_path, env={}, capture_output=True, text=True)
+    assert done.stdout == "True ddb.pyz/ddb/__init__.py\n", done.stderr
+
+
 def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
     """Its servers come from the same file, and import nothing from the current directory."""
     plant_modules(tmp_path)

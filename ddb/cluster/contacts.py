@@ -120,6 +120,11 @@ class Contacts:
             return bool(self._identity.data.identity.seen)
         return self._listed.keys() != {self._identity.id}
 
+    @property
+    def registered_founders(self) -> int:
+        """How many nodes wait at the registry to found a cluster. 0 if it has one, or has not answered."""
+        return len(self._listed) if self._listed_cluster is None else 0
+
     def _on_listed(self, contacts: dict[str, Contact], cluster: str | None) -> None:
         """The registry has listed its nodes."""
         self._listed = contacts

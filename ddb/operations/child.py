@@ -36,6 +36,9 @@ POLL_S: Final = 0.01
 STOP_TIMEOUT_S: Final = parent.LEAVE_S
 SIGNAL_TIMEOUT_S: Final = 10.0  # a process that waits for its disk obeys even SIGKILL and SIGSTOP late
 
+_PACKAGE_PATH: Final = str(Path(__file__).resolve().parents[2])  # a directory, or ddb.pyz
+_MESSAGE: Final = re.compile(r"^(?:[\d-]{10} [\d:,]{12} ([A-Z]+) )?(\S.*(?:\n[ \t].*)*)", re.MULTILINE)
+
 
 def server_command(module: str, *flags: str) -> list[str]:
     """The command that runs `ddb.node` or `ddb.registry`."""
@@ -54,6 +57,7 @@ class Child:
     address: str = ""
     log_start: int = 0  # the size of the log when the process was last started
     faults: Path | None = None  # with this file, a node offers the operation `fault` (tracing/faults.py)
+    cwd: Path | None = None
 
     # --- start --------------------------------------------------------------------------------------------------
 
@@ -73,22 +77,27 @@ class Child:
             variables["DDB_JOIN"] = self.join  # other users can read a command line
         if self.faults:
             variables[FAULTS_VARIABLE] = str(self.faults)
-        process = subprocess.Popen(
-            self.command, stdin=subprocess.PIPE, stdout=log, stderr=log, env=variables, process_group=0
-        )
-        assert process.stdin is not None
-        weakref.finalize(process, process.stdin.close).atexit = False
+        stdin, held = os.pipe()  # the server leaves when `held` is closed
+        try:
+            process = subprocess.Popen(
+                self.command, stdin=stdin, stdout=log, stderr=log, cwd=self.cwd, env=variables, process_group=0
+            )
+        except BaseException:  # after Ctrl-C, the process may exist all the same
+            os.close(held)
+            raise
+        finally:
+            os.close(stdin)
+        weakref.finalize(process, os.close, held).atexit = False
         return process
 
     def _environment(self) -> dict[str, str]:
         """The environment has this package on the path, so that a checkout works from any directory."""
         # DDB_… variables would add options that nobody has given.
         clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
-        package = str(Path(__file__).resolve().parents[2])
         given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
         own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
         standard = sysconfig.get_path("stdlib")  # no file beside the package may shadow a standard module
-        path = [*own, standard, os.path.join(standard, "lib-dynload"), package]
+        path = [*own, standard, os.path.join(standard, "lib-dynload"), _PACKAGE_PATH]
         return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
 
     def wait_listening(self, timeout_s: float) -> None:
@@ -130,9 +139,10 @@ class Child:
         return b""
 
     def last_message(self) -> str:
-        """The last message in the log, including its indented continuation lines."""
-        found = re.findall(r"^\S.*(?:\n[ \t].*)*", self.output().decode(errors="replace"), re.MULTILINE)
-        return found[-1] if found else "it logged nothing"
+        """The last warning or error in the log, or else the last message, with its indented continuation lines."""
+        found = _MESSAGE.findall(self.output().decode(errors="replace"))
+        messages = [text for level, text in found if level != "INFO"] or [text for _, text in found]
+        return str(messages[-1]) if messages else "it logged nothing"
 
     def failure(self, what: str) -> StartupError:
         """An error that says `what` happened, like "did not start", followed by the server's last message."""

@@ -5,6 +5,8 @@
     state.db        the snapshot (sqlite_snapshot.py)
     certificate.pem proves which machine this is, in a secured cluster (security/joining.py)
     ddb.sock        takes the connections of local programs
+    ddb.log         the output of a node that a program has started (embedded.py)
+    ddb.address     where such a node last listened
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the cluster does without, and why.txt
@@ -50,6 +52,8 @@ HOST_FILES: Final = frozenset(
         "ballast",
         "certificate.pem",
         "ddb.sock",
+        "ddb.log",
+        "ddb.address",
         "authority.pem",
         "codes.json",
         "admin.ddb",
@@ -252,7 +256,8 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
         lock = disk.lock(path / "lock")
     except BlockingIOError:
         raise StartupError(
-            f"The data directory {path} is in use by another process. Stop that one, or choose another directory."
+            f"The data directory {path} is in use by another process. Stop that one, or choose another directory.",
+            in_use=True,
         ) from None
     except OSError as error:
         place = error.filename or path

@@ -44,6 +44,12 @@ async def main():
 loop.run_until_complete(main())
 loop.close()
 try:
+    ddb.start_node("data")
+except ddb.StartupError as error:
+    assert "needs Linux, macOS or WSL" in error.message
+else:
+    raise AssertionError("a node has started")
+try:
     ddb.connect("data/ddb.sock")
 except ddb.BadRequest as error:
     assert "no Unix sockets" in error.message

@@ -1,0 +1,81 @@
+"""Readiness: a node tells the program that has started it when its start is over (`ddb.start_node`).
+
+The start is over when the node serves clients. It is also over when the node waits for other nodes that don't run,
+because the program may be about to start them. In every other case the program goes on waiting: for an election, for a
+snapshot, or for a registry that can't be reached.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from ddb import parent
+from ddb.cluster.cluster import Cluster
+from ddb.cluster.identity import NodeIdentity
+from ddb.net.loop import Loop
+from ddb.replica_state import ReplicaState
+
+log = logging.getLogger("ddb.node")
+
+CHECK_EVERY_S: Final = 0.01
+SEARCH_S: Final = 1.0  # a member that was not reached in this time counts as down
+PROMOTION_S: Final = 2.0  # at most, a node that serves waits for learners to become voters
+
+
+class Readiness:
+    """Logs one line when the start is over. `can_answer` says whether this node could answer a linearizable read."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        state: ReplicaState,
+        cluster: Cluster,
+        expect: int,
+        can_answer: Callable[[], bool],
+        loop: Loop,
+    ) -> None:
+        self._identity = identity
+        self._state = state
+        self._cluster = cluster
+        self._expect = expect
+        self._can_answer = can_answer
+        self._now = loop.now
+        self._began_at = loop.now()
+        self._serves_since: float | None = None
+        self._timer = loop.every(CHECK_EVERY_S, self._check)
+
+    def _check(self) -> None:
+        if self._serves():
+            doing = "serves clients"
+        elif self._lacks_founders() or self._lacks_majority():
+            doing = "waits for other nodes"
+        else:
+            return
+        self._timer.cancel()
+        log.info("%s", parent.started_message(self._identity.address, doing))
+
+    def _serves(self) -> bool:
+        raft = self._state.raft
+        config = raft.config_at(raft.commit)
+        if config.member(raft.id) is None or not self._can_answer():
+            return False
+        if self._serves_since is None:
+            self._serves_since = self._now()
+        # The third node joins as a learner. Until all three vote, the cluster would not survive its first node.
+        has_all_voters = len(config.voters) >= (len(config.members) - 1) // 2 * 2 + 1
+        return has_all_voters or self._now() - self._serves_since >= PROMOTION_S
+
+    def _lacks_founders(self) -> bool:
+        """Whether the registry has no cluster, and fewer nodes than this one expects."""
+        registered = self._cluster.contacts.registered_founders
+        return self._identity.cluster_id is None and 0 < registered < self._expect
+
+    def _lacks_majority(self) -> bool:
+        """Whether too many voters are down. A node that is refused, or has outdated data, has a problem of its own."""
+        if self._cluster.peers.refusals() or self._identity.data.identity.missing is not None:
+            return False
+        voters = self._state.raft.config.voters
+        reached = [voter for voter in voters if voter == self._identity.id or self._state.reaches(voter)]
+        return bool(voters) and 2 * len(reached) <= len(voters) and self._now() - self._began_at >= SEARCH_S

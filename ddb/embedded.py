@@ -1,0 +1,278 @@
+"""`ddb.start_node`: a node that belongs to a program, and runs as its child process.
+
+The node is a process and not a thread, so a busy program can't delay its heartbeats.
+
+Invariants:
+- The node ends with its program (parent.py). A fork of the program never stops it.
+- A start that fails or is interrupted leaves no process behind.
+"""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import contextlib
+import os
+import socket
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Literal, Self
+
+from ddb import parent, wire
+from ddb.config import IS_UNIX, NEEDS_UNIX, node_parser
+from ddb.errors import BadRequest, StartupError
+from ddb.net.addresses import addresses_at
+from ddb.operations.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
+
+LOG: Final = "ddb.log"
+LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last listened
+NOTICE_S: Final = 1.0  # in this time, a node notices that its program has ended
+
+_started: set[NodeProcess] = set()  # and not stopped, so a node runs on even if the program drops its handle
+
+
+class NodeProcess:
+    """A node that `start_node` has started. Use it in a `with` statement, or `stop` it."""
+
+    def __init__(self, child: Child, address: str) -> None:
+        self._child = child
+        self._address = address
+        self._owner = os.getpid()
+
+    @property
+    def address(self) -> str:
+        """The HOST:PORT at which clients reach the node, for `ddb.connect`."""
+        return self._address
+
+    @property
+    def pid(self) -> int:
+        """The process id of the node."""
+        return self._child.pid
+
+    @property
+    def data_dir(self) -> Path:
+        """The absolute path of the data directory."""
+        return self._child.log.parent
+
+    @property
+    def log_path(self) -> Path:
+        """The node's log. At 8 MiB, the node cuts it to the last 1 MiB."""
+        return self._child.log
+
+    @property
+    def running(self) -> bool:
+        """Whether the node still runs. A fork of the program can't tell, and gets False."""
+        # A fork polls, too. Otherwise its copy of the Popen object would warn at exit that a process still runs.
+        return self._child.running and self._owner == os.getpid()
+
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Let the node leave gracefully, and wait until it has. Kill it after `timeout_s`. The data stays.
+
+        Does nothing if the node has ended, or in a fork of the program.
+        """
+        if self.running:
+            self._child.stop(timeout_s)
+        _started.discard(self)
+
+    def close(self) -> None:
+        """The same as `stop()`."""
+        self.stop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def __repr__(self) -> str:
+        return f"<ddb node at {self.address}, pid {self.pid}>"
+
+
+def start_node(
+    data_dir: str | os.PathLike[str],
+    registry: str | None = None,
+    *,
+    timeout_s: float = 30.0,
+    host: str = "127.0.0.1",
+    port: int | None = None,
+    advertise: str | None = None,
+    allow_hosts: str | Sequence[str] = (),
+    name: str | None = None,
+    expect: int | None = None,
+    election: Literal["bully", "raft"] | None = None,
+    election_timeout_s: float | None = None,
+    replace_after_s: float | None = None,
+    checkpoint_every: int | None = None,
+    retain: int | None = None,
+    retain_bytes: int | None = None,
+    max_frame_bytes: int | None = None,
+    cache_mib: int | None = None,
+    ballast_mib: int | None = None,
+    join: str | None = None,
+    join_file: str | os.PathLike[str] | None = None,
+    insecure: bool = False,
+    repair: bool = False,
+    accept_outdated: bool = False,
+) -> NodeProcess:
+    """Start a node with its data in `data_dir`, as a child process that ends with this program.
+
+    Without a `registry` (HOST:PORT), the node is a database of its own. The other keywords are the options of
+    `ddb node`, and None stands for the default. DDB_… variables are ignored. Without a `port`, the node takes the one
+    that it had last time, or else a free one.
+
+    Returns when the node serves clients. It returns earlier if the node waits for other nodes: if fewer than `expect`
+    have registered, or if a majority of its cluster is down. So one thread can start several nodes in turn.
+
+    Raises StartupError with the node's own message if the node fails, or has not started after `timeout_s`.
+
+        with ddb.start_node("data") as node, ddb.connect(node.address) as db:
+            db.put("city", "Oslo")
+    """
+    if not IS_UNIX:
+        raise StartupError(f"A node {NEEDS_UNIX}. This program can connect to one that runs there.")
+    if not sys.executable or getattr(sys, "frozen", False):  # it would start this program again, and so on
+        raise StartupError("A node needs a Python interpreter, and `sys.executable` names none.")
+    if not timeout_s > 0:
+        raise StartupError(f"`timeout_s` must be a number of seconds above 0, not {timeout_s!r}.")
+    if not isinstance(join, str | None):
+        raise StartupError("`join` must be a string. Give the path of a file as `join_file`.")
+    deadline = time.monotonic() + timeout_s
+    directory = _absolute(data_dir)
+    values = {
+        "--registry": registry,
+        "--host": host,
+        "--port": port,
+        "--advertise": advertise,
+        "--allow-host": allow_hosts if isinstance(allow_hosts, str) else ",".join(allow_hosts) or None,
+        "--name": name,
+        "--expect": expect,
+        "--election": election,
+        "--election-timeout": election_timeout_s,
+        "--replace-after": replace_after_s,
+        "--checkpoint-every": checkpoint_every,
+        "--retain": retain,
+        "--retain-bytes": retain_bytes,
+        "--max-frame": max_frame_bytes,
+        "--cache": cache_mib,
+        "--ballast": ballast_mib,
+        "--join-file": None if join_file is None else _absolute(join_file),
+    }
+    switches = {"--insecure": insecure, "--repair": repair, "--accept-outdated": accept_outdated}
+    flags = [f"--data-dir={directory}", *_checked_flags(values, switches)]
+    _wait_for_directory(directory, deadline)
+    if port is None:
+        flags.append(f"--port={_last_port_if_free(directory, host)}")
+    # The node runs in its directory, because the path of its Unix socket must be short.
+    child = Child("The node", server_command("ddb.node", *flags), directory / LOG, join or "", cwd=directory)
+    try:
+        node = NodeProcess(child, _start(child, deadline, timeout_s))
+        _started.add(node)
+        return node
+    except BaseException:
+        child.kill()
+        raise
+
+
+def _absolute(path: str | os.PathLike[str]) -> Path:
+    if not os.fspath(path) or "\0" in os.fspath(path):
+        raise StartupError(f"{path!r} is not a path.")
+    return Path(os.path.expanduser(path)).absolute()
+
+
+def _checked_flags(values: Mapping[str, object], switches: Mapping[str, object]) -> Iterator[str]:
+    """The command line for these options. The node's own parser checks it here, before any file is created."""
+    parser = node_parser()
+    parser.exit_on_error = False
+    for flag, value in values.items():
+        if value is not None:
+            try:
+                parser.parse_args([f"{flag}={value}"])
+            except argparse.ArgumentError as error:
+                raise StartupError(f"The node's option {flag} can't be used: {error.message}.") from None
+            yield f"{flag}={value}"
+    for flag, value in switches.items():
+        if value is True:
+            yield flag
+        elif value not in (False, None):  # insecure="no" must not open the node
+            raise StartupError(f"The node's option {flag} can't be used: {value!r} is not True or False.")
+
+
+def _wait_for_directory(directory: Path, deadline: float) -> None:
+    """Create the data directory, and wait for a node that is leaving it, as after a crash of this program.
+
+    Raises StartupError if the directory can't be used. Then it gets no log, because it may be somebody else's.
+    """
+    import fcntl  # Windows has none of these, and must be able to import this module
+
+    from ddb.storage.data_directory import lock_directory
+    from ddb.storage.disk import Disk
+
+    began_at = time.monotonic()
+    while True:
+        try:
+            lock = lock_directory(directory, Disk(), "identity.json")
+        except StartupError as error:
+            waited_s = time.monotonic() - began_at
+            may_wait = "in_use" in error.fields and time.monotonic() < deadline and waited_s < NOTICE_S + parent.LEAVE_S
+            if not may_wait or (waited_s > NOTICE_S and _accepts_clients(directory)):
+                raise
+            time.sleep(POLL_S)
+        else:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # another thread may have forked, and closing would then keep the lock
+            os.close(lock)
+            return
+
+
+def _last_address(directory: Path) -> tuple[str, int] | None:
+    with contextlib.suppress(OSError, ValueError, BadRequest):
+        return wire.parse_address((directory / LAST_ADDRESS).read_text(encoding="utf-8").strip())
+    return None
+
+
+def _accepts_clients(directory: Path) -> bool:
+    """Whether the process in `directory` is there to stay. A node that leaves closes its port first."""
+    address = _last_address(directory)
+    if address is None:
+        return True  # no program has started it
+    with contextlib.suppress(OSError), socket.create_connection(address, NOTICE_S):
+        return True
+    return False
+
+
+def _last_port_if_free(directory: Path, host: str) -> int:
+    """The port at which clients and other members last knew the node, or 0 for any free one."""
+    _, port = _last_address(directory) or (host, 0)
+    with contextlib.suppress(StartupError, ValueError):
+        if port and addresses_at(host, port):
+            return port
+    return 0
+
+
+def _start(child: Child, deadline: float, timeout_s: float) -> str:
+    """Start the node, wait until its start is over (cluster/readiness.py), and return its address."""
+    try:
+        child.start()
+    except (OSError, ValueError) as error:
+        raise StartupError(f"The node's process can't be started: {error}.") from error
+    while (address := parent.started_address(child.pid, child.output())) is None:
+        if not child.running:
+            raise child.failure("did not start")
+        if time.monotonic() >= deadline:
+            raise child.failure(f"did not start within {timeout_s:g} s")
+        time.sleep(POLL_S)
+    child.wait_listening(0)
+    with contextlib.suppress(OSError):  # a node also runs on a full disk
+        (child.log.parent / LAST_ADDRESS).write_text(f"{child.address}\n", encoding="utf-8")
+    return address
+
+
+@atexit.register
+def _stop_all() -> None:
+    """Stop the nodes together, so that their cluster keeps its voters (cluster/departure.py)."""
+    nodes = [node for node in _started.copy() if node.running]
+    for node in nodes:
+        node._child.terminate()
+    for node in nodes:
+        node.stop()

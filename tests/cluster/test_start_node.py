@@ -1,0 +1,336 @@
+"""`ddb.start_node`: a program starts a node, learns why that fails, and takes the node with it when it ends."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb import embedded
+from ddb.config import node_parser
+from ddb.operations.child import Child
+from tests.support.harness import Cluster, ask, hold_port, wait
+from tests.support.processes import BYTECODE, environment
+
+Start = Callable[..., ddb.NodeProcess]
+VALUE = ['"\\', 10**30, "😀"]
+PATIENCE_S = 60.0
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    """`start_node` with `tmp_path` as the current directory. The nodes are killed after the test."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPYCACHEPREFIX", str(BYTECODE))
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    nodes: list[ddb.NodeProcess] = []
+
+    def start(data_dir: Any = "data", registry: Any = None, **options: Any) -> ddb.NodeProcess:
+        node = ddb.start_node(data_dir, registry, **{"ballast_mib": 1, "timeout_s": PATIENCE_S, **options})
+        nodes.append(node)
+        return node
+
+    yield start
+    for node in nodes:
+        node.stop(0)
+
+
+@pytest.fixture
+def children(monkeypatch: pytest.MonkeyPatch) -> list[Child]:
+    """The processes that are started during the test."""
+    started: list[Child] = []
+    start = Child.start
+    monkeypatch.setattr(Child, "start", lambda child: (started.append(child), start(child)))
+    return started
+
+
+def shown(pid: int, field: str) -> str:
+    return subprocess.run(["ps", "-ww", "-o", f"{field}=", "-p", str(pid)], capture_output=True, text=True).stdout
+
+
+def is_gone(pid: int) -> bool:
+    return shown(pid, "stat").strip()[:1] in ("", "Z")
+
+
+def free_registry(cluster: Callable[..., Cluster], **options: Any) -> Any:
+    """A running registry that has no cluster, and knows that."""
+    registry = cluster(0, start=False, **options).registry
+    registry.directory.mkdir()
+    (registry.directory / "registry.json").write_text("{}")
+    registry.start()
+    return registry
+
+
+# --- one node -----------------------------------------------------------------------------------------------------
+
+
+def test_a_node_serves_at_once_and_has_its_data_and_its_port_after_a_restart(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "-my 'data' 😀/" + "long" * 40
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("DDB_FAULTS", str(tmp_path / "faults"))
+    monkeypatch.setenv("DDB_NAME", "ignored")
+    with start(name, port=hold_port(start, "127.0.0.1")) as node:
+        assert ask(node.address, PATIENCE_S, op="status")["role"] == "leader"
+        assert ask(node.address, PATIENCE_S, op="status")["node"] != "ignored"
+        assert ask(node.address, PATIENCE_S, op="put", key="k", value=VALUE)["ok"]
+        assert not ask(node.address, PATIENCE_S, op="fault", do="isolate")["ok"]
+        assert node.running and node.data_dir == tmp_path / name and (node.data_dir / "ddb.sock").exists()
+    assert not node.running and is_gone(node.pid)
+    assert node.log_path.read_text().endswith(": left\n")
+    node.close()
+
+    with start(f"~/{name}") as again, ddb.connect(node.address, timeout_s=PATIENCE_S) as db:
+        assert again.address == node.address and db["k"] == VALUE
+        again.stop(0)
+    with socket.create_server(("127.0.0.1", int(node.address.rpartition(":")[2]))):
+        moved = start(Path(name))
+        assert moved.address != node.address and ask(moved.address, PATIENCE_S, op="get", key="k")["value"] == VALUE
+
+
+def test_a_node_outlives_the_thread_that_started_it_and_leaves_though_that_blocked_signals(start: Start) -> None:
+    def in_thread() -> ddb.NodeProcess:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        return start()
+
+    with ThreadPoolExecutor(1) as pool:
+        node = pool.submit(in_thread).result()
+    assert ask(node.address, PATIENCE_S, op="put", key="k", value=1)["ok"]
+    node.stop(PATIENCE_S)
+    assert node.log_path.read_text().endswith(": left\n")
+
+
+def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, children: list[Child]) -> None:
+    options = {
+        "registry": f"127.0.0.1:{hold_port(start, '127.0.0.1')}", "host": "127.0.0.1", "port": 1, "name": "-x",
+        "advertise": "localhost:2", "allow_hosts": ["a", "b"], "expect": 3, "election": "raft", "retain": 4,
+        "election_timeout_s": 5.5, "replace_after_s": 6, "checkpoint_every": 7, "retain_bytes": 8, "cache_mib": 9,
+        "max_frame_bytes": 2000, "ballast_mib": 10, "join_file": "/code", "insecure": True, "repair": True,
+        "accept_outdated": True, "timeout_s": 1e-9, "join": "secret",
+    }  # fmt: skip
+    assert {"data_dir", *options} == set(inspect.signature(ddb.start_node).parameters)
+    with pytest.raises(ddb.StartupError, match="did not start within"):
+        start(**options)
+    (child,) = children
+    flags = child.command[4:]
+    offered = set(re.findall(r"--[a-z-]+", node_parser().format_help())) - {"--help", "--join"}
+    assert {flag.partition("=")[0] for flag in flags} == offered
+    read = node_parser().parse_args(flags)
+    assert (read.name, read.allow_hosts, read.timing.election_timeout_s) == ("-x", ("a", "b"), 5.5)
+    assert (read.retain_entries, read.entries, read.retain_bytes, read.cache_bytes_max) == (4, 7, 8, 9 << 20)
+
+
+# --- failures -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"port": 70000}, "--port can't be used: '70000' is not a whole number from 0 to 65535"),
+        ({"expect": True}, "--expect can't be used: 'True' is not a whole number"),
+        ({"election": "paxos"}, "'paxos' is not bully or raft"),
+        ({"registry": "host:port"}, "--registry can't be used"),
+        ({"name": "two words"}, "--name can't be used"),
+        ({"allow_hosts": ["http://a"]}, "is not a host name"),
+        ({"insecure": "no"}, "'no' is not True or False"),
+        ({"timeout_s": float("nan")}, "`timeout_s` must be"),
+        ({"join": Path("code")}, "`join` must be a string"),
+        ({"data_dir": ""}, "'' is not a path"),
+        ({"data_dir": "a\0b"}, "is not a path"),
+    ],
+)
+def test_a_wrong_option_is_refused_before_anything_is_created(
+    start: Start, tmp_path: Path, options: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(ddb.StartupError, match=message):
+        start(**options)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "notes").touch()
+    with pytest.raises(ddb.StartupError, match="holds other files, such as notes"):
+        start(".")
+    with pytest.raises(ddb.StartupError, match="can't be used"):
+        start("notes/data")
+    assert os.listdir(tmp_path) == ["notes"]
+
+
+def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_the_node(start: Start) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(ddb.StartupError) as raised:
+        start(port=busy.getsockname()[1])
+    assert re.fullmatch(r"The node did not start: Nothing can listen at .* \(its log: .*ddb.log\)", str(raised.value))
+
+    node = start()
+    with pytest.raises(ddb.StartupError, match="is in use by another process"):
+        start()
+    assert ask(node.address, PATIENCE_S, op="ready")["ok"]
+    node.stop(0)
+
+    for segment in (node.data_dir / "log").iterdir():
+        segment.unlink()
+    with pytest.raises(ddb.StartupError, match=r"did not start: The log of .* is missing"):
+        start()
+
+
+def test_of_two_starts_at_once_in_one_directory_one_succeeds(start: Start) -> None:
+    with ThreadPoolExecutor(2) as pool:
+        starts = [pool.submit(start) for _ in range(2)]
+    (node,) = [one.result() for one in starts if one.exception() is None]
+    (error,) = [one.exception() for one in starts if one.exception() is not None]
+    assert node.running and "is in use by another process" in str(error)
+
+
+def test_a_registry_that_can_not_be_reached_is_named_at_the_timeout(start: Start, children: list[Child]) -> None:
+    registry = f"127.0.0.1:{hold_port(start, '127.0.0.1')}"
+
+    def names_it(timeout_s: float) -> bool:
+        with pytest.raises(ddb.StartupError, match=f"did not start within {timeout_s:g} s") as raised:
+            start("data", registry, expect=3, timeout_s=timeout_s)
+        return f"The registry at {registry} can't be reached" in raised.value.message
+
+    assert any(names_it(timeout_s) for timeout_s in (0.7, 3, 30))  # a slow machine needs longer to try at all
+    assert not any(child.running for child in children)
+
+
+def test_ctrl_c_during_the_start_leaves_no_process(start: Start, children: list[Child]) -> None:
+    def interrupt() -> None:
+        wait(lambda: b"listening" in children[0].output(), PATIENCE_S)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    registry = f"127.0.0.1:{hold_port(start, '127.0.0.1')}"
+    with ThreadPoolExecutor(1) as pool, pytest.raises(KeyboardInterrupt):
+        pool.submit(interrupt)
+        start("data", registry)
+    assert is_gone(children[0].pid)
+
+
+def test_a_frozen_application_does_not_start_itself_again(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(ddb.StartupError, match="needs a Python interpreter"):
+        start()
+
+
+# --- several nodes ------------------------------------------------------------------------------------------------
+
+
+def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
+    start: Start, cluster: Callable[..., Cluster]
+) -> None:
+    registry = free_registry(cluster).address
+    nodes = [start(name, registry, expect=3) for name in "abc"]
+    assert ["waits for other nodes" in node.log_path.read_text() for node in nodes] == [True, True, False]
+    assert len(ask(nodes[2].address, PATIENCE_S, op="status")["members"]) == 3
+    with ddb.connect(nodes[2].address, timeout_s=PATIENCE_S) as db:
+        db.put("k", VALUE)
+    for node in nodes:
+        node.stop(0)
+
+    nodes = [start(name, registry, expect=3, port=0) for name in "cab"]
+    assert nodes[0].log_path.read_text().count("waits for other nodes") == 1
+    with ddb.connect(nodes[0].address, timeout_s=PATIENCE_S) as db:
+        assert db["k"] == VALUE
+
+
+def test_a_node_joins_a_secured_cluster_with_a_code_that_other_users_do_not_see(
+    start: Start, cluster: Callable[..., Cluster]
+) -> None:
+    registry = free_registry(cluster, secure=True)
+    with pytest.raises(ddb.StartupError, match="The registry is secured"):
+        start("a", registry.address)
+    for name in "ab":
+        code = registry.ask(op="invite")["code"]
+        node = start(name, registry.address, join=code)
+        assert "ddb.node" in shown(node.pid, "args") and code not in shown(node.pid, "args")
+        assert code not in node.log_path.read_text()
+        with ddb.connect(node.address, credentials=registry.directory / "admin.ddb", timeout_s=PATIENCE_S) as db:
+            assert db.put(name, VALUE)
+    assert len(ask(node.data_dir.joinpath("ddb.sock").as_posix(), PATIENCE_S, op="status")["members"]) == 2
+
+
+# --- the end of the program ---------------------------------------------------------------------------------------
+
+PROGRAM = """
+import os, signal, sys, time
+import ddb
+node = ddb.start_node("data", ballast_mib=1, timeout_s=60)
+print(node.pid, flush=True)
+"""
+KILL = "os.kill(os.getpid(), signal.SIGKILL)"
+STAY = "import sys; sys.stdin.read()"
+
+
+@contextlib.contextmanager
+def program(directory: Path, code: str) -> Iterator[tuple[subprocess.Popen[str], int]]:
+    """A program that starts a node and then runs `code`, and the process id of that node."""
+    with subprocess.Popen(
+        [sys.executable, "-W", "error", "-c", PROGRAM + code], cwd=directory, env=environment(), text=True,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+    ) as process:  # fmt: skip
+        pid = int(process.stdout.readline())
+        try:
+            yield process, pid
+        except BaseException:
+            process.kill()
+            if not is_gone(pid):
+                os.kill(pid, signal.SIGKILL)
+            raise
+
+
+@pytest.mark.parametrize("code", ["del node", "sys.exit(3)"], ids=["end", "exception"])
+def test_a_program_that_exits_stops_its_node_first(tmp_path: Path, code: str) -> None:
+    with program(tmp_path, code) as (process, pid):
+        assert process.communicate(timeout=PATIENCE_S) == ("", "")
+        assert is_gone(pid) and (tmp_path / "data" / embedded.LOG).read_text().endswith(": left\n")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        pytest.param("os._exit(0)", id="os._exit"),
+        pytest.param(f"if os.fork(): {KILL}\n{STAY}", id="killed, and a fork lives on"),
+        pytest.param(f"node._child.freeze(); {KILL}", id="killed while the node is frozen"),
+        pytest.param(f"os.execv(sys.executable, [sys.executable, '-c', {STAY!r}])", id="exec"),
+    ],
+)
+def test_a_node_leaves_gracefully_after_a_program_that_could_not_stop_it(tmp_path: Path, code: str) -> None:
+    with program(tmp_path, code) as (_, pid):
+        wait(lambda: is_gone(pid), PATIENCE_S, "the node ends")
+        assert (tmp_path / "data" / embedded.LOG).read_text().endswith(": left\n")
+
+
+def test_a_program_that_is_restarted_right_after_a_crash_gets_its_node_back(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(embedded, "NOTICE_S", PATIENCE_S)
+    with program(tmp_path, KILL) as (process, pid):
+        process.wait()
+        assert start().pid != pid
+
+
+def test_a_fork_of_the_program_does_not_stop_the_node(tmp_path: Path) -> None:
+    code = """
+if os.fork() == 0:
+    with node:
+        sys.exit()
+os.wait()
+with ddb.connect(node.address, timeout_s=60) as db:
+    print(db.put("k", 1).applied, node.running, "leaving" in node.log_path.read_text())
+node.stop(0)
+"""
+    with program(tmp_path, code) as (process, _):
+        assert (process.stdout.read(), process.stderr.read()) == ("True True False\n", "")
