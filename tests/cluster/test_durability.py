@@ -21,7 +21,7 @@ Clusters = Callable[..., Cluster]
 def kill_all(nodes: Cluster) -> None:
     """kill -9 of every node at once."""
     for node in nodes.nodes:
-        node._signal(signal.SIGKILL)
+        node.send_signal(signal.SIGKILL)
     for node in nodes.nodes:
         node.kill()
 

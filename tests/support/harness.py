@@ -21,11 +21,9 @@ import atexit
 import contextlib
 import json
 import os
-import re
 import shutil
 import signal
 import socket
-import subprocess
 import sys
 import time
 import weakref
@@ -34,6 +32,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ddb.errors import StartupError
+from ddb.operations.child import Child
 from tests.support.processes import Fork, environment
 
 if TYPE_CHECKING:
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LISTENING = re.compile(rb"listening on (\S+:\d+)")
 START_TIMEOUT_S = 15.0
 
 _running: set[Server] = set()
@@ -123,6 +122,22 @@ def ask(address: str, timeout_s: float = 2.0, **request: Any) -> dict[str, Any]:
         return exchange(connection, request)
 
 
+class _Child(Child):
+    """A child with the environment `variables`. If it `is_forked`, it comes from the fork server of processes.py."""
+
+    variables: dict[str, str]
+    is_forked: bool
+
+    def _environment(self) -> dict[str, str]:
+        return self.variables
+
+    def _create_process(self, log: int) -> Any:
+        if not self.is_forked:
+            return super()._create_process(log)
+        _python, _m, *command = self.command
+        return Fork(command, self.cwd, (Path(os.devnull), self.log, self.log), self.variables)
+
+
 class Server:
     """One server process, its log file, and the port it keeps. Subclasses say what its arguments are.
 
@@ -140,8 +155,7 @@ class Server:
         self.address = ""
         self.flags: list[str] = []
         self.environment = environment()
-        self._process: subprocess.Popen[bytes] | Fork | None = None
-        self._log_start = 0
+        self._child = _Child(name, [], self.log_path)
 
     def arguments(self) -> list[str]:
         """The module to run and its flags, without host and port."""
@@ -160,54 +174,41 @@ class Server:
     @property
     def pid(self) -> int:
         """The process id of the last start."""
-        assert self._process is not None, f"{self.name} was never started"
-        return self._process.pid or 0
+        return self._child.pid
 
     @property
     def alive(self) -> bool:
         """Whether the process runs (a frozen one does)."""
-        return self._process is not None and self._process.poll() is None
+        return self._child.running
 
     @property
     def log(self) -> str:
         """What it has logged since its last start."""
-        if not self.log_path.exists():
-            return ""
-        return self.log_path.read_bytes()[self._log_start :].decode(errors="replace")
+        return self._child.output().decode(errors="replace")
 
     def spawn(self) -> None:
         """Start the process and return at once."""
         assert not self.alive, f"{self.name} runs already"
-        self._log_start = self.log_path.stat().st_size if self.log_path.exists() else 0
         port = self.port or hold_port(self, self.host)
-        command = [*self.arguments(), "--host", self.host, "--port", str(port), *self.flags]
-        directory = self.directory.parent
-        if not self.inherits and self.environment == environment():
-            streams = Path(os.devnull), self.log_path, self.log_path
-            self._process = Fork(command, directory, streams, self.environment)
-        else:
-            with self.log_path.open("ab") as output:
-                self._process = subprocess.Popen(
-                    [sys.executable, "-m", *command],
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    env=self.environment,
-                    cwd=directory,
-                    start_new_session=True,
-                )
+        child = self._child
+        child.command = [sys.executable, "-m", *self.arguments(), "--host", self.host, "--port", str(port), *self.flags]
+        child.cwd = self.directory.parent
+        child.variables = self.environment
+        child.is_forked = not self.inherits and self.environment == environment()
+        child.start()
         _running.add(self)
 
     def wait_listening(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Wait until its log says that it listens, and learn the address. Fails at once where the process ended."""
 
         def listening() -> bool:
-            found = LISTENING.search(self.log.encode())
-            if found:
-                self.address = found[1].decode()
-                return True
-            assert self.alive, f"{self.name} ended instead of listening:\n{self.log}"
-            return False
+            try:
+                self._child.wait_listening(min(timeout_s, 1.0))
+            except StartupError:
+                assert self.alive, f"{self.name} ended instead of listening:\n{self.log}"
+                return False
+            self.address = self._child.address
+            return True
 
         wait(listening, timeout_s, f"{self.name} listens; its log:\n{self.log}")
 
@@ -225,43 +226,38 @@ class Server:
         """The path of its Unix socket."""
         return str(self.directory / "ddb.sock")
 
-    def _signal(self, number: int) -> None:
-        if self.alive:
-            # A forked process is reaped by its parent: it may be gone before this process hears of it.
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
+    def send_signal(self, number: int) -> None:
+        """Send a signal if the process runs, and return at once."""
+        self._child.send_signal(number)
 
     def kill(self) -> None:
         """kill -9, and wait until it is gone."""
-        self._signal(signal.SIGKILL)
-        if self._process is not None:
-            self._process.wait()
+        self._child.kill()
+        wait(lambda: not self.alive, 60.0, f"{self.name} is gone")
         _running.discard(self)
 
     def stop_signal(self) -> None:
         """SIGSTOP: frozen, connections stay open."""
-        self._signal(signal.SIGSTOP)
+        self._child.freeze()
 
     def cont(self) -> None:
         """SIGCONT: goes on after `stop_signal`."""
-        self._signal(signal.SIGCONT)
+        self._child.resume()
 
     def ask_to_leave(self) -> None:
-        """SIGTERM, without waiting for the end."""
-        self._signal(signal.SIGTERM)
+        """SIGTERM, without waiting for the end. A frozen process stays frozen."""
+        self.send_signal(signal.SIGTERM)
 
     def term(self, timeout_s: float = 10.0) -> int:
         """SIGTERM, wait, return the exit status. Raises AssertionError where it does not leave."""
-        self._signal(signal.SIGTERM)
+        self.ask_to_leave()
         return self.wait_ended(timeout_s)
 
     def wait_ended(self, timeout_s: float = 10.0) -> int:
         """Wait until the process has ended by itself, and return its exit status."""
-        process = self._process
-        assert process is not None, f"{self.name} was never started"
-        wait(lambda: process.poll() is not None, timeout_s, f"{self.name} ends; its log:\n{self.log}")
+        wait(lambda: not self.alive, timeout_s, f"{self.name} ends; its log:\n{self.log}")
         _running.discard(self)
-        return process.returncode or 0
+        return self._child.exit_code or 0
 
     def restart(self) -> None:
         """kill -9 where it still runs, then start again: the same directory, the same port."""

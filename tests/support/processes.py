@@ -7,6 +7,7 @@ freezes what it has, so that no collector of a child looks at that.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import multiprocessing
@@ -40,7 +41,7 @@ def environment(**extra: str) -> dict[str, str]:
 
 class Fork(_context.Process):
     """What `python -m COMMAND` does. `streams` are the files for its standard input, output and errors. It has the
-    methods of `subprocess.Popen` that the tests need."""
+    methods of `subprocess.Popen` that `Child` needs."""
 
     def __init__(
         self, command: list[str], directory: Path, streams: tuple[Path, Path, Path], variables: dict[str, str]
@@ -64,12 +65,10 @@ class Fork(_context.Process):
     def poll(self) -> int | None:
         return self.exitcode
 
-    def wait(self) -> None:
-        self.join()
-
-    @property
-    def returncode(self) -> int | None:
-        return self.exitcode
+    def send_signal(self, number: int) -> None:
+        # The fork server reaps the process, so it may be gone before this process hears of that.
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.pid, number)
 
 
 def run(*command: object, stdin: bytes = b"", cwd: Path | None = None, **variables: str) -> CompletedProcess[bytes]:

@@ -22,7 +22,7 @@ from tests.support.harness import NodeServer, wait
 def garbage(server: NodeServer) -> dict[str, Any]:
     """The `bytes` and the `kinds` of the garbage in the process of `server`, which is such a node."""
     known = len(server.log)
-    server._signal(signal.SIGUSR1)
+    server.send_signal(signal.SIGUSR1)
     return json.loads(wait(lambda: re.findall(r"garbage: (\{.*\})\n", server.log[known:]), 60.0)[0])
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from ddb.operations.child import Child
+from ddb.operations.child import LISTENING, Child
 from ddb.operations.fault_injection import FaultInjector
 from tests.cli.test_up import Up
 from tests.support.alone import proc
 from tests.support.browser import Browser, Page, needs_chromium
-from tests.support.harness import LISTENING, wait
+from tests.support.harness import wait
 
 
 @pytest.fixture
