@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import sys
 import time
 from collections.abc import Sequence
@@ -257,17 +258,18 @@ def entry_shown(entry: dict[str, Any]) -> str:
         "--ready-timeout S", "how long to wait for the cluster to be ready (default: 30)", seconds(0.001, 1e6), 30.0
     ),
     Argument("--secure", "create a secured cluster, with certificates and users"),
-    examples=("ddb up", "ddb up --nodes 5 --data-dir /tmp/five"),
+    examples=("ddb up", "ddb up --nodes 5 --data-dir /tmp/five", "ddb up --json --port 0 --data-dir /tmp/test"),
     online=False,
-    json=False,
 )
 def up(_: None, args: argparse.Namespace) -> int:
-    """Run a whole cluster on this machine until Ctrl-C."""
-    from ddb.operations import local_cluster  # it needs the machinery of processes, which others don't
+    """Run a whole cluster on this machine until Ctrl-C.
 
-    def say_now(line: str) -> None:
-        say(line)
-        sys.stdout.flush()
+    With --json, it prints one line when the cluster is ready, and all else goes to standard error.
+    """
+    # They need the machinery of processes, which other commands don't.
+    from ddb.operations import local_cluster
+    from ddb.operations.child import Child
+    from ddb.operations.up import description, run, welcome
 
     settings = local_cluster.Settings(
         args.dir,
@@ -279,4 +281,15 @@ def up(_: None, args: argparse.Namespace) -> int:
         registry_port=args.registry_port,
         ready_timeout_s=args.ready_timeout,
     )
-    return local_cluster.run(settings, say_now, cluster_status.wants_colour(sys.stdout))
+
+    def say_now(line: str) -> None:
+        say(line)
+        sys.stdout.flush()
+
+    def announce(children: list[Child]) -> None:
+        if args.json:
+            say_now(json.dumps(description(settings, children), separators=(",", ":")))
+        else:
+            say_now("\n".join(welcome(settings, children, cluster_status.wants_colour(sys.stdout))))
+
+    return run(settings, complain if args.json else say_now, announce)

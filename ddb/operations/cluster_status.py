@@ -62,9 +62,12 @@ class View:
         return self.status is None and (self.error is None or self.wants_credentials)
 
 
-def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S) -> View:
-    """The status of the node at `address`. `name` is its name in case it does not answer."""
-    with connect(address, discover=False, unreachable_s=0) as client:
+def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S, credentials: str | None = None) -> View:
+    """The status of the node at `address`. `name` is its name in case it does not answer.
+
+    `credentials` are those of `connect`: None means the environment's, and an empty string none.
+    """
+    with connect(address, credentials=credentials, discover=False, unreachable_s=0) as client:
         try:
             status = client.status(timeout_s=timeout_s)
         except DdbError as error:
@@ -72,9 +75,9 @@ def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S) -> View:
     return View(address, str(status.get("node", name)), status)
 
 
-def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float) -> View:
+def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float, credentials: str | None) -> View:
     """`ask` at a discovered address. From this host, it may lead to a node that is in none of the `clusters`."""
-    view = ask(address, name, timeout_s)
+    view = ask(address, name, timeout_s, credentials)
     if view.status is not None and view.status.get("cluster") not in (None, *clusters):
         return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
     return view
@@ -91,6 +94,7 @@ def ask_all(
     timeout_s: float = TIMEOUT_S,
     discover: bool = True,
     learnt: Mapping[str, Collection[Any]] | None = None,
+    credentials: str | None = None,
 ) -> list[View]:
     """The status of every member of the cluster that any of `servers` belongs to, once each, sorted by name.
 
@@ -102,8 +106,8 @@ def ask_all(
 
     def ask_server(address: str) -> View:
         if learnt and address in learnt:
-            return _ask_in(learnt[address], address, "?", timeout_s)
-        return ask(address, "?", timeout_s)
+            return _ask_in(learnt[address], address, "?", timeout_s, credentials)
+        return ask(address, "?", timeout_s, credentials)
 
     with ThreadPoolExecutor(ASKED_AT_ONCE_MAX, "ask") as pool:
         first = list(pool.map(ask_server, servers))
@@ -122,7 +126,7 @@ def ask_all(
             if not discover:
                 gone = Unreachable(f"The nodes that were asked have no connection to {name}.")
                 return View(address, name, None, None if address in reached else gone)
-            return _ask_in(clusters, address, name, timeout_s)
+            return _ask_in(clusters, address, name, timeout_s, credentials)
 
         rest = list(pool.map(ask_member, [address for address in names if address not in {*servers, *answered}]))
     views = [view for view in first if view.status is not None] + silent + rest

@@ -11,8 +11,6 @@ import contextlib
 import errno
 import fcntl
 import re
-import shlex
-import shutil
 import socket
 import subprocess
 import sys
@@ -24,13 +22,10 @@ from typing import Any, Final, TextIO
 
 from ddb import wire
 from ddb.client.generated.client import connect
-from ddb.client.servers import using
 from ddb.errors import BadRequest, StartupError
 from ddb.net.server import SOCKET
 from ddb.operations import cluster_status
-from ddb.operations.child import FAULTS, Child
-from ddb.operations.fault_injection import FaultInjector
-from ddb.operations.interrupts import Interrupts
+from ddb.operations.child import Child
 from ddb.plural import plural
 from ddb.security.credentials import ADMIN
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
@@ -66,25 +61,6 @@ class Settings:
         return str(registry / ADMIN) if is_secured else ""
 
 
-def run(settings: Settings, say: Say, colour: bool = False) -> int:
-    """Run the cluster until Ctrl-C or SIGTERM, and return the exit code. `say` gets each line for the user.
-
-    Raises the errors of `cluster`.
-    """
-    with Interrupts() as interrupts, contextlib.suppress(KeyboardInterrupt):
-        with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
-            for line in _welcome(settings, children, colour):
-                say(line)
-            injector = FaultInjector(settings.directory.resolve() / FAULTS, children, Child.start, say)
-            # An interrupt within `Popen.poll` can leave its lock held, and then nobody could wait for that process.
-            with contextlib.closing(injector), interrupts.deferred():
-                while not interrupts.requested:
-                    injector.poll()
-                    time.sleep(POLL_S)
-        say(f"Stopped. The data is in {settings.directory}. Run the same command again to resume.")
-    return 0
-
-
 @contextlib.contextmanager
 def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
     """A registry and its nodes, in this order, ready to serve. They end with the `with` block.
@@ -92,7 +68,7 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
     Raises StartupError if the cluster is already running, a port is busy, or a server doesn't start, and BadRequest if
     `settings` can't be used.
     """
-    with _locked(settings.directory) as note, using(settings.credentials):
+    with _locked(settings.directory) as note:
         if settings.host not in hosts_of(settings.host):
             raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
@@ -107,11 +83,21 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
         try:
             _start_all(settings, ports, children)
             _await_ready(settings, children[1:])
-            note.write(",".join(child.address for child in children[1:]))
+            note.write(addresses_of(children[1:]))
             note.flush()
             yield children
         finally:
             _stop(children, say, kill=settings.throwaway)
+
+
+def addresses_of(nodes: Iterable[Child]) -> str:
+    """The addresses of `nodes`, as `connect` and DDB_SERVER take them."""
+    return ",".join(node.address for node in nodes)
+
+
+def views_of(settings: Settings, nodes: Iterable[Child]) -> list[cluster_status.View]:
+    """The status of each member, as the administrator sees it."""
+    return cluster_status.ask_all([node.address for node in nodes], credentials=settings.credentials)
 
 
 # --------------------------------------------------------------- checks
@@ -229,7 +215,7 @@ def _spawn(name: str, flags: list[str], settings: Settings, children: list[Child
     directory = settings.directory.resolve()
     child = Child(name, command, directory / f"{name}.out", faults=directory / FAULTS)
     if settings.credentials and name != "registry":  # a code is only used if the node has no certificate
-        with connect(str(directory / "registry" / SOCKET)) as client:
+        with connect(str(directory / "registry" / SOCKET), credentials="") as client:
             child.join = client.call({"op": "invite"})["code"]
     child.start()
     children.append(child)
@@ -252,7 +238,7 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
     """Wait until all nodes are members, and there are as many voters as that allows."""
     deadline = time.monotonic() + settings.ready_timeout_s
     while True:
-        views = cluster_status.ask_all([node.address for node in nodes])
+        views = views_of(settings, nodes)
         survives = cluster_status.survives(cluster_status.leader_of(views))
         if survives == (len(nodes) - 1) // 2 and all(_joined(view.status, len(nodes)) for view in views):
             return
@@ -275,45 +261,7 @@ def _joined(status: dict[str, Any] | None, wanted: int) -> bool:
     return bool(status["log"]["applied"] >= status["log"]["commit"])
 
 
-# -------------------------------------------------------------- running
-
-
-def _welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator[str]:
-    """The cluster's status, and commands to try."""
-    registry, *nodes = children
-    views = cluster_status.ask_all([node.address for node in nodes])
-    leader = cluster_status.leader_of(views)
-    leading = next((node for node in nodes if leader and node.name == leader.name), nodes[0])
-    watched = next((node for node in nodes if node is not leading), leading)  # the reader is about to kill the leader
-    yield from cluster_status.status_lines(views, colour)
-    yield ""
-    yield f"The registry is at {registry.address}; data and logs are in {settings.directory}."
-    yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{watched.address}/"
-    yield "In another terminal, try:"
-    yield ""
-    yield f"  export DDB_SERVER={','.join(node.address for node in nodes)}"
-    if settings.credentials:
-        yield f"  export DDB_CREDENTIALS={shlex.quote(settings.credentials)}"
-    ddb = _program()
-    yield f"  {ddb} put city Oslo"
-    yield f"  {ddb} get city"
-    if len(nodes) >= 3:  # two have no majority without the leader
-        yield f"  kill -9 {leading.process.pid}    # {leading.name}, the leader"
-        yield f"  {ddb} get city"
-    yield f"  {ddb} status"
-    yield ""
-    yield "Ctrl-C stops all of it."
-
-
-def _program() -> str:
-    """This program as the user called it."""
-    called = sys.argv[0]
-    name = Path(called).name
-    if name == "__main__.py":
-        return f"{Path(sys.executable).name} -m ddb"
-    if name.endswith(".pyz"):
-        return f"{Path(sys.executable).name} {shlex.quote(called)}"
-    return name if shutil.which(name) == called else shlex.quote(called)
+# ----------------------------------------------------------------- stop
 
 
 def _stop(children: list[Child], say: Say, kill: bool) -> None:

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.client.generated.client import Client, connect
+from ddb.client.servers import using
 from ddb.errors import DdbError, Timeout, Unreachable, WrongCluster
 from ddb.operations import cluster_status, local_cluster
 from ddb.operations.interrupts import Interrupts
@@ -114,7 +115,7 @@ def _with_own_cluster(settings: Settings, findings: Findings, interrupts: Interr
     keep = True
     try:
         progress(f"starting {settings.nodes} nodes")
-        with local_cluster.cluster(wanted, lambda line: None) as (_, *nodes):
+        with local_cluster.cluster(wanted, lambda line: None) as (_, *nodes), using(wanted.credentials):
             nemesis = Nemesis(nodes, settings.faults, random.Random(f"{findings.seed}/nemesis"))
             addresses = [node.address for node in nodes]
             try:
