@@ -40,7 +40,13 @@ class Lessons:
             raise BadRequest("Only nodes that `ddb up` runs can be broken for a lesson.")
         raft = self._state.raft
         member = named_member(raft.config, request, "name")
-        if member.id == raft.id or request.get("do") == "restart":
+        if "isolated" in request:
+            # No other member could pass on the reply of an isolated node, nor a request to it.
+            if type(request["isolated"]) is not bool or "do" in request or member.id != raft.id:
+                raise BadRequest("`isolated` is true or false, takes the place of `do`, and goes to the node itself.")
+            self._faults.set_isolated(request["isolated"])
+            responder.reply(b'{"ok":true}')
+        elif member.id == raft.id or request.get("do") == "restart":
             self._faults.inject(request.get("do"), member.name)
             responder.reply(b'{"ok":true}')
         elif self._state.reaches(member.id):

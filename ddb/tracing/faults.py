@@ -3,6 +3,8 @@
 A node can't start itself again. So it writes the request into a file, where `ddb up` reads it
 (operations/fault_injection.py). A node only isolates itself. Then it neither sends nor hears messages of other members,
 and its connections stay open, as when a network loses everything. All faults heal by themselves.
+
+ddb.testing isolates nodes in the same way, but heals them itself.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.errors import BadRequest
-from ddb.net.loop import Loop
+from ddb.net.loop import Loop, Timer
 from ddb.net.peers import Peers
 
 FILE: Final = "DDB_FAULTS"  # the variable that names the file
@@ -23,7 +25,7 @@ FAULTS: Final = ("kill", "freeze", "isolate", "restart")
 
 
 def are_offered() -> bool:
-    """Whether `ddb up` runs this node."""
+    """Whether this node belongs to a local cluster, such as that of `ddb up`."""
     return FILE in os.environ
 
 
@@ -33,6 +35,7 @@ class Faults:
     def __init__(self, peers: Peers, loop: Loop) -> None:
         self._peers = peers
         self._loop = loop
+        self._healing: Timer | None = None
 
     def inject(self, fault: object, name: str) -> None:
         """Isolate this node, or have `fault` done to the node called `name`. Raises BadRequest."""
@@ -41,13 +44,17 @@ class Faults:
         self._loop.call_later(REPLY_S, self.isolate if fault == "isolate" else partial(_request, f"{fault} {name}\n"))
 
     def isolate(self, heal_s: float = HEAL_S) -> None:
-        """Cut this node off from the other members."""
+        """Cut this node off from the other members for `heal_s`, unless it is isolated already."""
         if not self._peers.isolated:
             self._peers.isolated = True
-            self._loop.call_later(heal_s, self._heal)
+            self._healing = self._loop.call_later(heal_s, partial(self.set_isolated, False))
 
-    def _heal(self) -> None:
-        self._peers.isolated = False
+    def set_isolated(self, isolated: bool) -> None:
+        """Begin or end an isolation now. One that begins in this way does not heal by itself."""
+        if self._healing is not None:
+            self._healing.cancel()
+            self._healing = None
+        self._peers.isolated = isolated
 
 
 def _request(line: str) -> None:
