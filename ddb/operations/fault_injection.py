@@ -18,19 +18,17 @@ from ddb.tracing.faults import HEAL_S
 class FaultInjector:
     """Kills, freezes or restarts `servers` as the lines of `file` request, and heals them after `heal_s`.
 
-    `restart` starts a server that has exited. `say` gets each line for the user.
+    `say` gets each line for the user.
     """
 
     def __init__(
         self,
         file: Path,
         servers: Sequence[Child],
-        restart: Callable[[Child], None],
         say: Callable[[str], None],
         heal_s: float = HEAL_S,
     ) -> None:
         self._file = file
-        self._restart = restart
         self._servers = {server.name: server for server in servers}
         self._say = say
         self._heal_s = heal_s
@@ -47,20 +45,19 @@ class FaultInjector:
             if name in self._servers:
                 self._inject(fault, self._servers[name])
         for name, server in self._servers.items():
-            if name not in self._exited and server.process.poll() is not None:
+            if name not in self._exited and (status := server.exit_code) is not None:
                 self._exited.add(name)
-                self._report_exit(server, server.process.returncode)
+                self._report_exit(server, status)
         for name, at in list(self._heal_at.items()):
             if time.monotonic() >= at:
                 self._heal(self._servers[name])
 
     def _inject(self, fault: str, server: Child) -> None:
         if fault == "freeze":
-            server.process.send_signal(signal.SIGSTOP)
+            server.freeze()
             self._heal_later(server, "is frozen")
             return
-        server.process.kill()
-        server.process.wait()
+        server.kill()
         if fault == "restart":
             self._heal(server)
 
@@ -80,14 +77,9 @@ class FaultInjector:
 
     def _heal(self, server: Child) -> None:
         self._heal_at.pop(server.name, None)
-        if server.process.poll() is None:
-            server.process.send_signal(signal.SIGCONT)
+        if server.running:
+            server.resume()
         else:
             self._exited.discard(server.name)
-            self._restart(server)
+            server.start()
         self._say(f"{server.name} is back.")
-
-    def close(self) -> None:
-        """Resume frozen nodes, so that they can shut down."""
-        for name in self._heal_at:
-            self._servers[name].process.send_signal(signal.SIGCONT)

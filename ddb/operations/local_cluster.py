@@ -1,39 +1,36 @@
-"""`ddb up`: a registry and a cluster of real processes on this machine.
+"""A registry and a cluster of real processes on this machine, for `ddb up`, `ddb verify --faults` and ddb.testing.
 
 - These are the programs that run in production. Each has its own process, port, directory and log.
 - The directory holds the cluster. Run with the same directory again, and you get the same data.
-- All processes end with this one (child.py). On Ctrl-C, it stops first the nodes and then the registry.
+- All processes end with this one (child.py).
+- Nothing here changes this process's environment or signal handlers, so any thread may run a cluster.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import re
-import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from ddb import wire
+from ddb.bootstrap import Grant, GrantFile
 from ddb.client.generated.client import connect
-from ddb.errors import BadRequest, StartupError
+from ddb.errors import BadRequest, StartupError, Unreachable
 from ddb.net.server import SOCKET
 from ddb.operations import cluster_status
-from ddb.operations.child import Child
+from ddb.operations.child import FAULTS, STOP_TIMEOUT_S, Child, server_command
+from ddb.operations.ports import choose_ports, hold_port
 from ddb.plural import plural
 from ddb.security.credentials import ADMIN
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 
 NODES: Final = 3
-POLL_S: Final = 0.1
-STOP_TIMEOUT_S: Final = 10.0
-_LISTENING = re.compile(rb"listening on (\S+:\d+)")
+NODES_MAX: Final = 99
+POLL_S: Final = 0.02
 _NODE_NAME = re.compile(r"n([1-9][0-9]?)")
 
 Say = Callable[[str], None]
@@ -41,7 +38,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The options of `ddb up`."""
+    """The options of a local cluster. Most are those of `ddb up`."""
 
     directory: Path
     nodes: int | None = None  # None: as many as the directory holds, or else NODES
@@ -52,6 +49,7 @@ class Settings:
     secure: bool = False
     registry_port: int | None = None  # None: the port below `port`
     ready_timeout_s: float = 30.0  # until there is a leader that all nodes know
+    node_flags: tuple[str, ...] = ()  # more options for each node
 
     @property
     def credentials(self) -> str:
@@ -59,6 +57,10 @@ class Settings:
         registry = self.directory.resolve() / "registry"
         is_secured = self.secure or is_exposed(self.host) or (registry / AUTHORITY).exists()
         return str(registry / ADMIN) if is_secured else ""
+
+    def socket_of(self, name: str) -> str:
+        """The path of the Unix socket of the server called `name`."""
+        return str(self.directory.resolve() / name / SOCKET)
 
 
 @contextlib.contextmanager
@@ -68,14 +70,15 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
     Raises StartupError if the cluster is already running, a port is busy, or a server doesn't start, and BadRequest if
     `settings` can't be used.
     """
-    with _locked(settings.directory) as note:
+    with _locked(settings.directory) as note, contextlib.ExitStack() as held:
         if settings.host not in hosts_of(settings.host):
             raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
         registry = settings.directory / "registry"
         if settings.credentials and registry.exists() and not (registry / AUTHORITY).exists():
             raise StartupError(f"The cluster in {settings.directory} is not secured; give another --data-dir.")
-        ports = _ports(settings, count)
+        chosen = choose_ports(settings.host, settings.port, count, settings.registry_port)
+        ports = [port or held.enter_context(hold_port(settings.host)) for port in chosen]
         # Record the number of nodes now, in case this start is interrupted.
         (settings.directory / f"n{count}").mkdir(0o700, exist_ok=True)
         say(f"Starting {plural(count, 'node')} …")
@@ -141,97 +144,53 @@ def _node_count(settings: Settings) -> int:
     return settings.nodes or held or NODES
 
 
-def _ports(settings: Settings, count: int) -> list[int]:
-    """The registry's port, then the nodes'. Raises StartupError if one can't be used, and names free ones."""
-    first = settings.port
-    registry = settings.registry_port
-    if first + count > 65536:
-        raise BadRequest(f"{count} nodes don't fit between port {first} and port 65535. Choose another --port.")
-    nodes = list(range(first, first + count)) if first else [0] * count
-    if registry is None:
-        registry = max(0, first - 1)
-    elif registry and registry in nodes:
-        raise BadRequest(f"A node needs port {registry}. Choose another --registry-port.")
-    elif problem := _port_problem(settings.host, [registry]):
-        raise StartupError(f"{problem}. Choose another --registry-port.")
-    if problem := _port_problem(settings.host, [registry, *nodes]):
-        free = _free_port(settings.host, count)
-        raise StartupError(f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose others."))
-    return [registry, *nodes]
-
-
-def _free_port(host: str, count: int) -> int | None:
-    """A value for --port at which `count` nodes and their registry find free ports."""
-    for port in range(8050, 65000, 100):
-        if not _port_problem(host, range(port - 1, port + count)):
-            return port
-    return None
-
-
-def _port_problem(host: str, ports: Iterable[int]) -> str:
-    """Why one of `ports` can't be used, or an empty string. Raises BadRequest if no port of `host` can be used."""
-    for port in filter(None, ports):
-        try:
-            with socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET):
-                pass
-        except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                return f"Another program uses {wire.format_address(host, port)}"
-            if error.errno == errno.EACCES:
-                return f"Only root may listen on port {port}"
-            reason = str(error.strerror).partition(" (while ")[0]  # Python repeats the address there
-            raise BadRequest(f"{host} is not an address of this machine: {reason}. Choose another --host.") from None
-    return ""
-
-
 # ---------------------------------------------------------------- start
 
 
 def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> None:
     """Start the registry, then the nodes; `children` grows as they start. The first leader of a new cluster is n1."""
-    directory = settings.directory.resolve()
-    is_new = not (directory / "registry").exists()
-    place = ["--host", settings.host, "--data-dir"]
-    secure = ["--secure"] if settings.credentials else []
-    flags = [*place, str(directory / "registry"), "--port", str(ports[0]), *secure]
-    registry = _spawn("registry", flags, settings, children)
+    is_new = not any(settings.directory.glob("*/*"))
+    if is_new:
+        # A registry without this file first listens for the nodes of a cluster that it has forgotten. There is none.
+        with contextlib.closing(GrantFile(settings.directory / "registry")) as file:
+            file.save(Grant())
     deadline = time.monotonic() + settings.ready_timeout_s
-    _await_address(registry, deadline)
-    election = ["--election", settings.election] if settings.election else []
+    registry = _child(settings, "registry", ports[0], ["--secure"] if settings.credentials else [])
+    children.append(registry)
+    registry.start()
+    registry.wait_listening(deadline - time.monotonic())
     for position, port in enumerate(ports[1:], 1):
         name = f"n{position}"
-        flags = ["-ra", registry.address, "--name", name, *place, str(directory / name), "--port", str(port), *election]
-        child = _spawn(name, flags, settings, children)
-        if is_new and position == 1:
-            _await_address(child, deadline)
-            _await_ready(settings, [child])
-    for child in children[1:]:
-        _await_address(child, deadline)
+        flags = ["-ra", registry.address, "--name", name, *settings.node_flags]
+        if settings.election:
+            flags += ["--election", settings.election]
+        if is_new and position > 1:  # it waits in vain for so many nodes, so it is n1 that creates the cluster
+            flags += ["--expect", str(NODES_MAX)]
+        node = _child(settings, name, port, flags)
+        if settings.credentials:  # a code is only used if the node has no certificate
+            node.join = _join_code(settings)
+        children.append(node)
+        node.start()
+    for node in children[1:]:
+        node.wait_listening(deadline - time.monotonic())
 
 
-def _spawn(name: str, flags: list[str], settings: Settings, children: list[Child]) -> Child:
-    module = "ddb.registry" if name == "registry" else "ddb.node"
-    command = [sys.executable, "-P", "-m", module, *flags]  # -P: nothing is imported from the current directory
+def _child(settings: Settings, name: str, port: int, flags: list[str]) -> Child:
     directory = settings.directory.resolve()
-    child = Child(name, command, directory / f"{name}.out", faults=directory / FAULTS)
-    if settings.credentials and name != "registry":  # a code is only used if the node has no certificate
-        with connect(str(directory / "registry" / SOCKET), credentials="") as client:
-            child.join = client.call({"op": "invite"})["code"]
-    child.start()
-    children.append(child)
-    return child
+    module = "ddb.registry" if name == "registry" else "ddb.node"
+    place = ["--host", settings.host, "--port", str(port), "--data-dir", str(directory / name)]
+    return Child(name, server_command(module, *place, *flags), directory / f"{name}.out", faults=directory / FAULTS)
 
 
-def _await_address(child: Child, deadline: float) -> None:
-    """Wait until `child` has logged where it listens."""
-    while child.process.poll() is None and time.monotonic() < deadline:
-        found = _LISTENING.search(child.output())
-        if found:
-            child.address = found[1].decode()
-            child.command[child.command.index("--port") + 1] = child.address.rpartition(":")[2]  # for a restart
-            return
-        time.sleep(POLL_S / 5)
-    raise StartupError(f"{child.name} did not start: {child.last_message()} (its log: {child.log})")
+def _join_code(settings: Settings) -> str:
+    """A new code. The registry makes one only for a client of its Unix socket."""
+    try:
+        with connect([settings.socket_of("registry")], credentials="", unreachable_s=0) as client:
+            return str(client.call({"op": "invite"}, timeout_s=settings.ready_timeout_s)["code"])
+    except Unreachable as error:
+        raise StartupError(
+            f"A secured cluster needs Unix sockets in its directory, whose path must be short. {error.message}"
+        ) from None
 
 
 def _await_ready(settings: Settings, nodes: list[Child]) -> None:
@@ -243,15 +202,15 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
         if survives == (len(nodes) - 1) // 2 and all(_joined(view.status, len(nodes)) for view in views):
             return
         for node in nodes:
-            if node.process.poll() is not None:
-                raise StartupError(f"{node.name} ended early: {node.last_message()} (its log: {node.log})")
+            if not node.running:
+                raise node.failure("ended early")
         if time.monotonic() > deadline:
             table = "\n".join([*cluster_status.status_lines(views), *cluster_status.warnings(views)])
             raise StartupError(
                 f"The cluster was not ready within {settings.ready_timeout_s:g} s; the logs are "
                 f"{settings.directory}/*.out.\n{table}"
             )
-        time.sleep(POLL_S / 2)
+        time.sleep(POLL_S)
 
 
 def _joined(status: dict[str, Any] | None, wanted: int) -> bool:
@@ -266,24 +225,18 @@ def _joined(status: dict[str, Any] | None, wanted: int) -> bool:
 
 def _stop(children: list[Child], say: Say, kill: bool) -> None:
     """Stop the nodes, then the registry. Kill them on a timeout, on a second Ctrl-C, or at once if `kill` is set."""
-    running = [child for child in children if child.process.poll() is None]
-    if not running:
+    if not any(child.running for child in children):
         return
     with contextlib.suppress(OSError):  # `ddb up | head` closes the output
         say("Stopping …")
-    nodes = [child for child in running if child.name != "registry"]
-    registry = [child for child in running if child.name == "registry"]
-    try:
+    registry, *nodes = children
+    with contextlib.suppress(KeyboardInterrupt):
         deadline = time.monotonic() + STOP_TIMEOUT_S
-        for part in () if kill else (nodes, registry):
+        for part in () if kill else (nodes, [registry]):
             for child in part:
-                child.process.terminate()
+                child.terminate()
             for child in part:
-                child.process.wait(max(0.1, deadline - time.monotonic()))
-    except (subprocess.TimeoutExpired, KeyboardInterrupt):
-        pass  # the rest are killed, which loses no acknowledged write
-    for child in running:
+                child.wait(max(0.1, deadline - time.monotonic()))
+    for child in children:
         with contextlib.suppress(KeyboardInterrupt):
-            if child.process.poll() is None:
-                child.process.kill()
-                child.process.wait()
+            child.kill()

@@ -9,13 +9,15 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from ddb.operations import cluster_status
 from ddb.operations.child import FAULTS, Child
 from ddb.operations.fault_injection import FaultInjector
 from ddb.operations.interrupts import Interrupts
-from ddb.operations.local_cluster import POLL_S, Say, Settings, addresses_of, cluster, views_of
+from ddb.operations.local_cluster import Say, Settings, addresses_of, cluster, views_of
+
+POLL_S: Final = 0.1
 
 
 def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -> int:
@@ -26,9 +28,9 @@ def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -
     with Interrupts() as interrupts, contextlib.suppress(KeyboardInterrupt):
         with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
             announce(children)
-            injector = FaultInjector(settings.directory.resolve() / FAULTS, children, Child.start, say)
+            injector = FaultInjector(settings.directory.resolve() / FAULTS, children, say)
             # An interrupt within `Popen.poll` can leave its lock held, and then nobody could wait for that process.
-            with contextlib.closing(injector), interrupts.deferred():
+            with interrupts.deferred():
                 while not interrupts.requested:
                     injector.poll()
                     time.sleep(POLL_S)
@@ -43,7 +45,7 @@ def description(settings: Settings, children: list[Child]) -> dict[str, Any]:
     return {
         "ok": True,
         "servers": addresses_of(nodes),
-        "nodes": [{"name": node.name, "address": node.address, "pid": node.process.pid} for node in nodes],
+        "nodes": [{"name": node.name, "address": node.address, "pid": node.pid} for node in nodes],
         "leader": leader.name if leader else None,
         "registry": registry.address,
         "credentials": settings.credentials or None,
@@ -71,7 +73,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     yield f"  {ddb} put city Oslo"
     yield f"  {ddb} get city"
     if len(nodes) >= 3:  # two have no majority without the leader
-        yield f"  kill -9 {leading.process.pid}    # {leading.name}, the leader"
+        yield f"  kill -9 {leading.pid}    # {leading.name}, the leader"
         yield f"  {ddb} get city"
     yield f"  {ddb} status"
     yield ""

@@ -17,7 +17,6 @@ from typing import Final
 
 from ddb.operations import cluster_status
 from ddb.operations.child import Child
-from ddb.operations.local_cluster import POLL_S
 from ddb.verify.workload import Fault
 
 FIRST_S: Final = (0.3, 0.8)  # until the first fault, at least and at most
@@ -29,6 +28,7 @@ LASTS_S: Final = {  # some long enough for another leader to be elected
     Fault.RESTART: (LEAVE_TIMEOUT_S, LEAVE_TIMEOUT_S),
 }
 STATUS_TIMEOUT_S: Final = 0.3
+POLL_S: Final = 0.05
 
 
 class Nemesis:
@@ -62,7 +62,7 @@ class Nemesis:
             if now_s >= self._due_s and not self.trouble:
                 self._begin(now_s)
         elif self._faulty:
-            left = self._fault is Fault.RESTART and self._victim.process.poll() is not None
+            left = self._fault is Fault.RESTART and not self._victim.running
             if left or now_s >= self._due_s:
                 self._end(left)
         elif _is_back(self._victim):
@@ -77,15 +77,9 @@ class Nemesis:
             if self._fault is not Fault.RESTART:
                 self._due_s = 0.0
             self.tick()
-            time.sleep(POLL_S / 2)
+            time.sleep(POLL_S)
         self._check_processes()
         return self._victim is None and not self.trouble
-
-    def release(self) -> None:
-        """Continue a frozen node."""
-        if self._victim is not None and self._faulty and self._fault is Fault.STOP:
-            self._victim.process.send_signal(signal.SIGCONT)
-            self._faulty = False
 
     def _begin(self, now_s: float) -> None:
         if not self._faults:
@@ -105,32 +99,30 @@ class Nemesis:
         self._due_s = now_s + lasts_s
         self.done[fault] += 1
         if fault is Fault.STOP:
-            victim.process.send_signal(signal.SIGSTOP)
+            victim.freeze()
         elif fault is Fault.RESTART:
-            victim.process.terminate()
+            victim.terminate()
         else:
-            victim.process.kill()
-            victim.process.wait()
+            victim.kill()
 
     def _end(self, left: bool) -> None:
         victim = self._victim
         assert victim is not None
         self._faulty = False
         if self._fault is Fault.STOP:
-            victim.process.send_signal(signal.SIGCONT)
+            victim.resume()
             return
         if self._fault is Fault.RESTART and not left:
             self._report(f"{victim.name} was told to leave, and had not left after {LEAVE_TIMEOUT_S:g} s.")
-            victim.process.kill()
-            victim.process.wait()
-        elif self._fault is Fault.RESTART and victim.process.returncode != 0:
+            victim.kill()
+        elif self._fault is Fault.RESTART and victim.exit_code != 0:
             self._report(f"{victim.name} was told to leave, and ended {_how(victim)}: {victim.last_message()}")
         victim.start()
 
     def _check_processes(self) -> None:
         for node in self._nodes:
             faulty = node is self._victim and self._faulty and self._fault is not Fault.STOP
-            if not faulty and node.process.poll() is not None:
+            if not faulty and not node.running:
                 self._report(f"{node.name} ended by itself, {_how(node)}: {node.last_message()}")
 
     def _report(self, trouble: str) -> None:
@@ -138,7 +130,7 @@ class Nemesis:
 
 
 def _how(node: Child) -> str:
-    status = node.process.returncode
+    status = node.exit_code or 0
     return f"by {signal.Signals(-status).name}" if status < 0 else f"with exit code {status}"
 
 

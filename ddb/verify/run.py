@@ -118,10 +118,7 @@ def _with_own_cluster(settings: Settings, findings: Findings, interrupts: Interr
         with local_cluster.cluster(wanted, lambda line: None) as (_, *nodes), using(wanted.credentials):
             nemesis = Nemesis(nodes, settings.faults, random.Random(f"{findings.seed}/nemesis"))
             addresses = [node.address for node in nodes]
-            try:
-                _Run(settings, addresses, findings, interrupts, progress, nemesis).run()
-            finally:
-                nemesis.release()
+            _Run(settings, addresses, findings, interrupts, progress, nemesis).run()
         keep = findings.refuted or bool(findings.trouble)
     except KeyboardInterrupt:
         keep = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import re
 import shlex
@@ -147,6 +148,35 @@ def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when
     running.process.wait()
     for name, pid in children.items():
         wait(lambda pid=pid: gone(pid), 15, f"{name} ends")  # type: ignore[misc]
+
+
+@pytest.mark.parametrize("options", [["--json"], ["-o", "json", "--nodes", "1", "--secure"]], ids=["open", "secured"])
+def test_a_program_reads_one_line_of_json_and_ends_the_cluster_with_sigterm(tmp_path: Path, options: list[str]) -> None:
+    command = [sys.executable, "-m", "ddb", "up", "--port", "0", "--data-dir", 'a "b",é', *options]
+    env = environment(PYTHONUNBUFFERED="")
+    with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None and process.stderr is not None
+            told = json.loads(process.stdout.readline())
+            assert (told["ok"], told["leader"], told["data_dir"]) == (True, "n1", f'{tmp_path}/a "b",é')
+            assert told["servers"] == ",".join(node["address"] for node in told["nodes"])
+            assert (told["credentials"] is not None) == ("--secure" in options)
+            with connect(registry=told["registry"], credentials=told["credentials"]) as db:
+                db.put("city", "Oslo")
+            last = told["nodes"][-1]
+            os.kill(last["pid"], signal.SIGKILL)
+            assert any(f"{last['name']} was killed by SIGKILL".encode() in line for line in process.stderr)
+            process.stderr.close()
+        finally:
+            process.terminate()
+        assert process.stdout.read() == b""
+        assert process.wait(30) == 0
+    assert all(gone(node["pid"]) for node in told["nodes"])
+
+
+def test_a_program_gets_no_line_of_json_if_the_start_fails() -> None:
+    ran = run("ddb.cli.main", "--json", "up", "--port", 0, "--ready-timeout", 0.001)
+    assert (ran.returncode, ran.stdout) == (1, b"") and b"\nddb: registry did not start" in ran.stderr
 
 
 def test_a_start_that_is_interrupted_is_taken_up_with_as_many_nodes(up: Callable[..., Up]) -> None:

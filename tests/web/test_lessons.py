@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -93,18 +92,13 @@ def test_a_visitor_breaks_the_cluster_and_learns_why_a_write_needs_a_majority(pa
 def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
     processes = proc("")
     node = Child("n1", [sys.executable, "-c", "input()"], tmp_path / "log")
-    restarted = []
-
-    def restart(child: Child) -> None:
-        restarted.append(child.name)
-        child.process = subprocess.Popen(child.command, stdin=subprocess.PIPE)
 
     def state() -> str:
-        return (processes / f"{node.process.pid}/stat").read_text().rpartition(")")[2].split()[0]
+        return (processes / f"{node.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
-    restart(node)
+    node.start()
     wishes = tmp_path / "faults"
-    injector = FaultInjector(wishes, [node], restart, print, heal_s=0.1)
+    injector = FaultInjector(wishes, [node], print, heal_s=0.1)
     wishes.write_text("freeze n1\nkill somebody\n")
     injector.poll()
     wait(lambda: state() == "T")
@@ -112,7 +106,6 @@ def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
     with wishes.open("a") as file:
         file.write("kill n1\n")
     injector.poll()
-    assert node.process.poll() is not None
-    wait(lambda: injector.poll() or len(restarted) == 2)
-    node.process.kill()
-    node.process.wait()
+    assert not node.running
+    wait(lambda: injector.poll() or node.running)
+    node.kill()

@@ -1,0 +1,78 @@
+"""The ports of a local cluster: checks those that the user has chosen, and reserves free ones."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+import sys
+from collections.abc import Iterable, Iterator
+
+from ddb import wire
+from ddb.errors import BadRequest, StartupError
+
+
+def choose_ports(host: str, first: int, count: int, registry: int | None) -> list[int]:
+    """The registry's port, then those of `count` nodes, starting at `first`. Port 0 means any free one.
+
+    Raises StartupError if one can't be used, and names free ones.
+    """
+    if first + count > 65536:
+        raise BadRequest(f"{count} nodes don't fit between port {first} and port 65535. Choose another --port.")
+    nodes = list(range(first, first + count)) if first else [0] * count
+    if registry is None:
+        registry = max(0, first - 1)
+    elif registry and registry in nodes:
+        raise BadRequest(f"A node needs port {registry}. Choose another --registry-port.")
+    elif problem := _port_problem(host, [registry]):
+        raise StartupError(f"{problem}. Choose another --registry-port.")
+    if problem := _port_problem(host, [registry, *nodes]):
+        free = _free_port(host, count)
+        raise StartupError(f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose others."))
+    return [registry, *nodes]
+
+
+@contextlib.contextmanager
+def hold_port(host: str) -> Iterator[int]:
+    """A free port that the system gives to no other program, even while the server that uses it is down.
+
+    A socket is bound to the port, but does not listen. Only Linux lets a server listen there all the same. Elsewhere
+    the port is 0, and so it is if `host` can't be used: the server will say why.
+    """
+    with contextlib.ExitStack() as stack:
+        port = 0
+        if sys.platform.startswith("linux"):
+            with contextlib.suppress(OSError, UnicodeError):
+                held = stack.enter_context(socket.socket(_family(host)))
+                held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                held.bind((host, 0))
+                port = held.getsockname()[1]
+        yield port
+
+
+def _family(host: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+def _free_port(host: str, count: int) -> int | None:
+    """A value for --port at which `count` nodes and their registry find free ports."""
+    for port in range(8050, 65000, 100):
+        if not _port_problem(host, range(port - 1, port + count)):
+            return port
+    return None
+
+
+def _port_problem(host: str, ports: Iterable[int]) -> str:
+    """Why one of `ports` can't be used, or an empty string. Raises BadRequest if no port of `host` can be used."""
+    for port in filter(None, ports):
+        try:
+            with socket.create_server((host, port), family=_family(host)):
+                pass
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                return f"Another program uses {wire.format_address(host, port)}"
+            if error.errno == errno.EACCES:
+                return f"Only root may listen on port {port}"
+            reason = str(error.strerror).partition(" (while ")[0]  # Python repeats the address there
+            raise BadRequest(f"{host} is not an address of this machine: {reason}. Choose another --host.") from None
+    return ""
