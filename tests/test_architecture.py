@@ -34,7 +34,7 @@ LAYERS = (
     "service",
     "node registry",
     "operations",
-    "embedded verify",
+    "embedded testing verify",
     "sim",
     "cli",
     "__init__ __main__ aio",

@@ -11,7 +11,7 @@ from ddb.errors import DdbError
 from ddb.messages import VoteRequest
 from ddb.net.streams import Event
 from ddb.state.commands import prepare
-from ddb.tracing.faults import Faults
+from ddb.tracing.faults import HEAL_S, Faults
 from ddb.tracing.traces import EVENTS_A_SECOND, RECORD_S
 from tests.support.simulated import Simulated
 
@@ -167,6 +167,19 @@ def test_a_member_keeps_its_name_when_it_is_removed() -> None:
     recorder._raft = Mock(config=Mock(member=lambda id: None))
     assert recorder._name(sim.node(other).identity.id) == other
     recorder.close()
+
+
+def test_an_isolation_for_a_test_lasts_until_it_is_ended() -> None:
+    sim = Simulated(3)
+    sim.settle()
+    name = sim.leader
+    faults = Faults(sim.node(name).cluster.peers, sim.node(name).loop)
+    sim.cluster.hosts[name].happens(faults.isolate, (1.0,))
+    sim.cluster.hosts[name].happens(faults.set_isolated, (True,))
+    sim.run(HEAL_S + 5.0)
+    assert sim.raft(name).leader is None
+    sim.cluster.hosts[name].happens(faults.set_isolated, (False,))
+    sim.wait(lambda: sim.raft(name).leader is not None)
 
 
 def test_an_isolated_leader_is_replaced_and_comes_back_by_itself() -> None:

@@ -1,0 +1,346 @@
+"""A real cluster for the tests of your program, with nodes that you can break. It works with any test framework.
+
+    with ddb.testing.Cluster(3) as cluster:
+        db = cluster.connect()
+        db.put("city", "Oslo")
+        cluster.leader().kill()
+        assert db.get("city").value == "Oslo"
+
+Invariants:
+- A node has at most one fault, and that lasts until it is healed.
+- A cluster ignores the DDB_… variables, and changes neither the environment nor the signal handlers.
+- No server outlives this program (operations/child.py).
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from ddb.config import IS_UNIX, NEEDS_UNIX
+
+if not IS_UNIX:  # before another import fails
+    raise ImportError(f"ddb.testing {NEEDS_UNIX}.")
+
+from ddb.client.generated.client import Client, connect
+from ddb.errors import BadRequest, DdbError, NoLeader
+from ddb.operations import local_cluster
+from ddb.operations.child import Child
+from ddb.operations.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
+
+__all__ = ["Cluster", "Node"]
+
+TIMEOUT_S: Final = 30.0
+
+Fault = Literal["killed", "frozen", "isolated"]
+Status = dict[str, Any]
+
+
+class Cluster:
+    """Starts a registry and so many `nodes` on free ports, and returns when they serve. Use it in a `with` statement,
+    or `close` it. Any thread may use it.
+
+    A `secure` cluster has certificates and users. Data and logs go to a temporary directory that is removed at the end,
+    or to `data_dir`, which stays and can be used again. `timeout_s` limits each wait for the nodes. The other keywords
+    are options of each node, as in `ddb.start_node`. Raises StartupError if a server does not start.
+    """
+
+    def __init__(
+        self,
+        nodes: int = 1,
+        *,
+        secure: bool = False,
+        data_dir: str | os.PathLike[str] | None = None,
+        timeout_s: float = TIMEOUT_S,
+        election: Literal["bully", "raft"] | None = None,
+        election_timeout_s: float | None = None,
+        replace_after_s: float | None = None,
+        checkpoint_every: int | None = None,
+        retain: int | None = None,
+        retain_bytes: int | None = None,
+        max_frame_bytes: int | None = None,
+        cache_mib: int | None = None,
+        ballast_mib: int = 1,
+    ) -> None:
+        if type(nodes) is not int or not 1 <= nodes <= local_cluster.NODES_MAX:
+            raise BadRequest(f"A cluster has 1 to {local_cluster.NODES_MAX} nodes, not {nodes!r}.")
+        options = {
+            "--election": election,
+            "--election-timeout": election_timeout_s,
+            "--replace-after": replace_after_s,
+            "--checkpoint-every": checkpoint_every,
+            "--retain": retain,
+            "--retain-bytes": retain_bytes,
+            "--max-frame": max_frame_bytes,
+            "--cache": cache_mib,
+            "--ballast": ballast_mib,
+        }
+        self._timeout_s = timeout_s
+        self._lock = threading.RLock()
+        self._is_closed = False
+        self._owner_pid = os.getpid()
+        with contextlib.ExitStack() as opened:
+            if data_dir is None:
+                data_dir = tempfile.mkdtemp(prefix="ddb-test-")
+                opened.callback(shutil.rmtree, data_dir, ignore_errors=True)
+            self.data_dir: Path = Path(data_dir).resolve()
+            """The directory with each server's data and log."""
+            settings = local_cluster.Settings(
+                self.data_dir,
+                nodes,
+                port=0,
+                throwaway=True,
+                secure=secure,
+                ready_timeout_s=timeout_s,
+                node_flags=tuple(f"{flag}={value}" for flag, value in options.items() if value is not None),
+            )
+            self._servers = opened.enter_context(local_cluster.cluster(settings, lambda line: None))
+            self._opened = opened.pop_all()
+        atexit.register(self.close)
+        registry, *children = self._servers
+        self.nodes: tuple[Node, ...] = tuple(Node(self, child, settings) for child in children)
+        """All nodes, also those with a fault. They are called n1, n2 and so on."""
+        self.address: str = local_cluster.addresses_of(children)
+        """The addresses of all nodes, as `ddb.connect` and DDB_SERVER take them."""
+        self.registry: str = registry.address
+        """The address of the registry."""
+        self.credentials: str = settings.credentials
+        """The path of the administrator's credentials. If the cluster is not secured, this is an empty string, which
+        means no credentials to `ddb.connect`."""
+
+    # --- use ----------------------------------------------------------------------------------------------------
+
+    def connect(self, **options: Any) -> Client:
+        """Return a new client, which is closed with the cluster. `options` are those of `ddb.connect`."""
+        with self._while_open():
+            given: dict[str, Any] = {"servers": self.address, "credentials": self.credentials, **options}
+            return self._opened.enter_context(connect(**given))
+
+    def environment(self) -> dict[str, str]:
+        """Return this process's environment for a subprocess, in which `ddb.connect()` and `ddb` use this cluster."""
+        others = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
+        credentials = {"DDB_CREDENTIALS": self.credentials} if self.credentials else {}
+        return {**others, "DDB_SERVER": self.address, **credentials}
+
+    def logs(self) -> str:
+        """Return the logs of all servers, to print if a test fails."""
+        with self._while_open():
+            return "".join(f"--- {one.name}\n{one.log.read_text('utf-8', 'replace')}" for one in self._servers)
+
+    def leader(self) -> Node:
+        """Wait for a leader that a majority of the voters follows, and return it. Nodes with a fault don't count.
+
+        Raises NoLeader after the cluster's `timeout_s`, or at once if the faults leave no majority.
+        """
+        for statuses in self._poll("No leader was elected"):
+            if leader := _leader_in(statuses):
+                return leader
+            if self._lacks_majority(statuses):
+                break
+        raise NoLeader(f"There is no majority, so there can be no leader: {self._faults()}.")
+
+    def followers(self) -> list[Node]:
+        """Wait for a `leader`, and return the other nodes that have no fault."""
+        leader = self.leader()
+        return [node for node in self._healthy() if node is not leader]
+
+    def heal(self) -> None:
+        """Heal all nodes, and return when they are back."""
+        self._heal(self.nodes)
+
+    def close(self) -> None:
+        """Close the clients, end all servers, and remove a temporary directory. May be called twice."""
+        if os.getpid() != self._owner_pid:  # a fork leaves the cluster to its parent
+            return
+        with self._lock:
+            self._is_closed = True
+            atexit.unregister(self.close)
+            self._opened.close()
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Cluster at {self.address}: {'closed' if self._is_closed else self._faults()}>"
+
+    # --- wait ---------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _while_open(self) -> Iterator[None]:
+        """Keep other threads from closing the cluster, and from changing its nodes."""
+        with self._lock:
+            if self._is_closed:
+                raise BadRequest("This cluster is closed. Start a new one.")
+            yield
+
+    def _heal(self, nodes: Sequence[Node]) -> None:
+        """End the faults of `nodes`. Wait until they answer and, if there is a majority, until they have caught up."""
+        with self._while_open():
+            healed = [node for node in nodes if node.fault]
+            for node in healed:
+                node._end_fault()
+        if not healed:
+            return
+        goals: dict[int, int] = {}  # by term, the end of the leader's log at the first look: writes may go on
+        for statuses in self._poll(f"{', '.join(node.name for node in healed)} did not come back"):
+            with self._while_open():
+                healed = [node for node in healed if node._is_expected_back()]
+            if any(node not in statuses for node in healed):
+                continue
+            if not healed or self._lacks_majority(statuses):
+                return
+            if leader := _leader_in(statuses):
+                goal = goals.setdefault(statuses[leader]["term"], statuses[leader]["log"]["last"])
+                back = [statuses[node] for node in healed]
+                if all(_follows(one, statuses[leader]) and one["log"]["applied"] >= goal for one in back):
+                    return
+
+    def _poll(self, failure: str) -> Iterator[dict[Node, Status]]:
+        """The statuses of the healthy nodes that answer, again and again. Raises NoLeader when the time is up."""
+        deadline = time.monotonic() + self._timeout_s
+        while True:
+            with self._while_open():
+                healthy = self._healthy()
+            yield {node: status for node in healthy if (status := node._status())}
+            if time.monotonic() >= deadline:
+                raise NoLeader(f"{failure} within {self._timeout_s:g} s: {self._faults()}. See `cluster.logs()`.")
+            time.sleep(local_cluster.POLL_S)
+
+    def _lacks_majority(self, statuses: dict[Node, Status]) -> bool:
+        """Whether all healthy nodes have answered, and by each one's list of voters they are too few."""
+        return list(statuses) == self._healthy() and not any(_is_majority(statuses, one) for one in statuses.values())
+
+    def _healthy(self) -> list[Node]:
+        return [node for node in self.nodes if node.fault is None]
+
+    def _faults(self) -> str:
+        return ", ".join(f"{node.name} is {node.fault}" for node in self.nodes if node.fault) or "no node has a fault"
+
+
+class Node:
+    """One node of a `Cluster`.
+
+    Repeating a fault does nothing, and `kill` and `restart` replace any other. Otherwise, a second fault raises
+    BadRequest.
+    """
+
+    def __init__(self, cluster: Cluster, child: Child, settings: local_cluster.Settings) -> None:
+        self.name: str = child.name
+        self.address: str = child.address
+        """HOST:PORT, which stays the same after a restart."""
+        self._cluster = cluster
+        self._child = child
+        self._fault: Fault | None = None
+        # Without a leader, a secured node can't check credentials. Its Unix socket needs none.
+        self._control = settings.socket_of(child.name) if settings.credentials else child.address
+
+    @property
+    def pid(self) -> int:
+        """The process id, which changes with each restart."""
+        return self._child.pid
+
+    @property
+    def fault(self) -> Fault | None:
+        """The node's present fault, or None. A node that has ended for any reason counts as "killed"."""
+        return self._fault if self._child.running else "killed"
+
+    def connect(self, **options: Any) -> Client:
+        """Return a new client that talks only to this node. Otherwise it is like `Cluster.connect`."""
+        return self._cluster.connect(**{"servers": self.address, "discover": False, **options})
+
+    def kill(self) -> None:
+        """End the process with SIGKILL, as in a crash. Its connections break at once."""
+        with self._cluster._while_open():
+            self._fault = "killed"
+            self._child.kill()
+
+    def freeze(self) -> None:
+        """Stop the process with SIGSTOP, like a host that loses power. Its connections stay open and silent."""
+        with self._cluster._while_open():
+            self._check_may_be("frozen")
+            self._child.freeze()
+            self._fault = "frozen"
+
+    def isolate(self) -> None:
+        """Drop all messages between this node and the others, as in a network partition. It still answers clients."""
+        with self._cluster._while_open():
+            self._check_may_be("isolated")
+            self._set_isolated(True)
+            self._fault = "isolated"
+
+    def restart(self) -> None:
+        """Kill the node if it runs, start it with the same data and address, and return when it is back."""
+        self.kill()
+        self.heal()
+
+    def heal(self) -> None:
+        """End the node's fault if it has one, and return when it is back.
+
+        A node is back when it follows the leader and has all earlier writes. If there is no majority, it is back when
+        it answers. Raises StartupError if it ends instead, and NoLeader after the cluster's `timeout_s`.
+        """
+        self._cluster._heal([self])
+
+    def __repr__(self) -> str:
+        return f"<Node {self.name} at {self.address}{f', {self.fault}' if self.fault else ''}>"
+
+    def _check_may_be(self, fault: Fault) -> None:
+        if self.fault not in (None, fault):
+            raise BadRequest(f"{self.name} is {self.fault}, so it can't be {fault}. Heal it first.")
+
+    def _end_fault(self) -> None:
+        if self.fault == "killed":
+            self._child.start()
+        elif self.fault == "frozen":
+            self._child.resume()
+        else:
+            self._set_isolated(False)
+        self._fault = None
+
+    def _is_expected_back(self) -> bool:
+        """False if another thread has broken this node again. Raises StartupError if it has ended by itself."""
+        if self._fault is None and not self._child.running:
+            raise self._child.failure("did not come back")
+        return self._fault is None
+
+    def _set_isolated(self, isolated: bool) -> None:
+        with connect([self._control], credentials="", discover=False, timeout_s=self._cluster._timeout_s) as client:
+            client.call({"op": "fault", "name": self.name, "isolated": isolated})
+
+    def _status(self) -> Status | None:
+        with connect([self._control], credentials="", discover=False, unreachable_s=0) as client:
+            try:
+                return client.status(timeout_s=STATUS_TIMEOUT_S)
+            except DdbError:
+                return None
+
+
+def _leader_in(statuses: dict[Node, Status]) -> Node | None:
+    """The node that says it leads, and that a majority follows."""
+    for node, status in statuses.items():
+        following = [other for other in statuses if _follows(statuses[other], status)]
+        if status["role"] == "leader" and _is_majority(following, status):
+            return node
+    return None
+
+
+def _follows(status: Status, leader: Status) -> bool:
+    """Whether the node with `status` follows that `leader` in its term. A leader follows itself."""
+    return bool(status["term"] == leader["term"] and status["leader"] and status["leader"]["name"] == leader["node"])
+
+
+def _is_majority(nodes: Collection[Node], status: Status) -> bool:
+    """Whether `nodes` are most of the voters that `status` lists. Of two or four nodes, one is a spare with no vote."""
+    voters = [member["name"] for member in status["members"] if member["role"] == "voter"]
+    return 2 * sum(node.name in voters for node in nodes) > len(voters)

@@ -1,0 +1,225 @@
+"""ddb.testing: a real cluster for the tests of an application, with faults that last until they are healed."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb.errors import BadRequest, DdbError, NoLeader, StartupError
+from ddb.testing import Cluster, Node
+from tests.cli.test_up import gone
+from tests.support.harness import ask, wait
+from tests.support.processes import environment
+
+KEY = 'a "key" \\ 🙂'
+VALUE = {'"\\🙂': [10**30, ""]}
+FAULTS = {"killed": Node.kill, "frozen": Node.freeze, "isolated": Node.isolate}
+
+on_linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it needs /proc, or the ports of Linux")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def bytecode() -> Iterator[None]:
+    """The servers share their bytecode, as in all other tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+        patch.setenv("PYTHONPYCACHEPREFIX", environment()["PYTHONPYCACHEPREFIX"])
+        yield
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Cluster]:
+    """It is secured, because that is the harder case: without a leader, its nodes can't check credentials."""
+    with Cluster(3, secure=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def three(shared: Cluster) -> Iterator[Cluster]:
+    yield shared
+    print(shared.logs())
+    shared.heal()
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_another_node_leads_after_a_fault_and_a_healed_node_has_all_writes(three: Cluster, fault: str) -> None:
+    old = three.leader()
+    pid = old.pid
+    FAULTS[fault](old)
+    FAULTS[fault](old)
+    assert old.fault == fault and f"{old.name} is {fault}" in repr(three)
+
+    new = three.leader()
+    [follower] = three.followers()
+    assert old not in (new, follower)
+    with new.connect(timeout_s=30) as db, db.session():  # on a busy machine, the leader may change again
+        db.put(KEY + fault, VALUE)
+    if fault == "isolated":
+        assert old.connect(timeout_s=30).get(KEY + fault, read="stale") is None
+
+    old.heal()
+    assert old.fault is None and (old.pid != pid) == (fault == "killed")
+    assert old.connect(timeout_s=30).get(KEY + fault, None, read="stale") == VALUE
+
+
+def test_without_a_majority_there_is_no_leader_but_nodes_can_be_broken_and_healed(three: Cluster) -> None:
+    leader = three.leader()
+    one, other = (node for node in three.nodes if node is not leader)
+    one.kill()
+    other.freeze()
+    with pytest.raises(NoLeader, match=f"no majority.*{one.name} is killed"):
+        three.leader()
+    leader.restart()
+    leader.isolate()
+    with pytest.raises(NoLeader, match="no majority"):
+        three.followers()
+    three.heal()
+    assert len(three.followers()) == 2
+
+
+def test_a_node_has_one_fault_at_a_time_and_a_restart_ends_any(three: Cluster) -> None:
+    node = three.followers()[0]
+    node.heal()
+    node.isolate()
+    with pytest.raises(BadRequest, match=f"{node.name} is isolated, so it can't be frozen. Heal it first."):
+        node.freeze()
+    node.heal()
+    node.freeze()
+    with pytest.raises(BadRequest, match="is frozen, so it can't be isolated"):
+        node.isolate()
+    node.restart()
+    assert node.fault is None and node.connect(timeout_s=30).status()["address"] == node.address
+
+    os.kill(node.pid, signal.SIGKILL)
+    wait(lambda: node.fault == "killed")
+    with pytest.raises(BadRequest, match="is killed, so it can't be frozen"):
+        node.freeze()
+
+
+def test_a_subprocess_finds_the_cluster_in_its_environment(three: Cluster) -> None:
+    env = {**three.environment(), "PYTHONPATH": environment()["PYTHONPATH"]}
+    with ddb.connect(registry=three.registry, credentials=three.credentials, timeout_s=30) as db, db.session():
+        db.put(KEY, "hi")
+    assert (
+        subprocess.check_output([sys.executable, "-m", "ddb", "get", "--timeout", "30", KEY], env=env).strip() == b"hi"
+    )
+
+
+@on_linux
+def test_a_cluster_ignores_its_surroundings_and_leaves_them_as_they_were(
+    three: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for name, value in (("SERVER", three.address), ("CREDENTIALS", str(tmp_path / "none")), ("ELECTION", "wrong")):
+        monkeypatch.setenv(f"DDB_{name}", value)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    before = dict(os.environ), [signal.getsignal(number) for number in signal.valid_signals()]
+    with ThreadPoolExecutor() as threads:  # they end before the clusters do
+        first, second = threads.map(Cluster, [1, 1])
+    with first, second:
+        db = first.connect(timeout_s=30)
+        db.put(KEY, VALUE)
+        assert KEY not in second.connect(timeout_s=30)
+        assert "DDB_CREDENTIALS" not in first.environment()
+        assert (dict(os.environ), [signal.getsignal(number) for number in signal.valid_signals()]) == before
+        assert "--- registry\n" in first.logs() and "listening on" in first.logs().partition("--- n1\n")[2]
+        second.leader().freeze()
+
+    assert gone(first.nodes[0].pid) and gone(second.nodes[0].pid) and not list(tmp_path.iterdir())
+    first.close()
+    node = first.nodes[0]
+    uses: list[Callable[[], Any]] = [first.connect, first.leader, first.heal, first.logs, node.restart, node.isolate]
+    for use in (*uses, lambda: db.get(KEY)):
+        with pytest.raises(DdbError, match="closed"):
+            use()
+
+
+@on_linux
+def test_a_killed_node_keeps_its_port_and_says_why_it_does_not_come_back() -> None:
+    with Cluster() as cluster:
+        node = cluster.leader()
+        for wrong in ({"isolated": 1}, {"isolated": True, "do": "kill"}):
+            assert ask(node.address, 30, op="fault", name="n1", **wrong)["error"] == "bad_request"
+        node.kill()
+        address = ("127.0.0.1", int(node.address.rpartition(":")[2]))
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(address)
+        with socket.create_server(address), pytest.raises(StartupError, match=r"n1 did not come back: .*in use"):
+            node.restart()
+        assert node.fault == "killed"
+
+
+def test_a_directory_keeps_the_data_and_options_reach_the_nodes(tmp_path: Path) -> None:
+    with Cluster(data_dir=tmp_path / "a b,é", election="raft") as cluster:
+        cluster.connect(timeout_s=30).put(KEY, VALUE)
+        assert cluster.connect(timeout_s=30).status()["election"] == "raft"
+    with Cluster(data_dir=cluster.data_dir) as cluster:
+        assert cluster.connect(timeout_s=30)[KEY] == VALUE
+        with pytest.raises(StartupError, match="already running"):
+            Cluster(data_dir=cluster.data_dir)
+
+
+@pytest.mark.slow
+def test_a_spare_does_not_count_for_the_majority() -> None:
+    with Cluster(4) as cluster:
+        members = cluster.leader().connect(timeout_s=30).status()["members"]
+        role_of = {member["name"]: member["role"] for member in members}
+        spare, voter, *others = sorted(cluster.nodes, key=lambda node: role_of[node.name])
+        spare.kill()
+        voter.kill()
+        assert cluster.leader() in others
+
+
+@pytest.mark.parametrize("nodes", [0, -1, 100, 1.0, "3", True, None])
+def test_a_wrong_number_of_nodes_is_refused(nodes: Any) -> None:
+    with pytest.raises(BadRequest, match="1 to 99 nodes"):
+        Cluster(nodes)
+
+
+def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(StartupError, match="'vote' is not bully or raft"):
+        Cluster(election="vote")
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(StartupError, match="path must be short"):
+        Cluster(secure=True, data_dir=tmp_path / ("long" * 30))
+
+
+PROGRAM = """
+import os, sys, ddb
+cluster = ddb.testing.Cluster()
+assert "pytest" not in sys.modules
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+assert cluster.data_dir.exists()
+cluster.leader().freeze()
+print(*(server.pid for server in cluster._servers), flush=True)
+input()
+"""
+
+
+@on_linux
+@pytest.mark.parametrize("killed", [True, False], ids=["killed", "forgets to close"])
+def test_no_server_outlives_the_program(tmp_path: Path, killed: bool) -> None:
+    env = environment(TMPDIR=str(tmp_path))
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}
+    with subprocess.Popen([sys.executable, "-c", PROGRAM], env=env, **pipes) as program:
+        assert program.stdout is not None
+        pids = [int(pid) for pid in program.stdout.readline().split()]
+        assert len(pids) == 2
+        if killed:
+            program.kill()
+        program.communicate(b"\n")
+    wait(lambda: all(map(gone, pids)), 30, "the servers end")
+    assert killed or (program.returncode == 0 and not list(tmp_path.iterdir()))
