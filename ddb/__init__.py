@@ -25,6 +25,7 @@ from ddb.version import __version__ as __version__
 if TYPE_CHECKING:
     from ddb import aio as aio
     from ddb import errors as errors
+    from ddb import testing as testing
     from ddb.client.generated.api import *  # noqa: F403
     from ddb.embedded import NodeProcess as NodeProcess
     from ddb.embedded import start_node as start_node
@@ -33,7 +34,7 @@ else:
     _OF_NODES = {"start_node": "ddb.embedded", "NodeProcess": "ddb.embedded", "StartupError": "ddb.errors"}
 
     def __getattr__(name: str) -> Any:
-        if name in ("aio", "errors"):
+        if name in ("aio", "errors", "testing"):
             return importlib.import_module(f"ddb.{name}")
         if name in _OF_NODES:
             return getattr(importlib.import_module(_OF_NODES[name]), name)
