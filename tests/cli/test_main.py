@@ -316,7 +316,7 @@ def test_nobody_there_is_5(server: FakeServer, ddb: Run) -> None:
         ["up", "--nodes", "0"],
         ["up", "--port", "70000"],
         ["up", "--election", "coin"],
-        ["up", "--json"],
+        ["up", "-o", "csv"],
     ],
 )
 def test_bad_usage_is_2_and_one_line(ddb: Run, argv: list[str]) -> None:
