@@ -75,7 +75,8 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
             raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
         registry = settings.directory / "registry"
-        if settings.credentials and registry.exists() and not (registry / AUTHORITY).exists():
+        has_run = registry.exists() and any(settings.directory.glob("n*/*"))  # a start may have been interrupted
+        if settings.credentials and has_run and not (registry / AUTHORITY).exists():
             raise StartupError(f"The cluster in {settings.directory} is not secured; give another --data-dir.")
         chosen = choose_ports(settings.host, settings.port, count, settings.registry_port)
         ports = [port or held.enter_context(hold_port(settings.host)) for port in chosen]

@@ -27,8 +27,8 @@ def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -
     """
     with Interrupts() as interrupts, contextlib.suppress(KeyboardInterrupt):
         with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
-            announce(children)
             injector = FaultInjector(settings.directory.resolve() / FAULTS, children, say)
+            announce(children)
             # An interrupt within `Popen.poll` can leave its lock held, and then nobody could wait for that process.
             with interrupts.deferred():
                 while not interrupts.requested:

@@ -167,6 +167,8 @@ def test_a_directory_keeps_the_data_and_options_reach_the_nodes(tmp_path: Path) 
         assert cluster.connect(timeout_s=30)[KEY] == VALUE
         with pytest.raises(StartupError, match="already running"):
             Cluster(data_dir=cluster.data_dir)
+    with pytest.raises(StartupError, match="is not secured"):
+        Cluster(secure=True, data_dir=cluster.data_dir)
 
 
 @pytest.mark.slow
