@@ -275,6 +275,9 @@ class Node:
     def isolate(self) -> None:
         """Drop all messages between this node and the others, as in a network partition. It still answers clients."""
         with self._cluster._while_open():
+            for statuses in self._cluster._poll(f"{self.name} did not answer"):  # another thread may be restarting it
+                if self in statuses or self.fault:
+                    break
             self._check_may_be("isolated")
             self._set_isolated(True)
             self._fault = "isolated"

@@ -107,6 +107,17 @@ def test_a_node_has_one_fault_at_a_time_and_a_restart_ends_any(three: Cluster) -
         node.freeze()
 
 
+def test_a_node_can_be_isolated_while_another_thread_restarts_it(three: Cluster) -> None:
+    node = three.followers()[0]
+    node.kill()
+    with ThreadPoolExecutor() as threads:
+        healing = threads.submit(node.heal)
+        wait(lambda: node.fault is None)
+        node.isolate()
+        healing.result()
+    assert node.fault == "isolated"
+
+
 def test_a_subprocess_finds_the_cluster_in_its_environment(three: Cluster) -> None:
     env = {**three.environment(), "PYTHONPATH": environment()["PYTHONPATH"]}
     with ddb.connect(registry=three.registry, credentials=three.credentials, timeout_s=30) as db, db.session():
