@@ -29,7 +29,7 @@ from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Tim
 from ddb.histogram import Histogram
 from ddb.messages import Batch, Command, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.replica_state import ReplicaState
-from ddb.state.commands import cost, removes, well_formed
+from ddb.state.commands import at_level, cost, removes, well_formed
 from ddb.state.kv import StateMachine
 from ddb.waiter import Waiter
 
@@ -219,8 +219,13 @@ class Writes:
     def _propose(self, now: float) -> None:
         writes = self._take(now)
         if writes:
+            level = self._raft.config.level
             entries = [write[0] for write in writes]
-            batch = self._raft.propose(entries, [write[1] for write in writes], self._wall_ms())
+            commands = [write[1] for write in writes]
+            for position, command in enumerate(commands):
+                if command[0] != "put" or len(command) != 3:  # most are plain puts, which no level changes
+                    entries[position], commands[position] = at_level(level, entries[position], command)
+            batch = self._raft.propose(entries, commands, self._wall_ms())
             self._proposed.append((batch.first, batch.term, now, writes))
 
     def change(self, config: Configuration, waiter: Waiter, now: float) -> None:

@@ -24,7 +24,8 @@ from ddb.version import __version__
 LEVELS: Final = (1, 2)
 """The first and the last level that this version knows. A new cluster begins with the last one."""
 LEASE_TIME_LEVEL: Final = 2
-"""Since 5.1.0: the entry `lease_time` and its records (state/leases.py)."""
+"""Since 5.1.0: the entry `lease_time` and its records (state/leases.py). The entry `level` (state/commands.py) also
+belongs to this level."""
 
 
 def is_without_levels(introduction: Mapping[str, Any]) -> bool:

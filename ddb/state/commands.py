@@ -11,6 +11,7 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
     ["once", CLIENT, SEQ, COMMAND]                    any write of a session but those that open or close one
     ["user_add", NAME, HASH OF THE TOKEN, ALLOW]      ["user_allow", NAME, ALLOW]     ["user_remove", NAME]
     ["as", USER, COMMAND]                             any write of the user with this id
+    ["level", 2, COMMAND]                             a whole entry, under the rules of this feature level: `at_level`
     ["outcome", [PUT or DELETE, …], REPLY]            what a command did under older rules; only a migration writes it
 
     OPTIONS:   {"if": [CONDITION, …]}, {"lease": LEASE}, or both in one
@@ -48,6 +49,7 @@ ENTRY_BYTES_MAX: Final = 16 << 20  # of one command in the log
 OPERATIONS_MAX: Final = 10_000  # in one batch or txn
 RANGE_COST: Final = 4096  # of a command that works on ranges
 RANGES_MAX: Final = 20  # in the conditions or operations of one txn, because each may go through all the data
+LIMITS_LEVEL: Final = 2  # the feature level from which a session takes long replies, and a range is examined once
 SCAN_LIMIT: Final = 1000  # items, if the request gives no limit
 SCAN_LIMIT_MAX: Final = 10_000
 
@@ -59,7 +61,8 @@ RIGHTS: Final = ("r", "rw", "")
 
 REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
 READS: Final = frozenset({"get", "scan", "count"})
-COMPOUND: Final = frozenset({"once", "as", "batch", "txn"})  # they have other commands in them
+WRAPPERS: Final = frozenset({"level", "as", "once"})  # their last part is another command
+COMPOUND: Final = WRAPPERS | {"batch", "txn"}  # they have other commands in them
 ON_RANGES: Final = frozenset({"scan", "count", "delete_range"})
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
 SUBJECTS: Final = ("rev", "version", "value", "exists")
@@ -110,9 +113,33 @@ def prepare_read(request: dict[str, Any]) -> Command:
     raise BadRequest(f"{_shown(op)} is not a read; the reads are {_listed(sorted(READS))}.")
 
 
+def at_level(level: int, entry: bytes, command: Command) -> Prepared:
+    """The write as the leader of a cluster with the feature `level` proposes it.
+
+    The entry names the level if its rules could make a difference. So it has the same effect whenever it is replayed.
+    """
+    if level >= LIMITS_LEVEL:
+        write = command[-1] if command[0] == "as" else command
+        if may_reply_much(write[-1]) if write[0] == "once" else any("start" in one for one in _conditions_in(write)):
+            return b'["level",%d,%b]' % (LIMITS_LEVEL, entry), ["level", LIMITS_LEVEL, command]
+    return entry, command
+
+
+def may_reply_much(command: Command) -> bool:
+    """Whether the reply may contain a value."""
+    return command[0] == "txn" or ((command[0], len(command)) in (("put", 4), ("delete", 3)) and "if" in command[-1])
+
+
+def _conditions_in(command: Command) -> Sequence[dict[str, Any]]:
+    if not may_reply_much(command):
+        return ()
+    conditions: list[dict[str, Any]] = command[1] if command[0] == "txn" else command[-1]["if"]
+    return conditions
+
+
 def with_parts(commands: Sequence[Command]) -> Sequence[Command]:
     """`commands`, and the commands in them."""
-    parts = [command[-1] for command in commands if command[0] in ("once", "as")]
+    parts = [command[-1] for command in commands if command[0] in WRAPPERS]
     for command in [command for command in commands if command[0] in ("batch", "txn")]:
         parts += command[1] if command[0] == "batch" else command[2] + command[3]
     return [*commands, *with_parts(parts)] if parts else commands
@@ -369,8 +396,12 @@ def _conditions(request: dict[str, Any], own_key: str | None) -> list[dict[str, 
     if len(conditions) > OPERATIONS_MAX:
         raise TooLarge(f"`if` has {len(conditions)} conditions, but the limit is {OPERATIONS_MAX}.")
     checked = [_condition(condition, own_key) for condition in conditions]
-    if sum("start" in condition for condition in checked) > RANGES_MAX:
-        raise TooLarge(f"`if` has more than {RANGES_MAX} conditions on ranges; join some of them.")
+    ranges = [(condition["start"], condition["end"]) for condition in checked if "start" in condition]
+    if len(set(ranges)) > RANGES_MAX or len(ranges) > len(RANGE_SUBJECTS) * RANGES_MAX:
+        raise TooLarge(
+            f"`if` may test {RANGES_MAX} ranges with {len(RANGE_SUBJECTS) * RANGES_MAX} conditions, but it tests "
+            f"{len(set(ranges))} with {len(ranges)}; join some of them."
+        )
     return checked
 
 

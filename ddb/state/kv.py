@@ -5,6 +5,7 @@ It keeps its data in a `Table` (table.py), and does not know whether that is in 
 Invariants:
 - The same batches, applied in order, give the same rows, replies and digest on every node. Sessions keep replies, so
   this includes the texts of errors, also between nodes of two versions.
+- So a rule changes only for the entries that name a later feature level (`commands.at_level`).
 - A command that is refused has changed nothing. If a transaction fails halfway, its changes are undone, newest first.
 - A command that this version does not know stops the node, because skipping it would let the copies drift apart.
 """
@@ -20,10 +21,10 @@ from zlib import crc32
 from ddb.codec import begins_cluster, decode_batch
 from ddb.errors import BadRequest, Forbidden, Overloaded, SessionExpired, TooLarge, Unauthorized, invariant
 from ddb.messages import Batch, Command
-from ddb.state.commands import READS, SCAN_LIMIT_MAX, with_parts
+from ddb.state.commands import LIMITS_LEVEL, READS, SCAN_LIMIT_MAX, WRAPPERS, may_reply_much, with_parts
 from ddb.state.leases import Leases, seconds
 from ddb.state.rights import Range, Rights
-from ddb.state.sessions import Sessions, check_reply
+from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
 from ddb.state.table import DIGEST_MASK, ReadableTable, Row, Table, checksum
 from ddb.state.users import User, Users
 from ddb.wire import decode_trusted, encode, encode_string, failure
@@ -64,6 +65,7 @@ class StateMachine:
         self.on_changes: Callable[[Batch, list[Change]], None] | None = None
         self._changes: list[Change] = []
         self._attached: list[tuple[str, int]] = []  # keys whose lease this batch has changed, with the old lease
+        self._level = 1  # the feature level whose rules hold for the entry that is being applied
         self._client = 0  # the session whose write is being applied
         self._user: User | None = None  # the user whose write is being applied; None has all rights
         self._reply_bytes_left = 0  # for the replies to this batch
@@ -75,6 +77,7 @@ class StateMachine:
             "incr": self._incr,
             "batch": self._batch,
             "txn": self._txn,
+            "level": self._at_level,
             "once": self._once,
             "session_open": self._session_open,
             "session_close": self._session_close,
@@ -213,7 +216,7 @@ class StateMachine:
             raise AssertionError
         mark = len(self._changes), len(self._attached)
         try:
-            if self._reply_bytes_left < 0 and _may_reply_much(command):  # don't build a reply only to drop it
+            if self._reply_bytes_left < 0 and may_reply_much(command):  # don't build a reply only to drop it
                 raise Overloaded(TOO_LONG)
             reply = do(rev, command)
             if len(reply) > SMALL_REPLY_BYTES:
@@ -227,12 +230,22 @@ class StateMachine:
         """Count a long reply against its limit. Raises TooLarge or Overloaded, and the command is then undone."""
         if op == "user_allow":
             return  # this can't be undone
-        if self._client:
+        if self._client and self._level < LIMITS_LEVEL:
             check_reply(reply)
-        elif op not in ("once", "as"):  # the session keeps that reply anyway
-            self._reply_bytes_left -= len(reply)
-            if self._reply_bytes_left < 0:
-                raise Overloaded(TOO_LONG)
+        elif op not in WRAPPERS:  # the command in it was counted, and a session may have kept the reply
+            self._spend(len(reply))
+
+    def _spend(self, reply_bytes: int) -> None:
+        self._reply_bytes_left -= reply_bytes
+        if self._reply_bytes_left < 0:
+            raise Overloaded(TOO_LONG)
+
+    def _at_level(self, rev: int, command: Command) -> bytes:
+        _, self._level, inner = command
+        try:
+            return self._apply(rev, inner)
+        finally:
+            self._level = 1
 
     def _change(self, rev: int, key: str, old: Row | None, row: Row | None) -> None:
         """Replace `old` with `row` (None: there is none), and remember the change."""
@@ -327,7 +340,7 @@ class StateMachine:
     def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
         if conditions and self._compared_bytes_left < 0:
             raise Overloaded("Other conditions have compared large values just now, so nothing was done; try again.")
-        values = _Values()
+        values = _Values(self._level)
         try:
             return all(holds(self.table, condition, values) for condition in conditions)
         finally:
@@ -438,6 +451,8 @@ class StateMachine:
             self._client = 0
             if not reply.startswith(OVERLOADED):  # the same write may be sent again
                 self.sessions.keep(client, seq, rev, reply)
+        elif len(reply) > REPLIES_BYTES_MAX:  # each repetition gets a copy on its way to the client
+            self._spend(len(reply))
         return reply
 
     def _session_open(self, rev: int, _: Command) -> bytes:
@@ -480,11 +495,6 @@ class StateMachine:
         return deleted
 
 
-def _may_reply_much(command: Command) -> bool:
-    """Whether the reply may contain a value."""
-    return command[0] == "txn" or ((command[0], len(command)) in (("put", 4), ("delete", 3)) and "if" in command[-1])
-
-
 def _not_applied(more: bytes, old: Row | None) -> bytes:
     if old is None:
         return b'{"ok":true,"applied":false%b,"found":false,"value":null,"rev":0}' % more
@@ -510,11 +520,14 @@ def _name(key: str) -> str:
 
 
 class _Values:
-    """Reads what the conditions of one entry compare, and decodes each value once."""
+    """Reads what the conditions of one entry compare, and decodes each value once. From LIMITS_LEVEL on, it also
+    examines each range once."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = 1) -> None:
         self.bytes = 0
+        self._level = level
         self._rows = 0
+        self._ranges: dict[tuple[str, str | None], tuple[int, int]] = {}
         self._decoded: dict[str, Any] = {}
 
     def decoded(self, key: str, row: Row) -> Any:
@@ -531,19 +544,31 @@ class _Values:
 
     def of_range(self, table: ReadableTable, condition: dict[str, Any]) -> int:
         """The number of keys in a range, or the revision of their latest change. Raises TooLarge."""
+        bounds = condition["start"], condition["end"]
+        if bounds not in self._ranges or self._level < LIMITS_LEVEL:
+            self._ranges[bounds] = self._examine(table, *bounds)
+        count, newest = self._ranges[bounds]
+        return count if "count" in condition else newest
+
+    def _examine(self, table: ReadableTable, start: str, end: str | None) -> tuple[int, int]:
         newest = 0
         count = 0
-        for _, row in table.rows(condition["start"], condition["end"]):
+        for _, row in table.rows(start, end):
             newest = max(newest, row[1])
             count += 1
             self.bytes += len(row[0])
             if self._rows + count > TXN_ROWS_MAX or self.bytes > COMPARED_BYTES_MAX:
-                raise TooLarge(
-                    f"The ranges in these conditions have more than {TXN_ROWS_MAX} keys, or {COMPARED_BYTES_MAX} bytes "
-                    "of values; use smaller ones."
-                )
+                raise TooLarge(self._refusal())
         self._rows += count
-        return count if "count" in condition else newest
+        return count, newest
+
+    def _refusal(self) -> str:
+        keys = f"{TXN_ROWS_MAX} keys"
+        values = f"{COMPARED_BYTES_MAX} bytes of values"
+        if self._level < LIMITS_LEVEL:
+            return f"The ranges in these conditions have more than {keys}, or {values}; use smaller ones."
+        excess = values if self.bytes > COMPARED_BYTES_MAX else keys
+        return f"These conditions examine more than {excess}; use smaller ranges."
 
 
 def holds(table: ReadableTable, condition: dict[str, Any], values: _Values) -> bool:

@@ -4,6 +4,9 @@ A client that gets no reply can't know whether its write was done. In a session 
 number (*seq*), to any node, until it gets a reply. A session keeps the replies to its highest seqs. Seqs may arrive in
 any order, because a client may have several writes under way.
 
+A *long* reply is one that does not fit into a session's own space. It stays until the session's next write, or until
+later long replies of other sessions need the space that all of them share.
+
 Invariants:
 - A write that is sent again gets the first reply, byte for byte, and changes nothing.
 - If that reply is forgotten, the write is refused, because nobody can tell whether it was done.
@@ -27,7 +30,7 @@ from ddb.wire import decode_trusted
 SESSIONS_MAX: Final = 10_000
 REPLIES_MAX: Final = 64  # that a session keeps
 REPLIES_BYTES_MAX: Final = 32 << 10  # in total; the last one is kept whatever its size
-REPLY_BYTES_MAX: Final = 32 << 10  # of one write in a session
+LONG_REPLIES_BYTES_MAX: Final = 64 << 20  # of all sessions together
 
 _KIND: Final = "session/"
 
@@ -63,6 +66,10 @@ class Sessions:
             session.replies[number] = reply
             session.bytes += len(reply)
         self._counts = Counter(session.owner for session in self._sessions.values())
+        self._long: dict[int, int] = {}  # the sizes of the long replies by session, the least recently used first
+        self._long_bytes = 0
+        for client, session in sorted(self._sessions.items(), key=lambda pair: pair[1].rev):
+            self._count_long(client, session.bytes)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -90,6 +97,7 @@ class Sessions:
             return False
         del self._sessions[client]
         self._counts[session.owner] -= 1
+        self._count_long(client, 0)
         for seq in session.replies:
             self._records.set(f"{_KIND}{client}/{seq}", None)
         self._records.set(f"{_KIND}{client}", None)
@@ -139,25 +147,41 @@ class Sessions:
         while session.replies and (
             len(session.replies) >= REPLIES_MAX or session.bytes + len(reply) > REPLIES_BYTES_MAX
         ):
-            lowest = min(session.replies)
-            session.bytes -= len(session.replies.pop(lowest))
-            session.forgotten = max(session.forgotten, lowest)
-            self._records.set(f"{_KIND}{client}/{lowest}", None)
+            self._forget_lowest(client, session)
         session.replies[seq] = reply
         session.bytes += len(reply)
         session.rev = rev
         self._records.set(f"{_KIND}{client}/{seq}", reply)
         self._record(client, session)
+        while self._long_bytes > LONG_REPLIES_BYTES_MAX:
+            oldest = next(iter(self._long))
+            self._forget_lowest(oldest, self._sessions[oldest])  # a long reply is its session's only one
+            self._record(oldest, self._sessions[oldest])
+
+    def _forget_lowest(self, client: int, session: Session) -> None:
+        lowest = min(session.replies)
+        session.bytes -= len(session.replies.pop(lowest))
+        session.forgotten = max(session.forgotten, lowest)
+        self._records.set(f"{_KIND}{client}/{lowest}", None)
+
+    def _count_long(self, client: int, size: int) -> None:
+        """The replies of session `client` now have `size` bytes. If that is a long one, it is the last to be
+        dropped."""
+        self._long_bytes -= self._long.pop(client, 0)
+        if size > REPLIES_BYTES_MAX:
+            self._long[client] = size
+            self._long_bytes += size
 
     def _record(self, client: int, session: Session) -> None:
+        self._count_long(client, session.bytes)
         owner = b",%d" % session.owner if session.owner else b""
         self._records.set(f"{_KIND}{client}", b"[%d,%d%b]" % (session.rev, session.forgotten, owner))
 
 
 def check_reply(reply: bytes) -> None:
-    """Raise TooLarge if `reply` is too long to be kept."""
-    if len(reply) > REPLY_BYTES_MAX:
+    """Raise TooLarge if `reply` is long. That is the rule of feature level 1."""
+    if len(reply) > REPLIES_BYTES_MAX:
         raise TooLarge(
-            f"The reply has {len(reply)} bytes, where a session keeps {REPLY_BYTES_MAX}, so nothing was done; "
+            f"The reply has {len(reply)} bytes, where a session keeps {REPLIES_BYTES_MAX}, so nothing was done; "
             "read less in the transaction, or write without `client` and `seq`."
         )

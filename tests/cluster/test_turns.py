@@ -304,7 +304,7 @@ def test_replies_that_nobody_takes_are_bounded_also_behind_a_request_without_one
 
 
 def test_replies_to_forwarded_writes_fit_into_a_frame_together() -> None:
-    """A session's replies have 32 KiB at most, and a message forwards 4,096 writes."""
+    """Replies of 32 KiB escape the limit of a batch if a session repeats them, and a message forwards 4,096 writes."""
     sent: list[ForwardReply] = []
     request = Forward("b", "a", 1, 1, (0,) * 4096, (b"",) * 4096)
     group = _ForwardedGroup(mock.Mock(send=sent.append), request)

@@ -88,6 +88,14 @@ LEASES: list[Mutant] = [
         claim="state/test_sessions.py::test_the_replies_to_the_64_highest_seqs_are_kept_and_the_others_never_applied_again",
     ),
     mutant(
+        "long replies are dropped in another order after a snapshot",
+        "nodes disagree about which writes a session remembers",
+        SESSIONS + "__init__",
+        "key=lambda pair: pair[1].rev",
+        "key=lambda pair: pair[0]",
+        claim="state/test_levels.py::test_the_least_recently_used_long_reply_makes_room_and_its_write_is_not_applied_again",
+    ),
+    mutant(
         "the digest does not cover sessions",
         "nodes with different sessions think that they are equal",
         "ddb.state.system_records:record_checksum",
