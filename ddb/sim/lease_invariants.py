@@ -182,7 +182,9 @@ class LeaseInvariants(Observer):
     def _apply(self, rev: int, command: Command, reply: bytes) -> None:
         op = command[0]
         ok = reply.startswith(b'{"ok":true')
-        if op == "as":  # the rights were checked first
+        if op == "level":
+            self._apply(rev, command[2], reply)
+        elif op == "as":  # the rights were checked first
             if ok or b'"forbidden"' not in reply[:50]:
                 self._apply(rev, command[2], reply)
         elif op == "once":
