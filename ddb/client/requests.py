@@ -19,6 +19,13 @@ IN_PYTHON: Final = {
     "lease_grant": "`db.lease`",
 }
 """The client's names for the terms that appear in a server's errors."""
+BEFORE_UPGRADE: Final = {
+    "where a session keeps": "a session takes replies of any size",
+    "The ranges in these conditions have": "the two conditions that `tx.items` puts on a range count its keys once",
+    "more than 20 conditions on ranges": "20 ranges may have two conditions each, as `tx.items` needs",
+}
+"""Parts of the errors that only a cluster of 5.0.0 gives, with the rule that an upgrade brings. The nodes can't say it
+themselves, because all versions must word these errors alike."""
 
 
 class Condition(TypedDict, total=False):
@@ -148,6 +155,14 @@ def listed(given: Iterable[T], wanted: str) -> list[T]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
         raise BadRequest(f"{wanted}, not of type {type(given).__name__}.")
     return list(given)
+
+
+def with_advice(message: str) -> str:
+    """The `message` of a server's error, with advice if an upgrade of the cluster lifts the limit."""
+    for part, rule in BEFORE_UPGRADE.items():
+        if part in message:
+            return f"{message} After `ddb upgrade` to 5.1.0 or later, {rule}."
+    return message
 
 
 def explain(error: DdbError) -> None:

@@ -16,10 +16,11 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import random
 import time
-from collections.abc import Generator, Iterator, Callable
+from collections.abc import Generator, Iterator, Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
 from ddb.client import requests, results
@@ -30,7 +31,8 @@ from ddb.client.clock import seconds
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.retry import Outcome
-from ddb.errors import BadRequest, Conflict, DdbError
+from ddb.errors import BadRequest, Conflict, DdbError, TooLarge
+from ddb.plural import plural
 
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
@@ -136,29 +138,49 @@ class Pipeline:
 
 class Attempt(Subscripts):
     """One attempt at a transaction, for a `with` block. It remembers what it reads, and writes when the block
-    ends. If another client changed what it read, it writes nothing."""
+    ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its
+    `txn`."""
 
     def __init__(self, db: Operations, deadline_s: float) -> None:
         self.committed: TxnResult | None = None
         self._db = db
         self._deadline_s = deadline_s
+        self._allowed_s = self._left_s()
         self._reads: list[Condition] = []
         self._writes: dict[str, dict[str, Any]] = {}
-        self._values: dict[str, Any] = {}
+        self._items: dict[str, Item | None] = {}  # as they were read
+        self._values: dict[str, Any] = {}  # the same after this attempt's writes
         self._ranges: list[str] = []  # prefixes of which all keys were read
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value under `key`, or `default` if there is no such key."""
-        if key not in self._values and not self._knows(key):
-            item = self._db.get(key, timeout_s=self._left_s())
-            self._reads.append({"key": key, "rev": item.rev if item is not None else 0})
-            self._values[key] = item.value if item is not None else MISSING
+        if key not in self._values:
+            self.item(key)
         value = self._values.get(key, MISSING)
         return default if value is MISSING else value
 
+    def item(self, key: str) -> Item | None:
+        """Return the item under `key` with its revisions, or None if there is no such key. It is the item that this
+        attempt has read, or reads now. The attempt's own writes don't show, because they have no revision yet.
+
+        >>> rev = db.put("city", "Oslo").rev
+        >>> for attempt in db.transaction():
+        ...     with attempt as tx:
+        ...         tx.put("city", "Rome")
+        ...         before = tx.item("city")
+        >>> before.value, before.rev == rev
+        ('Oslo', True)
+        """
+        if key not in self._items and not self._knows(key):
+            with self._explaining():
+                item = self._db.get(key, timeout_s=self._left_s())
+            self._reads.append({"key": key, "rev": item.rev if item is not None else 0})
+            self._remember(key, item)
+        return self._items.get(key)
+
     def items(self, prefix: str) -> Iterator[tuple[str, Any]]:
-        """Iterate over the keys with `prefix` and their values, at most 20,000. If another client adds, changes or
-        deletes such a key, the transaction is retried.
+        """Iterate over the keys with `prefix` and their values. If another client adds, changes or deletes such a key,
+        the transaction is retried. One transaction can read 20 prefixes, with 20,000 keys and 16 MiB of values in all.
 
         >>> db.update({"seat/1": "Ada", "seat/2": "Bob"})
         >>> for attempt in db.transaction():
@@ -168,11 +190,12 @@ class Attempt(Subscripts):
         ['Ada', 'Bob']
         """
         if not self._knows(prefix):
-            items, rev = self._db._read(prefix, self._left_s())
+            with self._explaining():
+                items, rev = self._db._read(prefix, self._left_s())
             self._reads += [{"prefix": prefix, "op": "<", "rev": rev + 1}, {"prefix": prefix, "count": len(items)}]
             self._ranges.append(prefix)
             for item in items:
-                self._values.setdefault(item.key, item.value)
+                self._remember(item.key, item)
         for key in sorted(key for key in self._values if key.startswith(prefix)):
             if self._values[key] is not MISSING:
                 yield key, self._values[key]
@@ -212,6 +235,49 @@ class Attempt(Subscripts):
             raise BadRequest("Use each attempt in a `with` statement to its end. Catch errors outside the loop.")
         return self.committed.succeeded
 
+    @property
+    def commit_rev(self) -> int:
+        """The revision of the commit: that of its writes, at which all that it read was still unchanged. It is 0 if the
+        attempt neither read nor wrote. Raises BadRequest unless the attempt was committed.
+
+        >>> def move(tx):
+        ...     tx.put("city", "Rome")
+        ...     return tx
+        >>> db.transact(move).commit_rev == db.get("city").rev
+        True
+        """
+        if not self.committed:
+            raise BadRequest("This attempt has no revision, because it was not committed. Ask after the transaction.")
+        return self.committed.rev
+
+    def _remember(self, key: str, item: Item | None) -> None:
+        """Note that `item` was read. An earlier read of `key` stays, and so does a write."""
+        self._items.setdefault(key, item)
+        self._values.setdefault(key, item.value if item is not None else MISSING)
+
+    @contextlib.contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """If a request fails at a limit of size or time, let the error say how large the transaction has become."""
+        is_late = self._left_s() < self._allowed_s / 2  # else this request alone used the time
+        try:
+            yield
+        except DdbError as error:
+            singles = len(self._reads) - 2 * len(self._ranges)
+            if isinstance(error, TooLarge):
+                in_ranges = sum(read.get("count", 0) for read in self._reads)
+                error.message += (
+                    f" This transaction has {plural(len(self._writes), 'write')}. It read {plural(singles, 'key')} "
+                    f"with `get` (one condition each), and {plural(in_ranges, 'key')} in "
+                    f"{plural(len(self._ranges), 'range')} with `items` (two conditions for each range)."
+                )
+            elif singles and is_late and (error.retry or not error.definite):
+                error.message += (
+                    f" This transaction had read {plural(singles, 'key')} with `get`, and used most of its "
+                    "`timeout_s`. Raise that, or read many keys at once with `items`."
+                )
+            error.args = (error.message,)
+            raise
+
     def _write(self, request: dict[str, Any], value: Any) -> None:
         if self.committed is not None:
             raise BadRequest("This transaction has ended; write within its block.")
@@ -233,7 +299,8 @@ class Attempt(Subscripts):
         committed = TxnResult(True, (), 0)
         if self._reads or self._writes:
             writes = list(self._writes.values())
-            committed = self._db.txn(self._reads, writes, timeout_s=self._left_s())
+            with self._explaining():
+                committed = self._db.txn(self._reads, writes, timeout_s=self._left_s())
         self.committed = committed
 
 

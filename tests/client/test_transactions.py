@@ -1,0 +1,215 @@
+"""Transactions at their documented limits, in a session and outside, and the revisions that they show."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+import ddb
+import ddb.aio
+from ddb import errors
+from ddb.client.generated.client import Client
+from ddb.client.generated.transactions import Attempt
+from tests.client.timing import HANG_S, each_request_takes
+from tests.cluster.test_upgrade import agreed, replace
+from tests.support import releases
+from tests.support.fake_server import FakeServer
+from tests.support.harness import Cluster, wait
+
+BIG = 'C:\\"🦉' * 5000
+
+
+@pytest.fixture
+def db(client: Client) -> Iterator[Client]:
+    """A client that has time for large requests on a busy machine."""
+    with ddb.connect(client.servers, timeout_s=HANG_S) as patient:
+        yield patient
+
+
+def puts(count: int) -> Callable[[Attempt], Attempt]:
+    def put(tx: Attempt) -> Attempt:
+        for n in range(count):
+            tx.put(f"w/{n}", n)
+        return tx
+
+    return put
+
+
+def items(*prefixes: str) -> Callable[[Attempt], int]:
+    return lambda tx: sum(len(list(tx.items(prefix))) for prefix in prefixes)
+
+
+def fill(db: Client, count: int) -> None:
+    for first in range(0, count, 10_000):
+        db.update({f"r/{n}": n for n in range(first, min(first + 10_000, count))})
+
+
+def test_a_transaction_in_a_session_has_10_000_writes(db: Client) -> None:
+    with db.session():
+        tx = db.transact(puts(10_000))
+        assert tx.committed and tx.committed.results == ({"ok": True, "rev": tx.commit_rev, "version": 1},) * 10_000
+        with pytest.raises(errors.TooLarge, match=r"limit is 10000.* has 10,001 writes"):
+            db.transact(puts(10_001))
+
+
+def test_a_txn_in_a_session_has_10_000_conditions_besides_10_000_writes(db: Client) -> None:
+    absent: list[Any] = [{"key": f"r/{n}", "rev": 0} for n in range(10_000)]
+    with db.session():
+        done = db.txn(absent, [{"op": "incr", "key": "n"}] * 10_000)
+    assert [result["value"] for result in done.results] == [*range(1, 10_001)]
+
+
+def test_writes_in_a_session_return_large_values(db: Client) -> None:
+    huge = BIG * 20
+    db.update({"big": BIG, "huge": huge})
+    with db.session():
+        for failed in (db.put("big", 1, if_={"rev": 1}), db.delete("big", if_={"rev": 1})):
+            assert not failed and failed.value == BIG
+        assert db.setdefault("big", 1) == BIG
+        assert [item["value"] for item in db.txn(then={"op": "scan"}).results[0]["items"]] == [BIG, huge]
+        with db.pipeline() as pipe:
+            calls = [pipe.put("big", 1, if_={"rev": 1}) for _ in range(3)]
+        assert [call.result.value for call in calls] == [BIG] * 3
+        assert db.pop("huge") == huge and "huge" not in db
+
+
+def test_a_queue_takes_large_items_and_tasks_with_many_writes(db: Client) -> None:
+    queue = db.queue("q")
+    queue.put_all([BIG, BIG])
+    assert queue.get() == BIG
+    with queue.take() as task:
+        assert task.value == BIG
+        for n in range(1100):
+            task.put(f"w/{n}", n)
+    assert (queue.size(), db.count("w/")) == (0, 1100)
+
+
+def test_a_transaction_reads_20_000_keys_in_20_ranges(db: Client) -> None:
+    fill(db, 20_000)
+    empty = [f"empty/{n}/" for n in range(20)]
+    assert db.transact(items("r/", *empty[1:])) == 20_000
+    with pytest.raises(errors.TooLarge, match=r"may test 20 ranges.* in 21 ranges with `items`"):
+        db.transact(items("other/", *empty))
+    db.put("r/more", 1)
+    with pytest.raises(errors.TooLarge, match=r"more than 20000 keys.* 20,001 keys in 1 range") as caught:
+        db.transact(items("r/"))
+    assert "upgrade" not in caught.value.message
+
+
+def test_a_transaction_reads_16_mib_in_ranges(db: Client) -> None:
+    for n in range(4):
+        db.put(f"r/{n}", "x" * ((4 << 20) - 2))
+    with db.session():
+        assert db.transact(items("r/")) == 4
+    db.put("r/more", 1)
+    with pytest.raises(errors.TooLarge, match="more than 16777216 bytes of values"):
+        db.transact(items("r/"))
+
+
+def test_a_transaction_whose_reads_use_up_its_time_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    with FakeServer() as server, ddb.connect(server.address, discover=False) as db:
+        each_request_takes(100, server, monkeypatch)
+        server.answer = lambda request: {"ok": True, "found": False}
+        with pytest.raises(errors.Unreachable, match="3 keys with `get`, and used most of its `timeout_s`"):
+            db.transact(lambda tx: [tx.get(f"k{n}") for n in range(10)], timeout_s=250)
+
+
+def test_a_long_reply_survives_a_snapshot_a_restart_and_its_leader(cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3)
+    db = three.client(timeout_s=HANG_S)
+    db.put("big", BIG)
+    client = db.call({"op": "session_open"})["client"]
+    pop = {"op": "txn", "then": [{"op": "get", "key": "big"}, {"op": "delete", "key": "big"}]}
+    request = {**pop, "client": client, "seq": 1}
+    first = db.call(request, at=three.followers()[0].address)["results"]
+    assert first[0]["value"] == BIG
+    agreed(three)
+    three.nodes[0].ask(HANG_S, op="snapshot")  # the others replay their logs
+    for node in three.nodes:
+        node.kill()
+    three.start_nodes()
+    assert db.call(request)["results"] == first
+    agreed(three)
+
+
+def test_a_cluster_of_5_0_0_keeps_its_limits_until_the_upgrade_which_the_errors_name(
+    cluster: Callable[..., Cluster],
+) -> None:
+    one = cluster(1, start=False, registry=False)
+    (node,) = one.nodes
+    releases.install("5.0.0", node)
+    one.start()
+    db = one.client(timeout_s=HANG_S)
+    fill(db, 10_001)
+    db.put("big", BIG)
+
+    def refuses(*calls: Callable[[], object]) -> None:
+        for call in calls:
+            with pytest.raises(errors.TooLarge, match="`ddb upgrade`"):
+                call()
+
+    with db.session():
+        limited = (lambda: db.transact(items("r/")), lambda: db.setdefault("big", 1))
+        refuses(*limited, lambda: db.transact(items(*"abcdefghijk")))
+        replace(None, node)
+        wait(db.count, HANG_S, "the client has a new connection")
+        refuses(*limited)
+        db.call({"op": "upgrade"})
+        assert [call() for call in limited] == [10_001, BIG]
+
+
+# Revisions
+
+
+def test_an_attempt_shows_the_items_that_it_read_and_not_its_own_writes(db: Client) -> None:
+    db.update({"a": 1, "blind": 2, "r/1": b"\xff", "r/2": None})
+    stored = {key: db.get(key) for key in ("a", "blind", "r/1", "r/2", "r/new", "absent")}
+
+    def change(tx: Attempt) -> Attempt:
+        tx["a"] += 1
+        tx.put("blind", 3)
+        tx.put("r/new", 4)
+        tx.delete("r/1")
+        assert dict(tx.items("r/")) == {"r/2": None, "r/new": 4}
+        assert {key: tx.item(key) for key in stored} == stored
+        assert (tx["a"], tx["blind"], "r/1" in tx) == (2, 3, False)
+        return tx
+
+    tx = db.transact(change)
+    assert tx.item("a") == stored["a"]
+    assert [item.key for item in db.scan() if item.rev == tx.commit_rev] == ["a", "blind", "r/new"]
+
+
+def test_an_item_is_a_read_so_its_change_repeats_the_transaction(db: Client) -> None:
+    attempts = []
+    for attempt in db.transaction():
+        with attempt as tx:
+            tx.put("k", "mine")
+            attempts.append((tx, tx.item("k")))
+            if len(attempts) == 1:
+                db.put("k", "theirs")
+    (overtaken, absent), (_, theirs) = attempts
+    assert absent is None and theirs and theirs.value == "theirs" and theirs.rev < tx.commit_rev
+    with pytest.raises(errors.BadRequest, match="not committed"):
+        _ = overtaken.commit_rev
+
+
+def test_a_watch_continues_from_the_revision_of_a_transaction_that_only_read(db: Client) -> None:
+    db.put("r/1", "seen")
+
+    async def read(tx: Any) -> Any:
+        assert [pair async for pair in tx.items("r/")] == [("r/1", "seen")]
+        return tx, await tx.item("r/1")
+
+    async def main() -> None:
+        async with ddb.aio.connect(db.servers, timeout_s=HANG_S) as other:
+            tx, item = await other.transact(read)
+            assert item == await other.get("r/1")
+            await other.put("r/2", "new")
+            async with other.watch(prefix="r/", from_rev=tx.commit_rev + 1) as watch:
+                assert (await anext(watch)).value == "new"
+
+    asyncio.run(main())
