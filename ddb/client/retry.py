@@ -26,6 +26,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb import wire
+from ddb.client.requests import with_advice
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import (
     BY_CODE,
@@ -455,7 +456,7 @@ def error_of(address: str, reply: Any) -> DdbError:
     if not isinstance(reply, dict):
         return Internal(f"{address} answered something that is no reply; is it a ddb server?")
     message = str(reply.get("message") or f"{address} answered {reply.get('error')!r} without a reason.")
-    error = BY_CODE.get(str(reply.get("error")), Internal)(message)
+    error = BY_CODE.get(str(reply.get("error")), Internal)(with_advice(message))
     error.fields = {name: value for name, value in reply.items() if name not in ("ok", "error", "message", "id")}
     return error
 
