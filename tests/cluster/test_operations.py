@@ -436,6 +436,7 @@ def full_disks(stages: Stages) -> Iterator[None]:
         for disk in stages.disks:
             disk.free()
     stages.cluster.wait(lambda: leader.ask(op="put", key="filler", value=1, timeout=0.5)["ok"], what="writes go on")
+    stages.cluster.wait(lambda: leader.ask(op="members")["survives"] == 1, what="the last node has recovered, too")
 
 
 def test_with_full_disks_all_writes_but_deletions_are_refused_and_reads_go_on(stages: Stages) -> None:
