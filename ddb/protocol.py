@@ -10,6 +10,9 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
+HEARTBEAT: Final = b'{"event":"heartbeat"}'
+"""A node sends this, byte for byte, to a client that has asked for heartbeats and waits for a reply."""
+
 
 class Action(enum.Enum):
     """The effect of an operation."""

@@ -12,6 +12,8 @@ Invariants:
 - Only the first reply to a request counts. If the client has gone, the reply takes no memory.
 - A connection is paused while its queue is full or its client doesn't read. TCP then slows the client (backpressure).
 - A request that waits for its reply, for example while there is no leader, counts towards the server's memory limit.
+- A client with heartbeats (heartbeats.py) may give up before its deadline. Once it has closed the connection, its
+  writes that still wait are not begun: they could overwrite what it has written at another node since.
 """
 
 from __future__ import annotations
@@ -87,6 +89,7 @@ class ClientConnection(Connection):
     __slots__ = (
         "_awaited",
         "_finishing",
+        "_has_received",
         "_interrupted",
         "_make_responder",
         "_member",
@@ -98,6 +101,7 @@ class ClientConnection(Connection):
         "accepted_at",
         "access",
         "arrived_at",
+        "has_heartbeats",
         "held_bytes",
         "hosts",
         "idle_sweeps",
@@ -150,6 +154,7 @@ class ClientConnection(Connection):
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
         self._awaited: Responder | None = None  # later requests must wait for this reply
+        self._has_received = False  # since the last `send_if_client_waits`
         self._interrupted = False  # `_handle` must stop after the current message
         self._finishing = False  # the connection takes no more requests, and closes after the last reply
 
@@ -157,6 +162,7 @@ class ClientConnection(Connection):
         self._make_responder: type[Responder] = Responder
         self.pending: deque[Responder] = deque()
         self.stream: Stream | None = None  # set by `Responder.open`
+        self.has_heartbeats = False
         self._output_bytes_max = self.limits.output_bytes_max
 
         # Accounting
@@ -244,14 +250,26 @@ class ClientConnection(Connection):
             if parser is None:
                 return
         self.arrived_at = self.loop.arrived_at
+        self._has_received = True
         self._handle(_messages(parser, data))
+        # After a pause of this process, the next turn would be too late to notice that the client has left.
+        if self.arrived_at < self.loop.turned_at and self.has_heartbeats and self._is_at_end_of_input():
+            self.receive_end()
+
+    def _is_at_end_of_input(self) -> bool:
+        """Whether the client has closed the connection, and all its input was read."""
+        try:
+            return self.sock is None or not socket.socket.recv(self.sock, 1, socket.MSG_PEEK)  # below TLS
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
 
     def receive_end(self) -> None:
-        """The client has finished sending. It still gets its replies, and a stream stays open."""
-        if self.stream is not None:
-            return
-        if self.parser is None:
+        """The client has finished sending. It still gets its replies, and a stream stays open, unless it has asked for
+        heartbeats."""
+        if self.parser is None or self.has_heartbeats:
             self.end("closed by the other side")
+            return
+        if self.stream is not None:
             return
         self._handle(iter(self.parser.finish()))
         self.finish()
@@ -366,6 +384,13 @@ class ClientConnection(Connection):
             self.replied(len(data))
         else:
             super().send(data)
+
+    def send_if_client_waits(self, heartbeat: bytes) -> None:
+        """Send `heartbeat` ahead of the missing replies, if a request is unanswered, unread, or still arriving."""
+        is_arriving = self._has_received and self.parser is not None and len(self.parser) > 0
+        self._has_received = False
+        if (self.pending or is_arriving or self.loop.is_deferred(self)) and not self._blocked:
+            super().send(heartbeat)
 
     def flush(self) -> None:
         self._collect()
@@ -528,6 +553,8 @@ class ClientConnection(Connection):
             self._interrupted = True
             for responder in self.pending:
                 responder.out = responder.out or b""  # mark it as done, so that nobody prepares a reply
+                if self.has_heartbeats:
+                    responder.deadline = 0.0
             # A connection, its responders and its stream refer to each other. Free their data now, because the garbage
             # collector counts objects and not bytes.
             self.pending.clear()
@@ -558,7 +585,7 @@ def _messages(parser: Parser, data: bytes) -> Iterator[Any]:
 class Responder:
     """Answers one request with a frame."""
 
-    __slots__ = ("connection", "deadline", "id", "out", "request_bytes", "tally")
+    __slots__ = ("connection", "deadline", "deadline_max", "id", "out", "request_bytes", "tally")
     encoding = staticmethod(as_frame)
 
     def __init__(self, connection: ClientConnection) -> None:
@@ -566,6 +593,7 @@ class Responder:
         self.id: bytes | None = None  # the request's "id", encoded
         self.out: bytes | None = None  # the reply as it is sent
         self.deadline = connection.arrived_at  # the service adds the timeout of the request
+        self.deadline_max = 0.0  # up to which the heartbeats of a leader move the deadline on
         self.request_bytes = 0  # the memory of the request while it waits for its reply
         self.tally = _IGNORED  # the service sets the tally of the operation
 

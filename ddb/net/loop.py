@@ -249,6 +249,10 @@ class Loop:
         """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""
         self._deferred[connection] = fn
 
+    def is_deferred(self, connection: Connection) -> bool:
+        """Whether work for `connection` waits for a time slice."""
+        return connection in self._deferred
+
     @property
     def slice_is_over(self) -> bool:
         """Whether the current client has used up its time in this turn."""

@@ -13,6 +13,7 @@ from ddb.messages import Member
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
 from ddb.net.request_order import Begin
+from ddb.protocol import Retry, properties
 from ddb.replica_state import ReplicaState
 
 PASSED_ON: Final = frozenset(
@@ -30,6 +31,7 @@ class Forwarding:
         self._state = state
         self._calls = calls
         self._now = now
+        self._harmless: list[tuple[str, Responder]] = []  # requests that may be repeated, and the leader that has each
 
     def check(self, request: Request) -> None:
         """Raise NotLeader or NoLeader if `request` forbids forwarding, and this member does not lead."""
@@ -54,7 +56,18 @@ class Forwarding:
     def ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Have the leader answer. Raises NoLeader."""
         known = {name: value for name, value in request.items() if name in PASSED_ON}
-        self._calls.ask(self._leader().id, known, self._state.leaders_ms(responder.deadline), responder, user)
+        leader = self._leader().id
+        self._calls.ask(leader, known, self._state.leaders_ms(responder.deadline), responder, user)
+        if properties(request["op"]).retry is Retry.HARMLESS:
+            self._harmless.append((leader, responder))
+
+    def tick(self) -> None:
+        """Stop waiting for a leader that was replaced. If it is frozen, its connection stays open, and a keep-alive
+        would wait until its deadline."""
+        for asked, responder in self._harmless:
+            if self._state.raft.leader not in (None, asked):
+                responder.fail(NoLeader("The leader has just changed; try again."))
+        self._harmless = [(asked, responder) for asked, responder in self._harmless if not responder.done]
 
     def _leader(self) -> Member:
         leader = self._state.leader

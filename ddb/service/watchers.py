@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final
 
 from ddb import wire
@@ -35,6 +36,9 @@ READ_MAX: Final = 16  # results of reading the history that are kept, for other 
 CHANGES_A_TURN: Final = 2000  # of the history, that one watcher may look at
 PROGRESS_S: Final = 3.4  # between two progress events; with ROUND_TICKS below the 5 s that docs/protocol.md promises
 ROUND_TICKS: Final = 50  # ticks over which the progress events of all watchers are spread
+QUICK_MIN_S: Final = 0.5  # between two progress events on a connection with heartbeats
+QUICK_MAX_S: Final = 0.9  # the same if there are so many that they would exceed QUICK_PER_S
+QUICK_PER_S: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,10 +137,15 @@ class Watchers:
         self._check = check
         self._users: object = None  # for whom the rights of all watchers were checked
         self._index = WatchIndex()
-        self._all: deque[Watcher] = deque()  # by due_s; also those that are gone since
+        self._usual: deque[Watcher] = deque()  # by due_s; also those that are gone since
+        self._quick: deque[Watcher] = deque()  # the same for connections with heartbeats
         self._pages: list[Page] = []  # applied, and not delivered yet
         self._read: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
         self._leaving = False
+
+    @property
+    def _all(self) -> Iterator[Watcher]:
+        return chain(self._usual, self._quick)
 
     @property
     def count(self) -> int:
@@ -170,8 +179,9 @@ class Watchers:
         stream.on_drain = lambda: self._catch_up(watcher)
         responder.connection.on_close = lambda: self._forget(watcher)
         self._index.add(watcher, wanted.name, wanted.is_prefix)
-        watcher.due_s = self._now() + PROGRESS_S
-        self._all.append(watcher)
+        is_quick = responder.connection.has_heartbeats
+        watcher.due_s = self._now() + (QUICK_MIN_S if is_quick else PROGRESS_S)
+        (self._quick if is_quick else self._usual).append(watcher)
         self._history.on_page = self._pages.append
         self._history.on_reset = self._on_reset
         stream.wait_for_drain()
@@ -199,7 +209,8 @@ class Watchers:
         for watcher in self._all:
             if not watcher.gone:
                 self._drop(watcher, ShuttingDown("This node is leaving; go on watching at another."))
-        self._all.clear()
+        self._usual.clear()
+        self._quick.clear()
 
     # --- deliver ------------------------------------------------------------------------------------------------
 
@@ -308,17 +319,27 @@ class Watchers:
     def tick(self, now: float) -> None:
         """Send the progress events that are due."""
         self._read.clear()
-        if not self._all:
+        if not self._usual and not self._quick:
             return
         self.turn()  # events come before the progress event for their revision
-        for _ in range(1 + len(self._all) // ROUND_TICKS):
-            if not self._all or self._all[0].due_s > now:
+        self._send_progress(self._usual, 1 + len(self._usual) // ROUND_TICKS, now, PROGRESS_S)
+        quick_s = min(max(len(self._quick) / QUICK_PER_S, QUICK_MIN_S), QUICK_MAX_S)
+        self._send_progress(self._quick, len(self._quick), now, quick_s)
+
+    def _send_progress(self, watchers: deque[Watcher], count_max: int, now: float, interval_s: float) -> None:
+        """Tell up to `count_max` of the `watchers` that are due how far they have got."""
+        events: dict[int, list[Event]] = {}  # by revision, so that each is encoded once
+        for _ in range(count_max):
+            if not watchers or watchers[0].due_s > now:
                 return
-            watcher = self._all.popleft()
+            watcher = watchers.popleft()
             if watcher.gone:
                 continue
-            watcher.due_s = now + PROGRESS_S
-            self._all.append(watcher)
-            if watcher.live and watcher.stream.is_writable:
-                rev = max(watcher.seen, self._applied)
-                watcher.stream.send([Event(b"progress", b'{"event":"progress","rev":%d}' % rev, rev)])
+            watcher.due_s = now + interval_s
+            watchers.append(watcher)
+            if watcher.stream.is_writable:
+                # A watcher that catches up may find nothing for a long time, and must not take its node for dead.
+                rev = max(watcher.seen, self._applied) if watcher.live else watcher.seen
+                if rev not in events:
+                    events[rev] = [Event(b"progress", b'{"event":"progress","rev":%d}' % rev, rev)]
+                watcher.stream.send(events[rev])

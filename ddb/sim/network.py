@@ -420,6 +420,7 @@ class ServedConnection(Connection):
     """An accepted connection. Its frames are requests, until the service takes it over with `on_payload`."""
 
     __slots__ = ("arrived_at", "awaited", "is_local", "later", "pending", "service", "state", "stream", "user")
+    has_heartbeats = False  # simulated clients ask for none
 
     def __init__(self, network: Network, host: Endpoint, service: Service) -> None:
         super().__init__(network, host, dialled=False)

@@ -135,8 +135,8 @@ WATCHES: list[Mutant] = [
     mutant(
         "progress ahead of the events",
         "a progress event says that everything was sent, and events of that revision follow",
-        WATCHERS + "tick",
-        "if watcher.live and watcher.stream.is_writable:",
+        WATCHERS + "_send_progress",
+        "if watcher.stream.is_writable:",
         "if True:",
         claim=IN_WATCHERS + "test_events_come_after_the_replies_to_earlier_requests",
     ),

@@ -110,6 +110,7 @@ class FakeConnection:
         self.stream: Stream | None = None
         self.on_close: Callable[[], None] | None = None
         self.most_bytes = 0
+        self.has_heartbeats = False
 
     @property
     def output_bytes(self) -> int:
@@ -211,8 +212,9 @@ class Node:
     def apply(self, *requests: dict[str, Any]) -> None:
         self.machine.apply_batch(batch_of(self.machine.applied + 1, list(requests)))
 
-    def watch(self, **request: Any) -> FakeResponder:
+    def watch(self, has_heartbeats: bool = False, **request: Any) -> FakeResponder:
         responder = FakeResponder()
+        responder.connection.has_heartbeats = has_heartbeats
         try:
             self.watching.watch({"op": "watch", **request}, responder)  # type: ignore[arg-type]
         except DdbError as error:
@@ -437,6 +439,29 @@ def test_progress_waits_for_what_was_applied_in_this_turn() -> None:
     node.apply(put("a", 1))
     node.watching.tick(PROGRESS_S)
     assert [event["event"] for event in responder.connection.events()] == ["put", "progress"]
+
+
+@pytest.mark.parametrize(("count", "least", "most"), [(1, 5, 6), (40, 3, 3)])
+def test_with_heartbeats_progress_comes_at_least_every_second_and_less_often_for_many(
+    count: int, least: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchers, "QUICK_PER_S", 10)
+    node = Node()
+    usual, *quick = [node.watch(n > 0, key="a", **{"from": 1}).connection for n in range(1 + count)]
+    for tick in range(121):
+        node.watching.tick(tick * 0.025)
+    assert not usual.events() and all(least <= len(connection.events()) <= most for connection in quick)
+
+
+def test_a_watcher_that_catches_up_is_told_how_far_it_has_got(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watchers, "CHANGES_A_TURN", 2)
+    node = Node()
+    for i in range(5):
+        node.apply(put("other", i))
+    responder = node.watch(key="a", **{"from": 1})
+    responder.connection.drain(0)
+    node.watching.tick(PROGRESS_S)
+    assert responder.connection.events() == [{"event": "progress", "rev": 2}]
 
 
 def test_a_turn_never_ends_within_a_revision(monkeypatch: pytest.MonkeyPatch) -> None:
