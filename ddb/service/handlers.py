@@ -21,6 +21,7 @@ from ddb.errors import BadRequest, DdbError, NoLeader, NotLeader, Overloaded, Sh
 from ddb.messages import Call, CallReply
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder, Tally
+from ddb.net.heartbeats import Heartbeats
 from ddb.net.http_api import node_routes
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.net.server import Server
@@ -68,6 +69,9 @@ class NodeService:
         self._reads = replica.reads
         self._now = loop.now
         self._send = cluster.peers.send
+        self._identity = identity
+        self._wall_ms = system.wall_ms
+        self._heartbeats = Heartbeats()
         self._has_certificate = identity.has_certificate
         self._is_leaving = False
         self._order = RequestOrder()
@@ -104,7 +108,7 @@ class NodeService:
             "auth": self.authentication.authenticate,
             "authority": _answer(self._administration.authority),
             "user_list": reading.list_users,
-            "ping": _answer(lambda request: {"node": identity.name, "time": system.wall_ms() / 1000}),
+            "ping": self._ping,
             "ready": self._ready,
             "status": _answer(self.status.status_for),
             "metrics": _answer(lambda request: {"text": metrics.text()}),
@@ -144,6 +148,8 @@ class NodeService:
         if operation.action is Action.QUERY:
             responder.deadline = self._now() + timeout_s
         else:
+            if "timeout_max" in request:
+                responder.deadline_max = responder.deadline + _timeout_max_s(request["timeout_max"])
             responder.deadline += timeout_s  # from when it arrived, which is long ago if the process stood still
         ordering = operation.ordering
         if self._state.stalled and (ordering is not None or op == "ready"):
@@ -165,6 +171,14 @@ class NodeService:
         # Later requests on this connection wait: if the watch succeeds, the connection belongs to it.
         responder.connection.await_reply(responder)
         self._order.add(Ordering.READ, partial(self.watchers.watch, user=user), request, responder)
+
+    def _ping(self, request: Request, responder: Responder) -> None:
+        """Say who answers here, and begin the heartbeats if a client asks for them."""
+        reply = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
+        if request.get("heartbeats") is True and self._heartbeats.add(responder):
+            members = len(self._state.raft.config.members)
+            reply |= {"heartbeats": True, "address": self._identity.address, "members": members}
+        responder.reply(wire.encode(reply))
 
     def _ready(self, request: Request, responder: Responder) -> None:
         """Whether linearizable reads can be served here. The proof is a count of no keys. An unauthenticated client
@@ -231,8 +245,10 @@ class NodeService:
 
     def tick(self, now: float) -> None:
         """Let time pass."""
-        if self._state.follows:  # else watchers must not believe that they miss nothing
+        if self._state.follows and self._state.raft.hears_leader(now):  # else watchers may be missing changes
             self.watchers.tick(now)
+        self._heartbeats.tick(now, self._state.is_leader)
+        self._forwarding.tick()
         self._traces.tick(now)
         self._calls.expire(now)
         self._administration.tick(now)
@@ -251,6 +267,12 @@ def _answer(fields: Callable[..., Request]) -> Begin:
         responder.reply(wire.encode({"ok": True, **fields(request, **user)}))
 
     return handle
+
+
+def _timeout_max_s(given: Any) -> float:
+    if given.__class__ not in (int, float) or not 0 < given <= TIMEOUT_MAX_S:
+        raise BadRequest(f"`timeout_max` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
+    return float(given)
 
 
 def _unknown(op: Any) -> BadRequest:
