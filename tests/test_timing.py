@@ -7,6 +7,7 @@ tests/cluster/ does the same to real processes, without a stopwatch. `python -m 
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -58,6 +59,27 @@ def test_after_the_leader_is_killed_a_write_succeeds_within_half_a_second(electi
 def test_after_the_leader_freezes_a_write_succeeds_within_two_seconds(election: str, seed: int) -> None:
     sim = three(election, seed)
     assert pause_s(sim, lambda leader: sim.cluster.hosts[leader].pause()) < 2.0
+
+
+def test_a_follower_stops_waiting_for_a_frozen_leader_within_two_seconds(election: str, seed: int) -> None:
+    sim, replies = three(election, seed), list[object]()
+    follower = sim.followers[0]
+    sim.cluster.hosts[sim.leader].pause()
+    with mock.patch("ddb.client.retry.READ_ATTEMPT_S", 60.0):
+        sim.cluster.ask({"op": "members"}, at=follower, timeout_s=60.0, done=replies.append)
+    assert sim.wait(lambda: replies) < 2.0 and isinstance(replies[0], dict)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_node_that_is_cut_off_stops_reporting_progress_within_a_second(election: str, seed: int, role: str) -> None:
+    sim = three(election, seed)
+    alone = sim.leader if role == "leader" else sim.followers[0]
+    others = [name for name in sim.cluster.nodes if name != alone]
+    sim.cluster.network.block([link for other in others for link in ((alone, other), (other, alone))])
+    sim.run(1.0)
+    with mock.patch.object(sim.node(alone).service.watchers, "tick") as tick:
+        sim.run(15.0)
+    assert not tick.called
 
 
 def test_while_the_leader_stops_no_write_takes_100_ms(election: str, seed: int) -> None:

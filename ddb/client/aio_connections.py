@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import socket
@@ -37,6 +38,7 @@ from ddb.client.connecting import (
     unconnected,
 )
 from ddb.client.connections import REPLY_BYTES_MAX, ready
+from ddb.client.heartbeats import FIRST_LOOK, Heartbeats
 from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
 from ddb.client.retry import CONNECT_TIMEOUT_S, LATE, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
 from ddb.client.servers import Knowledge, is_local
@@ -57,7 +59,9 @@ class Request:
     end: int
     timeout_s: float
     end_s: float
+    silence_s: float | None
     unsent: int  # bytes of the connection, when this was last looked at
+    moved_s: float  # when bytes had last come or gone by then
     alarm: asyncio.TimerHandle | None = None
 
 
@@ -123,7 +127,8 @@ class Link(asyncio.Protocol):
     opening: asyncio.Task[None]  # connects it, if calls share it
     deadline_s: float  # by which that ends
 
-    def __init__(self) -> None:
+    def __init__(self, known: Knowledge, address: str) -> None:
+        self.heartbeats = Heartbeats(known, address)
         self.calls = 0  # that use it, or wait for it
         self.waiting: deque[Request] = deque()
         self.retired = False  # takes no new requests
@@ -152,6 +157,7 @@ class Link(asyncio.Protocol):
             except BaseException:
                 self.close()
                 raise
+        self.heartbeats.ask()
 
     async def check(self, known: Knowledge, address: str, deadline_s: float) -> None:
         """Make sure that the node is of the client's cluster. Else retire, and raise Failed or the node's refusal."""
@@ -173,31 +179,46 @@ class Link(asyncio.Protocol):
             self.retire()
         return not self.retired
 
-    def request(self, payload: bytes, deadline_s: float, end_s: float) -> asyncio.Future[Answer]:
-        """Send a request, and return a future for the answer. While bytes come or go, `deadline_s` moves on, at most
-        until `end_s`."""
+    def request(
+        self, payload: bytes, deadline_s: float, end_s: float, silence_s: float | None = None
+    ) -> asyncio.Future[Answer]:
+        """Send a request, and return a future for the answer. `Exchange` explains the times."""
         answer: asyncio.Future[Answer] = self._loop.create_future()
         if self.retired:
             answer.set_result(Failed("it closed the connection", sent=False))
             return answer
-        frame = wire.frame(payload)
+        frame = self.heartbeats.frame(payload)
         self._offered += len(frame)
         self._transport.write(frame)
-        timeout_s = deadline_s - time.monotonic()
-        request = Request(answer, self._offered, timeout_s, end_s, self._transport.get_write_buffer_size())
-        request.alarm = self._loop.call_later(timeout_s, self._late, request)
+        now_s = time.monotonic()
+        unsent = self._transport.get_write_buffer_size()
+        request = Request(answer, self._offered, deadline_s - now_s, end_s, silence_s, unsent, now_s)
+        self._look_later(request, now_s, FIRST_LOOK * self._patience_s(request), False)
         self.waiting.append(request)
         return answer
 
-    def _late(self, request: Request) -> None:
-        """Fail a request, unless bytes have come or gone lately."""
+    def _patience_s(self, request: Request) -> float:
+        """How long `request` waits while no byte comes or goes."""
+        return request.silence_s if request.silence_s is not None and self.heartbeats.expected else request.timeout_s
+
+    def _look_later(self, request: Request, now_s: float, wait_s: float, is_last: bool) -> None:
+        request.alarm = self._loop.call_later(min(wait_s, request.end_s - now_s), self._look, request, is_last)
+
+    def _look(self, request: Request, is_last: bool) -> None:
+        """Fail a request if its time is over, or if this `is_last` and no byte has come or gone since the last look."""
         now_s = time.monotonic()
         before = request.unsent
         request.unsent = self._transport.get_write_buffer_size()
-        moved_s = now_s if request.unsent < before else self._received_s
-        until_s = min(moved_s + request.timeout_s, request.end_s)
-        if until_s > now_s:
-            request.alarm = self._loop.call_later(until_s - now_s, self._late, request)
+        # The kernel takes bytes for a frozen node, too. A node with heartbeats says itself that they arrive.
+        has_sent = request.unsent < before and not self.heartbeats.expected
+        moved_s = now_s if has_sent else max(self._received_s, request.moved_s)
+        has_moved = moved_s > request.moved_s
+        request.moved_s = moved_s
+        patience_s = self._patience_s(request)
+        if has_moved and now_s < request.end_s:
+            self._look_later(request, now_s, moved_s + FIRST_LOOK * patience_s - now_s, False)
+        elif not is_last and now_s < request.end_s:
+            self._look_later(request, now_s, (1 - FIRST_LOOK) * patience_s, True)
         else:
             secured = self._transport.get_extra_info("sslcontext") is not None  # then `unsent` counts encrypted bytes
             sent = secured or request.end <= self._offered - request.unsent
@@ -227,7 +248,7 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Give each complete reply to its request."""
         self._received_s = time.monotonic()
-        for payload in self._parser.feed(data):
+        for payload in self.heartbeats.others(self._parser.feed(data)):
             if self.waiting:
                 self._settle(self.waiting.popleft(), payload)
             else:
@@ -261,19 +282,19 @@ class Link(asyncio.Protocol):
 class Stream(Link):
     """A connection that tells the changes of a watch. It reads no more before the program has taken what came."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, known: Knowledge, address: str) -> None:
+        super().__init__(known, address)
         self._payloads: list[bytes] = []
         self._changed = asyncio.Event()
 
     @staticmethod
     async def open(known: Knowledge, address: str, payload: bytes, deadline_s: float) -> Stream:
         """Connect to `address`, and send the request `payload`. Raises Failed, or the server's refusal."""
-        stream = Stream()
+        stream = Stream(known, address)
         await stream.connect(known, address, deadline_s)
         if known.is_learnt(address):
             await stream.check(known, address, deadline_s)
-        stream._transport.write(wire.frame(payload))
+        stream._transport.write(stream.heartbeats.frame(payload))
         return stream
 
     async def receive(self, timeout_s: float) -> list[bytes]:
@@ -283,11 +304,13 @@ class Stream(Link):
                 raise Failed(self._reason, sent=True)
             self._changed.clear()
             self._transport.resume_reading()
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self._changed.wait()
-            except TimeoutError:
-                raise Failed(LATE, sent=True) from None
+            for share in (FIRST_LOOK, 1 - FIRST_LOOK):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(share * timeout_s):
+                        await self._changed.wait()
+                    break
+            if not self._changed.is_set():
+                raise Failed(LATE, sent=True)
         payloads = self._payloads
         self._payloads = []
         return payloads
@@ -421,11 +444,12 @@ class Connections:
 
     async def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
-        link = self._link(step.address, step.deadline_s)
+        connected_by_s = step.connected_by_s(time.monotonic())
+        link = self._link(step.address, connected_by_s)
         link.calls += 1
         try:
             if not link.opening.done():
-                left_s = step.deadline_s - time.monotonic() if step.deadline_s < link.deadline_s else None
+                left_s = connected_by_s - time.monotonic() if connected_by_s < link.deadline_s else None
                 await asyncio.wait([link.opening], timeout=left_s)  # it goes on for others if this call ends
                 if not link.opening.done():
                     raise unconnected(LATE)
@@ -433,8 +457,8 @@ class Connections:
                     raise Failed("this client was closed", sent=False)
                 link.opening.result()
             if step.check:
-                await link.check(self.known, step.address, step.deadline_s)
-            answers = [link.request(payload, step.deadline_s, step.end_s) for payload in step.payloads]
+                await link.check(self.known, step.address, connected_by_s)
+            answers = [link.request(payload, step.deadline_s, step.end_s, step.silence_s) for payload in step.payloads]
             return [await answer for answer in answers]
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
@@ -455,7 +479,7 @@ class Connections:
         for unknown in [other for other in self.links if other != address and not self.known.is_known(other)]:
             for link in self.links.pop(unknown):
                 link.retire()
-        link = Link()
+        link = Link(self.known, address)
         link.deadline_s = deadline_s
         link.opening = asyncio.create_task(link.connect(self.known, address, deadline_s))
         link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # perhaps nobody waits then

@@ -3,7 +3,8 @@
 Invariants:
 - The program gets each change once and in order, whichever nodes send it, even after an interrupt.
 - `Compacted` is raised only if no node that answers has the changes, and the others had time to answer.
-- A node that is silent for SILENCE_S is dead.
+- A node that is silent for NO_HEARTBEAT_S is left. It may be frozen, or cut off from its cluster. A node of 5.0.0, or
+  one that is alone, gets SILENCE_S.
 - At most BUFFER_BYTES_MAX wait for the program. Then the client reads no more, and resumes later.
 - The program gets nothing of a revision before all its changes have arrived. So every node can be asked to go on with a
   whole revision.
@@ -24,14 +25,24 @@ from ddb.client.aio_connections import Connections, Stream
 from ddb.client.aio_runtime import INTERRUPTS, Background, Closing, Monitor, close_with, tell
 from ddb.client.clock import SECONDS_MAX, seconds
 from ddb.client.results import Event
-from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, Failed, decoded, doubtful_s, error_of
+from ddb.client.retry import (
+    ASIDE_S,
+    BACKOFF_FIRST_S,
+    BACKOFF_MAX_S,
+    CLOSED,
+    NO_HEARTBEAT_S,
+    Failed,
+    decoded,
+    doubtful_s,
+    error_of,
+)
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
 CONNECT_S: Final = 1.0
 HEAD_FIRST_S: Final = 1.0
 HEAD_MAX_S: Final = 8.0
-SILENCE_S: Final = 8.0  # a node says something every 5 s
+SILENCE_S: Final = 8.0  # a node says something every 5 s, or every second if it sends heartbeats
 BUFFER_BYTES_MAX: Final = 8 << 20
 
 
@@ -284,7 +295,8 @@ class Feed:
                         await self.state.wait_for(
                             lambda: self._waiting_bytes < BUFFER_BYTES_MAX or self.closed, SECONDS_MAX
                         )
-                    payloads = await stream.receive(SILENCE_S)
+                    is_quick = stream.heartbeats.expected and self.known.has_choice
+                    payloads = await stream.receive(NO_HEARTBEAT_S if is_quick else SILENCE_S)
             finally:
                 if self._stream is stream:  # after a fork, it may be a new one
                     self._stream = None

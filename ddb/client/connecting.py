@@ -53,16 +53,19 @@ class Tries:
 
 
 class Choice:
-    """Which of the addresses of a name a connection has got, if there are several."""
+    """The server that a connection has got. A name or a balancer may lead to several."""
 
     def __init__(self, known: Knowledge, address: str) -> None:
         self._known = known
+        self._address = address
         self._target = known.dialed.get(address)
         self._made_s = time.monotonic()
 
     @property
     def has_failed(self) -> bool:
-        """Whether the server there has not served since. Then a new connection tries the other addresses first."""
+        """Whether that server may have failed since, so that a new connection is the better choice."""
+        if self._known.late_s.get(self._address, 0.0) > self._made_s:
+            return True
         return self._target is not None and self._known.failed_s.get(self._target, 0.0) > self._made_s
 
 

@@ -36,6 +36,7 @@ from ddb.client.connecting import (
     reason_of,
     unconnected,
 )
+from ddb.client.heartbeats import FIRST_LOOK, Heartbeats
 from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
 from ddb.client.retry import CONNECT_TIMEOUT_S, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
 from ddb.client.runtime import renewed_after_fork
@@ -58,6 +59,7 @@ class Link:
     def __init__(self, known: Knowledge, address: str, deadline_s: float) -> None:
         """Connect, and say who the client is. Raises Failed, or the error with which the server refuses that."""
         self.idle = True  # no reply is missing
+        self.heartbeats = Heartbeats(known, address)
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._process = os.getpid()
         self._cluster: object = UNKNOWN  # until the node has said it
@@ -79,6 +81,7 @@ class Link:
             except BaseException:
                 self.close()
                 raise
+        self.heartbeats.ask()
 
     def check(self, known: Knowledge, address: str, deadline_s: float) -> None:
         """Make sure that the node is of the client's cluster. Else close, and raise Failed or the node's refusal."""
@@ -101,9 +104,19 @@ class Link:
             return ready(self._socket, False, timeout_s)[0]
         return bool(self._poll.poll(math.ceil(max(timeout_s, 0) * 1000)))
 
-    def exchange(self, payloads: Sequence[bytes], deadline_s: float, end_s: float) -> list[Answer]:
-        """Send all `payloads`, each as a frame, and return the answer to each. While bytes come or go, `deadline_s`
-        moves on, at most until `end_s`.
+    def _wait(self, writing: bool, patience_s: float, end_s: float) -> tuple[bool, bool]:
+        """Like `ready`, but raises TimeoutError after `patience_s`, or at `end_s`."""
+        for share in (FIRST_LOOK, 1 - FIRST_LOOK):
+            wait_s = min(share * patience_s, end_s - time.monotonic())
+            readable, writable = ready(self._socket, True, wait_s) if writing else (self._readable(wait_s), False)
+            if readable or writable:
+                return readable, writable
+        raise TimeoutError
+
+    def exchange(
+        self, payloads: Sequence[bytes], deadline_s: float, end_s: float, silence_s: float | None = None
+    ) -> list[Answer]:
+        """Send all `payloads`, each as a frame, and return the answer to each. `Exchange` explains the times.
 
         It reads while it writes, because the server stops reading if nobody takes its replies.
         """
@@ -115,10 +128,8 @@ class Link:
         try:
             unsent = unsent[self._send(unsent) :]  # nearly always all
             while len(answers) < len(frames):
-                wait_s = min(timeout_s, end_s - time.monotonic())
-                readable, writable = ready(self._socket, True, wait_s) if unsent else (self._readable(wait_s), False)
-                if not readable and not writable:
-                    raise TimeoutError
+                patience_s = silence_s if silence_s is not None and self.heartbeats.expected else timeout_s
+                readable, writable = self._wait(bool(unsent), patience_s, end_s)
                 if writable:
                     self._check_process()
                     unsent = unsent[self._send(unsent) :]
@@ -134,7 +145,7 @@ class Link:
 
     def _framed(self, payload: bytes) -> bytes:
         """The bytes to send for `payload`."""
-        frame = wire.frame(payload)
+        frame = self.heartbeats.frame(payload)
         return frame if self._encryption is None else self._encryption.encrypt(frame)
 
     def _check_process(self) -> None:
@@ -161,7 +172,7 @@ class Link:
         payloads = self._parser.feed(data if self._encryption is None else self._encryption.decrypt(data))
         if self._parser.error is not None:
             raise ConnectionAbortedError("it does not speak ddb's protocol")
-        return payloads
+        return self.heartbeats.others(payloads)
 
     def close(self) -> None:
         """Close the socket."""
@@ -192,8 +203,7 @@ class Stream(Link):
         payloads: list[bytes] = []
         try:
             while not payloads:
-                if not self._readable(timeout_s):
-                    raise TimeoutError
+                self._wait(False, timeout_s, math.inf)
                 payloads = self._receive()
         except OSError as error:
             raise Failed(reason_of(error), sent=True) from None
@@ -318,14 +328,15 @@ class Connections:
 
     def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
+        connected_by_s = step.connected_by_s(time.monotonic())
         try:
-            link = self._borrow(step.address, step.deadline_s)
+            link = self._borrow(step.address, connected_by_s)
             if step.check:
-                link.check(self.known, step.address, step.deadline_s)
+                link.check(self.known, step.address, connected_by_s)
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
         try:
-            return link.exchange(step.payloads, step.deadline_s, step.end_s)
+            return link.exchange(step.payloads, step.deadline_s, step.end_s, step.silence_s)
         finally:
             self._give_back(step.address, link)
 

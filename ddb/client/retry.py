@@ -4,6 +4,10 @@ Any node takes any request. A call goes to the known leader. If a server does no
 asks the next one. After a round of all servers it pauses for a random time that grows (exponential backoff with full
 jitter).
 
+A call leaves a node that is silent, and waits for one that is busy. Heartbeats tell them apart (heartbeats.py). A call
+that may be repeated leaves after READ_ATTEMPT_S, and allows twice as much in each further round. Any other write is
+lost by leaving, so it waits for NO_HEARTBEAT_S, or until its deadline if there is no other node.
+
 Nothing here does I/O or reads a clock. A call is a generator: it yields an `Exchange` or a `Sleep`, and gets the
 answers back. connections.py and aio_connections.py carry that out, and so do the simulator and tests.
 
@@ -43,12 +47,13 @@ from ddb.errors import (
     Unauthorized,
     Unreachable,
 )
-from ddb.protocol import Retry, properties
+from ddb.protocol import Action, Retry, properties
 
 T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 1.0
 READ_ATTEMPT_S: Final = 1.0
+NO_HEARTBEAT_S: Final = 1.6  # twice the default election timeout, so a leader is replaced by then
 ASIDE_S: Final = 1.0
 DOUBTFUL_S: Final = 0.2
 EACH_MORE_S: Final = 0.002
@@ -69,6 +74,8 @@ class Exchange(NamedTuple):
     request's. While bytes come or go, the deadline moves on, at most until `end_s`. Connecting takes at most
     CONNECT_TIMEOUT_S. An open connection may be used again if no reply is missing on it.
 
+    If the node sends heartbeats, `silence_s` replaces `deadline_s`: give up when nothing has come for so long.
+
     With `check`, send nothing on a connection before its node has said that it is of the client's cluster.
     """
 
@@ -77,6 +84,11 @@ class Exchange(NamedTuple):
     deadline_s: float
     end_s: float
     check: bool = False
+    silence_s: float | None = None
+
+    def connected_by_s(self, now_s: float) -> float:
+        """When a new connection must be ready for the payloads."""
+        return self.deadline_s if self.silence_s is None else min(self.deadline_s, now_s + self.silence_s)
 
 
 class Sleep(NamedTuple):
@@ -146,6 +158,8 @@ class Call:
         self.harmless = operation.retry is Retry.HARMLESS
         self.repeatable = repeat or self._is_idempotent or is_in_session
         self.again = self.harmless or self.repeatable  # whether it may be sent again after an unknown outcome
+        # A busy leader may take the call's whole time only for a write that does no harm if it is begun late.
+        self.may_linger = is_in_session or (self.harmless and operation.action is Action.WRITE)
         self.local = operation.local or self.request.get("read") == "stale"
         self.tried: set[str] = set()  # in this round
         self.failures: dict[str, DdbError] = {}  # the last one of each server
@@ -395,15 +409,21 @@ def together(address: str, calls: Sequence[Call]) -> Exchange:
     first = calls[0]
     now_s = first.now()
     until_s = first.deadline_s
+    silence_s = None
     if all(call.again for call in calls):
         until_s = min(until_s, now_s + first.attempt_s + EACH_MORE_S * (len(calls) - 1))
+        silence_s = first.attempt_s
+    elif first.at is None and first.knowledge.has_choice:
+        silence_s = NO_HEARTBEAT_S
     timeout_s = _servers_s(until_s - now_s)
     payloads = []
     for call in calls:
         call.request["timeout"] = timeout_s
+        if call.may_linger:
+            call.request["timeout_max"] = _servers_s(first.deadline_s - now_s)
         payloads.append(wire.encode(call.request))
     until_s = min(first.deadline_s, until_s + sum(map(len, payloads)) // SLOW_BYTES_PER_S)
-    return Exchange(address, payloads, until_s, first.deadline_s)
+    return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s)
 
 
 def run_together(calls: Sequence[Call]) -> Steps[list[Outcome]]:

@@ -56,6 +56,9 @@ class Knowledge:
     failed_s: dict[str, float] = field(default_factory=dict, repr=False)  # when each server last didn't serve
     silent_s: dict[str, float] = field(default_factory=dict, repr=False)  # since when a server has not answered
     dialed: dict[str, str] = field(default_factory=dict, repr=False)  # for a name of several addresses, the last one
+    late_s: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
+    own_addresses: dict[str, str] = field(default_factory=dict, repr=False)  # what the node at an address calls itself
+    members: int = field(default=0, repr=False)  # of the cluster, as a node said last
     closed: bool = False  # the client was closed: nothing more is sent
     learn_due: bool = field(init=False)  # whether the next server that serves is asked who the others are
     registry_due: bool = False  # whether the next call first asks the registry, because the last one found no server
@@ -99,6 +102,17 @@ class Knowledge:
             self.ids = [cluster, *(node.get("id") for node in listed)]
             self.learnt = addresses
 
+    def introduce(self, address: str, own_address: Any, members: Any) -> None:
+        """The node at `address` has said its `own_address`, and how many `members` its cluster has."""
+        self.own_addresses[address] = next(iter(_addresses([own_address])), address)
+        if isinstance(members, int):
+            self.members = members
+
+    @property
+    def has_choice(self) -> bool:
+        """Whether another node may serve if one is silent. A single address may be that of a balancer."""
+        return max(self.members, len(self.given), len(self.learnt)) > 1
+
     def is_doubtful(self, address: str) -> bool:
         """Whether nothing suggests that `address` works, while another one is likely to."""
         return not self._is_likely(address) and any(map(self._is_likely, self.servers))
@@ -127,10 +141,20 @@ class Knowledge:
 
     def missed(self, address: str, now_s: float, late: bool) -> None:
         """No answer came from `address`. One broken connection does not make it silent, but being `late` does."""
-        if late or address not in self.answering:
-            self.silent_s.setdefault(address, now_s)
-        self.answering.discard(address)
-        self.avoid(address, now_s)
+        for one in self._aliases(address) if late else [address]:
+            if late:
+                self.late_s[one] = now_s
+            if late or one not in self.answering:
+                self.silent_s.setdefault(one, now_s)
+            self.answering.discard(one)
+            self.avoid(one, now_s)
+
+    def _aliases(self, address: str) -> set[str]:
+        """All addresses that are known to lead to the node at `address`, such as localhost:8051 and 127.0.0.1:8051."""
+        own = self.own_addresses.get(address)
+        if own is None:  # it has never answered there, so the address may lead nowhere while the node is well
+            return {address}
+        return {own, *(other for other, its in list(self.own_addresses.items()) if its == own)}
 
     def avoid(self, address: str, now_s: float) -> None:
         """Ask others before the server at `address`, which didn't serve."""

@@ -31,6 +31,7 @@ from ddb.client.generated.client import Client
 from ddb.client.generated.numbering import end
 from ddb.client.results import Event
 from ddb.client.runtime import surely
+from ddb.client.servers import Knowledge
 from ddb.security.credentials import Credentials
 from tests.client.timing import HANG_S, HOUR_S, each_request_takes
 from tests.support import virtual_time
@@ -682,7 +683,7 @@ def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing_for
 @pytest.mark.parametrize("secured", [False, True])
 def test_with_tls_nobody_knows_how_much_of_a_request_was_sent(secured: bool) -> None:
     async def work() -> Any:
-        link = Link()
+        link = Link(Knowledge([]), "a:1")
         link._transport = mock.Mock()
         link._transport.get_write_buffer_size.return_value = 100  # after encryption, if there is any
         link._transport.get_extra_info = {"sslcontext": object()}.get if secured else {}.get

@@ -59,6 +59,7 @@ class Nodes:
         self.lasted_s = 0.0
         self.began_s = 0.0
         self.frozen_s = 0.0
+        self.have_heartbeats = False
         self.patience_s = patience_s
         self.from_rev = from_rev
         self.knowledge = Knowledge(addresses or (A, B, C), discover=False)
@@ -73,6 +74,7 @@ class Nodes:
 
             def __init__(self, messages: list[Message | bytes | Failed]) -> None:
                 self.messages = messages
+                self.heartbeats = mock.Mock(expected=nodes.have_heartbeats)
 
             @staticmethod
             async def open(known: object, address: str, payload: bytes, deadline_s: float) -> Stream:
@@ -195,6 +197,17 @@ def test_a_silent_node_is_left_after_a_while() -> None:
     nodes = Nodes(lambda a, r: [head(1), None] if len(nodes.requests) == 1 else [head(1), *log.messages])
     nodes.run(1)
     assert aio_watch.SILENCE_S < nodes.lasted_s < aio_watch.SILENCE_S + 1
+
+
+@pytest.mark.parametrize(("addresses", "bounds_s"), [((A, B), (1.5, 2.0)), ((A,), (8.0, 9.0))])
+def test_a_node_with_heartbeats_is_left_within_two_seconds_if_there_is_another(
+    addresses: tuple[str, ...], bounds_s: tuple[float, float]
+) -> None:
+    log = Log([1])
+    nodes = Nodes(lambda a, r: [head(1), None] if len(nodes.requests) == 1 else [head(1), *log.messages], *addresses)
+    nodes.have_heartbeats = True
+    nodes.run(1)
+    assert bounds_s[0] < nodes.lasted_s < bounds_s[1]
 
 
 def test_a_node_that_broke_off_is_asked_last() -> None:

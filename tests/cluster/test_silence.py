@@ -1,0 +1,133 @@
+"""Real nodes send heartbeats while they are busy, and clients leave those that are frozen.
+
+Each timeout that must not count is an hour. tests/client/test_heartbeats.py has the exact times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb import aio, errors
+from ddb.net.loop import PAUSE_S
+from tests.client.test_addresses import VALUE, Either
+from tests.client.timing import HANG_S, HOUR_S
+from tests.support.harness import Cluster, NodeServer
+from tests.support.proving import few
+
+HEARTBEAT = {"event": "heartbeat"}
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("three"), 3) as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def frozen(*nodes: NodeServer) -> Iterator[None]:
+    for node in nodes:
+        node.stop_signal()
+    try:
+        yield
+    finally:
+        for node in nodes:
+            node.cont()
+
+
+class Lines(contextlib.closing["Lines"]):
+    """A connection in the lines dialect that has asked `node` for heartbeats."""
+
+    def __init__(self, node: NodeServer) -> None:
+        super().__init__(self)
+        self.socket = socket.create_connection((node.host, node.port), HANG_S)
+        self._lines = self.socket.makefile("rb")
+        self.send(op="ping", heartbeats=True)
+        self.pong = self.reply()
+
+    def send(self, **request: Any) -> None:
+        self.socket.sendall(json.dumps(request).encode() + b"\n")
+
+    def message(self) -> Any:
+        return json.loads(self._lines.readline())
+
+    def reply(self) -> Any:
+        return next(message for message in iter(self.message, None) if message != HEARTBEAT)
+
+    def close(self) -> None:
+        self._lines.close()
+        self.socket.close()
+
+
+@pytest.mark.parametrize("secure", few([False, True]))
+def test_calls_and_watches_leave_a_frozen_leader(
+    tmp_path: Any, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, secure: bool
+) -> None:
+    for module in ("generated.watch", "aio_watch"):
+        monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", HOUR_S)
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(tmp_path, secure=True)) if secure else request.getfixturevalue("three")
+        options = {"credentials": cluster.registry.directory / "admin.ddb"} if secure else {}
+        leader, runner, clients = cluster.wait_ready(), stack.enter_context(asyncio.Runner()), []
+        for either in (Either(ddb, runner), Either(aio, runner)):
+            db = either.connect(leader.address, discover=False, timeout_s=HOUR_S, **options)
+            stack.callback(lambda either=either, db=db: either.do(db.close()))
+            clients.append((either, db, either.do(db.watch("left"))))
+            either.do(db.get("left"))
+            db._known.given += tuple(node.address for node in cluster.nodes if node is not leader)
+        stack.enter_context(frozen(leader))
+        for either, db, _ in clients:
+            db._known.heard(leader.address)  # its watch may have noticed first
+            db._known.leader = leader.address
+            with contextlib.suppress(errors.Timeout):  # without a connection, it is not sent there, and succeeds
+                either.do(db.put("lost", VALUE))
+            assert db._known.leader != leader.address
+        for either, db, watch in clients:
+            either.do(db.put("left", VALUE, repeat=True))
+            assert either.do(watch.wait(HANG_S)).value == VALUE
+
+
+def test_a_node_sends_heartbeats_while_a_write_waits_for_a_majority(three: Cluster) -> None:
+    leader = three.wait_ready()
+    with Lines(leader) as lines:
+        assert lines.pong.items() >= {"heartbeats": True, "address": leader.address, "members": 3}.items()
+        with frozen(*[node for node in three.nodes if node is not leader]):
+            lines.send(op="put", key="waits", value=VALUE, timeout=HOUR_S)
+            assert [lines.message() for _ in range(2)] == [HEARTBEAT] * 2
+        assert lines.reply().get("error") in (None, "timeout")  # a timeout only if another node has taken over
+
+
+def test_a_node_sends_heartbeats_while_a_request_arrives_and_none_when_it_is_idle(three: Cluster) -> None:
+    with Lines(three.nodes[0]) as idle, Lines(three.nodes[0]) as slow:
+        slow.socket.sendall(b'{"op":')
+        for _ in range(2):
+            slow.socket.sendall(b" ")
+            assert slow.message() == HEARTBEAT
+        idle.socket.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            idle.socket.recv(1)
+
+
+def test_a_node_that_wakes_up_does_not_begin_the_write_of_a_client_that_has_left(three: Cluster) -> None:
+    three.wait_ready()
+    node = three.followers()[0]
+    with Lines(node) as lines, frozen(node):
+        time.sleep(1.5 * PAUSE_S)
+        lines.send(op="put", key="abandoned", value=1, timeout=HOUR_S)
+        lines.close()
+    db = three.client(three.nodes.index(node), discover=False, timeout_s=HANG_S)
+    db.put("later", 1, repeat=True)
+    assert db.get("abandoned") is None
+
+
+@pytest.mark.parametrize("timeout_max", [0, -1, "1", None, True, 10**400])
+def test_a_wrong_timeout_max_is_refused(three: Cluster, timeout_max: object) -> None:
+    assert three.nodes[0].ask(HANG_S, op="put", key="k", value=1, timeout_max=timeout_max)["error"] == "bad_request"
