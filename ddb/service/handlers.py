@@ -148,7 +148,7 @@ class NodeService:
         if operation.action is Action.QUERY:
             responder.deadline = self._now() + timeout_s
         else:
-            if "timeout_max" in request:
+            if request.get("timeout_max") is not None:
                 responder.deadline_max = responder.deadline + _timeout_max_s(request["timeout_max"])
             responder.deadline += timeout_s  # from when it arrived, which is long ago if the process stood still
         ordering = operation.ordering
