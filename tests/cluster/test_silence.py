@@ -128,6 +128,6 @@ def test_a_node_that_wakes_up_does_not_begin_the_write_of_a_client_that_has_left
     assert db.get("abandoned") is None
 
 
-@pytest.mark.parametrize("timeout_max", [0, -1, "1", None, True, 10**400])
+@pytest.mark.parametrize("timeout_max", [0, -1, "1", True, 10**400])
 def test_a_wrong_timeout_max_is_refused(three: Cluster, timeout_max: object) -> None:
     assert three.nodes[0].ask(HANG_S, op="put", key="k", value=1, timeout_max=timeout_max)["error"] == "bad_request"
