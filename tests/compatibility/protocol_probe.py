@@ -50,6 +50,7 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "lease_revoke", "lease": lease},
         {"op": "lease_revoke", "lease": lease},
         *({"op": op} for op in ("ping", "ready", "status", "members", "snapshot", "metrics", "upgrade", "trace")),
+        {"op": "ping", "heartbeats": True},
         {"op": "log", "from": 1, "limit": 10_000},
         {"op": "user_add", "name": "ada", "hash": hash_token("ada"), "allow": {"a": "r"}},
         {"op": "user_allow", "name": "ada", "allow": {"b": "r"}},
