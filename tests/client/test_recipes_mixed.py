@@ -101,6 +101,7 @@ class _Connections:
 class _Stream:
     """Tells the changes of the cluster `of`, as a node would."""
 
+    heartbeats = mock.Mock(expected=False)
     of: Cluster
 
     def __init__(self, request: dict[str, Any]) -> None:
