@@ -50,9 +50,11 @@ class Heartbeats:
 
     def others(self, payloads: list[bytes]) -> list[bytes]:
         """The received `payloads`, without heartbeats and without the answer to the request for them."""
+        if HEARTBEAT in payloads:  # first, because one may come before that answer
+            payloads = [payload for payload in payloads if payload != HEARTBEAT]
         if self._is_answer_due and payloads and self._take_answer(payloads[0]):
             del payloads[0]
-        return [payload for payload in payloads if payload != HEARTBEAT] if HEARTBEAT in payloads else payloads
+        return payloads
 
     def _take_answer(self, payload: bytes) -> bool:
         """Read the answer to the `ping`. Returns False if it is meant for the request behind that."""

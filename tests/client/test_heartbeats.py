@@ -93,6 +93,7 @@ SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
     "frozen at once": ([(0.1, PROMISE)], None, 1.7),
     "frozen later": ([(0.1, PROMISE), *beats(0.25, 2.0)], None, 3.6),
     "busy": ([(0.1, PROMISE), *beats(0.25, 4.5), (4.6, REPLY)], REPLY, 4.6),
+    "a heartbeat before the promise": ([(0.1, HEARTBEAT), (0.2, PROMISE), (0.3, REPLY)], REPLY, 0.3),
     "busy beyond the deadline": ([(0.1, PROMISE), *beats(0.2, 6.0)], None, 5.0),
     "far away": ([(0.9, PROMISE), *beats(1.0, 2.5), (2.6, REPLY)], REPLY, 2.6),
     "its loop stalls": ([(0.1, PROMISE), (1.6, REPLY)], REPLY, 1.6),
