@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import math
 import os
 import weakref
 from collections.abc import Sequence
@@ -29,7 +28,6 @@ from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 SESSIONS_MAX: Final = 32
 PIPELINE_SESSIONS_MAX: Final = 16  # for one pipeline at a time, so that it leaves some to other writes
 UNUSED_S: Final = 30.0  # then a session is replaced; a crowded cluster keeps it for twice as long
-OPENING_S: Final = 5.0  # then another task may try, too, because an interrupt may have ended the first one anywhere
 SPARE_S: Final = 1.0  # for opening a session that a call can do without, and from a failure to the next try
 FORGOTTEN_S: Final = 1.0  # for closing the sessions of a client that its program did not close
 
@@ -40,7 +38,7 @@ class SessionPool(Numbering):
     def __init__(self, connections: Connections) -> None:
         super().__init__(connections)
         self._windows: list[Window] = []
-        self._opening_until_s = 0.0
+        self._opener: object = None  # stands for the call that opens a session now
         self._grows_after_s = 0.0
         self._closed = False
         _pools.add(self)
@@ -66,13 +64,14 @@ class SessionPool(Numbering):
                     await self._wait_for(ready, began_s, timeout_s)
                     if begun and not (_wants_more(requests, begun) and self._may_open()):
                         break
-                    self._opening_until_s = now() + OPENING_S
+                    self._opener = begun
                 await self._open(requests, begun, self._wait_s(began_s, timeout_s))
         except (ReadOnly, Forbidden):
             # A full disk still takes deletes, and a user who may not write can still read in a transaction. Without
             # a number, a write is sent once at most, and the cluster says whether it is allowed.
-            return list(requests)
+            return begun or list(requests)
         except BaseException:
+            self._end_opening(begun)  # an interrupt may have come outside the `try` of `_open`
             end(begun)
             raise
         return begun
@@ -88,7 +87,7 @@ class SessionPool(Numbering):
 
     def _may_open(self) -> bool:
         count = len(self._usable())
-        return now() >= self._opening_until_s and (not count or (count < SESSIONS_MAX and now() >= self._grows_after_s))
+        return self._opener is None and (not count or (count < SESSIONS_MAX and now() >= self._grows_after_s))
 
     async def _open(self, requests: Sequence[Request], begun: list[Request], timeout_s: float) -> None:
         """Open a session, and close those that are no longer usable. If no request has `begun`, they go first."""
@@ -98,7 +97,7 @@ class SessionPool(Numbering):
             self._windows = [window for window in self._windows if window not in old]
         try:
             wanted = [*_closing(old), {"op": "session_open"}]
-            *_, opened = await self._connections.call_many(wanted, min(timeout_s, SPARE_S if usable else math.inf))
+            *_, opened = await self._connections.call_many(wanted, min(timeout_s, SPARE_S) if usable else timeout_s)
             if isinstance(opened, DdbError):
                 raise opened
             with self._state.lock:
@@ -111,9 +110,13 @@ class SessionPool(Numbering):
                 raise
             self._grows_after_s = now() + SPARE_S
         finally:
-            with self._state.lock:
-                self._opening_until_s = 0.0
-                self._state.notify(1)
+            self._end_opening(begun)
+
+    def _end_opening(self, opener: object) -> None:
+        with self._state.lock:
+            if self._opener is opener:
+                self._opener = None
+            self._state.notify(1)
 
     def _note(self, begun: Request, outcome: Outcome) -> bool:
         if not (isinstance(begun, Numbered) and isinstance(outcome, SessionExpired)):
