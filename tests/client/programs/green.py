@@ -52,6 +52,12 @@ for thread in threads:
     result_of(thread)
 assert db["count"] == 3 and not lock.held and not lock.holders()
 
+# They wait for one another at the sessions of a client, too.
+ddb.client.generated.session_pool.SESSIONS_MAX = 2
+with ddb.connect(address, timeout_s=60, exactly_once=True) as once:
+    threads = [green.spawn(once.txn, (), {"op": "incr", "key": "once"}) for _ in range(8)]
+    assert all(map(result_of, threads)) and once["once"] == 8
+
 # A watch lets others run, and another green thread can close it.
 watch = db.watch("k")
 reader = green.spawn(lambda: [event.value for event in watch])
