@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from ddb import errors
 from ddb.client import aio_recipes, aio_watch
 from ddb.client.aio_client import Client
+from ddb.client.aio_session_pool import SessionPool
 from ddb.client.recipe_keys import is_held
 from ddb.client.retry import Failed
 from ddb.client.servers import Knowledge
@@ -51,6 +52,7 @@ class Cluster:
     def client(self) -> Client:
         db = Client(Knowledge(("memory:1",), discover=False), 5.0)
         db._connections = _Connections(self, db._known)  # type: ignore[assignment]
+        db._pool = SessionPool(db._connections)
         return db
 
     async def ask(self, request: dict[str, Any], again: bool) -> dict[str, Any]:
