@@ -9,22 +9,22 @@ Invariants:
 
 from __future__ import annotations
 
-import argparse
 import atexit
 import contextlib
 import os
 import socket
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Literal, Self
+from typing import Final, Self, Unpack
 
 from ddb import parent, wire
-from ddb.config import IS_UNIX, NEEDS_UNIX, node_parser
+from ddb.config import IS_UNIX, NEEDS_UNIX
 from ddb.errors import BadRequest, StartupError
 from ddb.net.addresses import addresses_at
 from ddb.operations.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
+from ddb.operations.node_options import Tuning, flags_of
 
 LOG: Final = "ddb.log"
 LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last listened
@@ -101,26 +101,19 @@ def start_node(
     allow_hosts: str | Sequence[str] = (),
     name: str | None = None,
     expect: int | None = None,
-    election: Literal["bully", "raft"] | None = None,
-    election_timeout_s: float | None = None,
-    replace_after_s: float | None = None,
-    checkpoint_every: int | None = None,
-    retain: int | None = None,
-    retain_bytes: int | None = None,
-    max_frame_bytes: int | None = None,
-    cache_mib: int | None = None,
-    ballast_mib: int | None = None,
     join: str | None = None,
     join_file: str | os.PathLike[str] | None = None,
     insecure: bool = False,
     repair: bool = False,
     accept_outdated: bool = False,
+    **tuning: Unpack[Tuning],
 ) -> NodeProcess:
     """Start a node with its data in `data_dir`, as a child process that ends with this program.
 
     Without a `registry` (HOST:PORT), the node is a database of its own. The other keywords are the options of
-    `ddb node`, and None stands for the default. DDB_… variables are ignored. Without a `port`, the node takes the one
-    that it had last time, or else a free one.
+    `ddb node`, and None stands for the default. `tuning` takes election, election_timeout_s, replace_after_s,
+    checkpoint_every, retain, retain_bytes, max_frame_bytes, cache_mib and ballast_mib. DDB_… variables are ignored.
+    Without a `port`, the node takes the one that it had last time, or else a free one.
 
     Returns when the node serves clients. It returns earlier if the node waits for other nodes: if fewer than `expect`
     have registered, or if a majority of its cluster is down. So one thread can start several nodes in turn.
@@ -140,27 +133,21 @@ def start_node(
         raise StartupError("`join` must be a string. Give the path of a file as `join_file`.")
     deadline = time.monotonic() + timeout_s
     directory = _absolute(data_dir)
-    values = {
-        "--registry": registry,
-        "--host": host,
-        "--port": port,
-        "--advertise": advertise,
-        "--allow-host": allow_hosts if isinstance(allow_hosts, str) else ",".join(allow_hosts) or None,
-        "--name": name,
-        "--expect": expect,
-        "--election": election,
-        "--election-timeout": election_timeout_s,
-        "--replace-after": replace_after_s,
-        "--checkpoint-every": checkpoint_every,
-        "--retain": retain,
-        "--retain-bytes": retain_bytes,
-        "--max-frame": max_frame_bytes,
-        "--cache": cache_mib,
-        "--ballast": ballast_mib,
-        "--join-file": None if join_file is None else _absolute(join_file),
-    }
-    switches = {"--insecure": insecure, "--repair": repair, "--accept-outdated": accept_outdated}
-    flags = [f"--data-dir={directory}", *_checked_flags(values, switches)]
+    flags = flags_of(
+        tuning,
+        data_dir=directory,
+        registry=registry,
+        host=host,
+        port=port,
+        advertise=advertise,
+        allow_hosts=allow_hosts if isinstance(allow_hosts, str) else ",".join(allow_hosts) or None,
+        name=name,
+        expect=expect,
+        join_file=None if join_file is None else _absolute(join_file),
+        insecure=insecure,
+        repair=repair,
+        accept_outdated=accept_outdated,
+    )
     _wait_for_directory(directory, deadline)
     if port is None:
         flags.append(f"--port={_last_port_if_free(directory, host)}")
@@ -179,24 +166,6 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
     if not os.fspath(path) or "\0" in os.fspath(path):
         raise StartupError(f"{path!r} is not a path.")
     return Path(os.path.expanduser(path)).absolute()
-
-
-def _checked_flags(values: Mapping[str, object], switches: Mapping[str, object]) -> Iterator[str]:
-    """The command line for these options. The node's own parser checks it here, before any file is created."""
-    parser = node_parser()
-    parser.exit_on_error = False
-    for flag, value in values.items():
-        if value is not None:
-            try:
-                parser.parse_args([f"{flag}={value}"])
-            except argparse.ArgumentError as error:
-                raise StartupError(f"The node's option {flag} can't be used: {error.message}.") from None
-            yield f"{flag}={value}"
-    for flag, value in switches.items():
-        if value is True:
-            yield flag
-        elif value not in (False, None):  # insecure="no" must not open the node
-            raise StartupError(f"The node's option {flag} can't be used: {value!r} is not True or False.")
 
 
 def _wait_for_directory(directory: Path, deadline: float) -> None:

@@ -23,7 +23,7 @@ import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Unpack
 
 from ddb.config import IS_UNIX, NEEDS_UNIX
 
@@ -35,6 +35,7 @@ from ddb.errors import BadRequest, DdbError, NoLeader
 from ddb.operations import local_cluster
 from ddb.operations.child import Child
 from ddb.operations.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
+from ddb.operations.node_options import Tuning, flags_of
 
 __all__ = ["Cluster", "Node"]
 
@@ -49,8 +50,8 @@ class Cluster:
     or `close` it. Any thread may use it.
 
     A `secure` cluster has certificates and users. Data and logs go to a temporary directory that is removed at the end,
-    or to `data_dir`, which stays and can be used again. `timeout_s` limits each wait for the nodes. The other keywords
-    are options of each node, as in `ddb.start_node`. Raises StartupError if a server does not start.
+    or to `data_dir`, which stays and can be used again. `timeout_s` limits each wait for the nodes. `tuning` goes to
+    each node, as in `ddb.start_node`. Raises StartupError if a server does not start.
     """
 
     def __init__(
@@ -60,29 +61,11 @@ class Cluster:
         secure: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
         timeout_s: float = TIMEOUT_S,
-        election: Literal["bully", "raft"] | None = None,
-        election_timeout_s: float | None = None,
-        replace_after_s: float | None = None,
-        checkpoint_every: int | None = None,
-        retain: int | None = None,
-        retain_bytes: int | None = None,
-        max_frame_bytes: int | None = None,
-        cache_mib: int | None = None,
-        ballast_mib: int = 1,
+        **tuning: Unpack[Tuning],
     ) -> None:
         if type(nodes) is not int or not 1 <= nodes <= local_cluster.NODES_MAX:
             raise BadRequest(f"A cluster has 1 to {local_cluster.NODES_MAX} nodes, not {nodes!r}.")
-        options = {
-            "--election": election,
-            "--election-timeout": election_timeout_s,
-            "--replace-after": replace_after_s,
-            "--checkpoint-every": checkpoint_every,
-            "--retain": retain,
-            "--retain-bytes": retain_bytes,
-            "--max-frame": max_frame_bytes,
-            "--cache": cache_mib,
-            "--ballast": ballast_mib,
-        }
+        flags = flags_of(tuning, ballast_mib=1)
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
         self._is_closed = False
@@ -100,7 +83,7 @@ class Cluster:
                 throwaway=True,
                 secure=secure,
                 ready_timeout_s=timeout_s,
-                node_flags=tuple(f"{flag}={value}" for flag, value in options.items() if value is not None),
+                node_flags=tuple(flags),
             )
             self._servers = opened.enter_context(local_cluster.cluster(settings, lambda line: None))
             self._opened = opened.pop_all()

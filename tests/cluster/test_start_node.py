@@ -22,6 +22,7 @@ import ddb
 from ddb import embedded
 from ddb.config import node_parser
 from ddb.operations.child import Child
+from ddb.operations.node_options import Tuning
 from tests.support.harness import Cluster, ask, hold_port, wait
 from tests.support.processes import BYTECODE, environment
 
@@ -122,7 +123,9 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
         "max_frame_bytes": 2000, "ballast_mib": 10, "join_file": "/code", "insecure": True, "repair": True,
         "accept_outdated": True, "timeout_s": 1e-9, "join": "secret",
     }  # fmt: skip
-    assert {"data_dir", *options} == set(inspect.signature(ddb.start_node).parameters)
+    assert {"data_dir", *options} == {*inspect.signature(ddb.start_node).parameters, *Tuning.__annotations__} - {
+        "tuning"
+    }
     with pytest.raises(ddb.StartupError, match="did not start within"):
         start(**options)
     (child,) = children
@@ -140,11 +143,11 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"port": 70000}, "--port can't be used: '70000' is not a whole number from 0 to 65535"),
-        ({"expect": True}, "--expect can't be used: 'True' is not a whole number"),
+        ({"port": 70000}, "`port` can't be used: '70000' is not a whole number from 0 to 65535"),
+        ({"expect": True}, "`expect` can't be used: 'True' is not a whole number"),
         ({"election": "paxos"}, "'paxos' is not bully or raft"),
-        ({"registry": "host:port"}, "--registry can't be used"),
-        ({"name": "two words"}, "--name can't be used"),
+        ({"registry": "host:port"}, "`registry` can't be used"),
+        ({"name": "two words"}, "`name` can't be used"),
         ({"allow_hosts": ["http://a"]}, "is not a host name"),
         ({"insecure": "no"}, "'no' is not True or False"),
         ({"timeout_s": float("nan")}, "`timeout_s` must be"),
@@ -159,6 +162,11 @@ def test_a_wrong_option_is_refused_before_anything_is_created(
     with pytest.raises(ddb.StartupError, match=message):
         start(**options)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_misspelt_option_is_a_type_error(start: Start) -> None:
+    with pytest.raises(TypeError, match="'cache' is not an option"):
+        start(cache=1)
 
 
 def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, tmp_path: Path) -> None:

@@ -1,0 +1,66 @@
+"""A node's options as Python keywords, for `ddb.start_node` and `ddb.testing`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from typing import Final, Literal, TypedDict
+
+from ddb.config import node_parser
+from ddb.errors import StartupError
+
+FLAGS: Final = {
+    "allow_hosts": "--allow-host",
+    "election_timeout_s": "--election-timeout",
+    "replace_after_s": "--replace-after",
+    "max_frame_bytes": "--max-frame",
+    "cache_mib": "--cache",
+    "ballast_mib": "--ballast",
+}
+"""The keywords whose flag has another name."""
+SWITCHES: Final = ("insecure", "repair", "accept_outdated")
+
+
+class Tuning(TypedDict, total=False):
+    """The options that all nodes of a cluster may share. `ddb node --help` explains them. None is the default."""
+
+    election: Literal["bully", "raft"] | None
+    election_timeout_s: float | None
+    replace_after_s: float | None
+    checkpoint_every: int | None
+    retain: int | None
+    retain_bytes: int | None
+    max_frame_bytes: int | None
+    cache_mib: int | None
+    ballast_mib: int | None
+
+
+def flags_of(tuning: Tuning, **others: object) -> list[str]:
+    """The command line for these options. The node's own parser checks it here, before any file is created.
+
+    Raises TypeError for an unknown keyword, and StartupError for a wrong value.
+    """
+    for keyword in tuning:
+        if keyword not in Tuning.__annotations__:
+            raise TypeError(f"{keyword!r} is not an option here. docs/embedding.md lists the options.")
+    options: Mapping[str, object] = {**others, **tuning}
+    return [_checked(keyword, value) for keyword, value in options.items() if not _is_default(keyword, value)]
+
+
+def _is_default(keyword: str, value: object) -> bool:
+    return value is None or (keyword in SWITCHES and value is False)
+
+
+def _checked(keyword: str, value: object) -> str:
+    flag = FLAGS.get(keyword, "--" + keyword.replace("_", "-"))
+    if keyword in SWITCHES:
+        if value is not True:  # insecure="no" must not open the node
+            raise StartupError(f"`{keyword}` can't be used: {value!r} is not True or False.")
+        return flag
+    parser = node_parser()
+    parser.exit_on_error = False
+    try:
+        parser.parse_args([f"{flag}={value}"])
+    except argparse.ArgumentError as error:
+        raise StartupError(f"`{keyword}` can't be used: {error.message}.") from None
+    return f"{flag}={value}"
