@@ -58,6 +58,7 @@ class Child:
     log_start: int = 0  # the size of the log when the process was last started
     faults: Path | None = None  # with this file, a node offers the operation `fault` (tracing/faults.py)
     cwd: Path | None = None
+    inherited: tuple[int, ...] = ()  # descriptors that the server keeps open until it ends
 
     # --- start --------------------------------------------------------------------------------------------------
 
@@ -80,7 +81,14 @@ class Child:
         stdin, held = os.pipe()  # the server leaves when `held` is closed
         try:
             process = subprocess.Popen(
-                self.command, stdin=stdin, stdout=log, stderr=log, cwd=self.cwd, env=variables, process_group=0
+                self.command,
+                stdin=stdin,
+                stdout=log,
+                stderr=log,
+                cwd=self.cwd,
+                env=variables,
+                process_group=0,
+                pass_fds=self.inherited,
             )
         except BaseException:  # after Ctrl-C, the process may exist all the same
             os.close(held)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -70,7 +71,7 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
     Raises StartupError if the cluster is already running, a port is busy, or a server doesn't start, and BadRequest if
     `settings` can't be used.
     """
-    with _locked(settings.directory) as note, contextlib.ExitStack() as held:
+    with _locked(settings.directory) as note, _server_lock(settings.directory) as lock, contextlib.ExitStack() as held:
         if settings.host not in hosts_of(settings.host):
             raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
@@ -85,7 +86,7 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
         say(f"Starting {plural(count, 'node')} …")
         children: list[Child] = []
         try:
-            _start_all(settings, ports, children)
+            _start_all(settings, ports, lock, children)
             _await_ready(settings, children[1:])
             note.write(addresses_of(children[1:]))
             note.flush()
@@ -132,6 +133,29 @@ def _locked(directory: Path) -> Iterator[TextIO]:
             (directory / "running").unlink(missing_ok=True)
 
 
+@contextlib.contextmanager
+def _server_lock(directory: Path) -> Iterator[int]:
+    """Lock the directory itself, and yield the descriptor for the servers to inherit. If this process is killed, they
+    hold the lock until they have left. So the next run waits here for their ports and their data."""
+    lock = os.open(directory, os.O_RDONLY)
+    try:
+        deadline = time.monotonic() + 2 * STOP_TIMEOUT_S
+        while time.monotonic() < deadline:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                time.sleep(POLL_S)
+                continue
+            except OSError:
+                pass  # some file systems can't lock a directory
+            break
+        yield lock
+    finally:
+        with contextlib.suppress(OSError):
+            fcntl.flock(lock, fcntl.LOCK_UN)  # a fork of this process may keep the descriptor
+        os.close(lock)
+
+
 def _node_count(settings: Settings) -> int:
     """How many nodes to start. A node whose directory was removed still counts, because its log remains."""
     places = [path for path in settings.directory.iterdir() if path.is_dir() or path.suffix == ".out"]
@@ -148,7 +172,7 @@ def _node_count(settings: Settings) -> int:
 # ---------------------------------------------------------------- start
 
 
-def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> None:
+def _start_all(settings: Settings, ports: list[int], lock: int, children: list[Child]) -> None:
     """Start the registry, then the nodes; `children` grows as they start. The first leader of a new cluster is n1."""
     is_new = not any(settings.directory.glob("*/*"))
     if is_new:
@@ -156,7 +180,7 @@ def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> N
         with contextlib.closing(GrantFile(settings.directory / "registry")) as file:
             file.save(Grant())
     deadline = time.monotonic() + settings.ready_timeout_s
-    registry = _child(settings, "registry", ports[0], ["--secure"] if settings.credentials else [])
+    registry = _child(settings, "registry", ports[0], lock, ["--secure"] if settings.credentials else [])
     children.append(registry)
     registry.start()
     registry.wait_listening(deadline - time.monotonic())
@@ -167,7 +191,7 @@ def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> N
             flags += ["--election", settings.election]
         if is_new and position > 1:  # it waits in vain for so many nodes, so it is n1 that creates the cluster
             flags += ["--expect", str(NODES_MAX)]
-        node = _child(settings, name, port, flags)
+        node = _child(settings, name, port, lock, flags)
         if settings.credentials:  # a code is only used if the node has no certificate
             node.join = _join_code(settings)
         children.append(node)
@@ -176,11 +200,12 @@ def _start_all(settings: Settings, ports: list[int], children: list[Child]) -> N
         node.wait_listening(deadline - time.monotonic())
 
 
-def _child(settings: Settings, name: str, port: int, flags: list[str]) -> Child:
+def _child(settings: Settings, name: str, port: int, lock: int, flags: list[str]) -> Child:
     directory = settings.directory.resolve()
     module = "ddb.registry" if name == "registry" else "ddb.node"
     place = ["--host", settings.host, "--port", str(port), "--data-dir", str(directory / name)]
-    return Child(name, server_command(module, *place, *flags), directory / f"{name}.out", faults=directory / FAULTS)
+    command = server_command(module, *place, *flags)
+    return Child(name, command, directory / f"{name}.out", faults=directory / FAULTS, inherited=(lock,))
 
 
 def _join_code(settings: Settings) -> str:

@@ -150,6 +150,14 @@ def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when
         wait(lambda pid=pid: gone(pid), 15, f"{name} ends")  # type: ignore[misc]
 
 
+def test_it_waits_for_the_servers_of_a_run_that_was_killed(up: Callable[..., Up]) -> None:
+    killed = up()
+    children = killed.children()
+    killed.stop(signal.SIGKILL)
+    assert len(up().addresses) == 3
+    assert all(gone(pid) for pid in children.values())
+
+
 @pytest.mark.parametrize("options", [["--json"], ["-o", "json", "--nodes", "1", "--secure"]], ids=["open", "secured"])
 def test_a_program_reads_one_line_of_json_and_ends_the_cluster_with_sigterm(tmp_path: Path, options: list[str]) -> None:
     command = [sys.executable, "-m", "ddb", "up", "--port", "0", "--data-dir", 'a "b",é', *options]
