@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
@@ -66,7 +67,7 @@ class Window:
         return numbered
 
 
-class Numbering:
+class Numbering(ABC):
     """Gives numbers to the writes of one process. Any number of tasks may share it."""
 
     def __init__(self, connections: Connections) -> None:
@@ -76,6 +77,7 @@ class Numbering:
         self._served_s = 0.0  # when the cluster last served one of the writes
         self._opened_s = 0.0  # when a session was last opened
 
+    @abstractmethod
     async def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
         """Return as many of the first `requests` as may be sent now. The first one is a write. Writes get numbers, and
         count as under way until `end`.
@@ -83,7 +85,6 @@ class Numbering:
         Raises Overloaded if none may begin within `timeout_s`, or without it, if no other write is served for the
         client's time-out.
         """
-        raise NotImplementedError
 
     def _note(self, begun: Request, outcome: Outcome) -> bool:
         """Learn from the `outcome` of a request that has `begun`. Returns whether to begin it anew."""

@@ -3,8 +3,8 @@
 Invariants:
 - The program gets each change once and in order, whichever nodes send it, even after an interrupt.
 - `Compacted` is raised only if no node that answers has the changes, and the others had time to answer.
-- A node that is silent for NO_HEARTBEAT_S is left. It may be frozen, or cut off from its cluster. A node of 5.0.0, or
-  one that is alone, gets SILENCE_S.
+- A node that is silent for `Knowledge.silence_s` is left. It may be frozen, or cut off from its cluster. A node of
+  5.0.0, or one that is alone, gets SILENCE_S.
 - At most BUFFER_BYTES_MAX wait for the program. Then the client reads no more, and resumes later.
 - The program gets nothing of a revision before all its changes have arrived. So every node can be asked to go on with a
   whole revision.
@@ -25,17 +25,7 @@ from ddb.client.aio_connections import Connections, Stream
 from ddb.client.aio_runtime import INTERRUPTS, Background, Closing, Monitor, close_with, tell
 from ddb.client.clock import SECONDS_MAX, seconds
 from ddb.client.results import Event
-from ddb.client.retry import (
-    ASIDE_S,
-    BACKOFF_FIRST_S,
-    BACKOFF_MAX_S,
-    CLOSED,
-    NO_HEARTBEAT_S,
-    Failed,
-    decoded,
-    doubtful_s,
-    error_of,
-)
+from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, Failed, decoded, doubtful_s, error_of
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
@@ -296,7 +286,7 @@ class Feed:
                             lambda: self._waiting_bytes < BUFFER_BYTES_MAX or self.closed, SECONDS_MAX
                         )
                     is_quick = stream.heartbeats.expected and self.known.has_choice
-                    payloads = await stream.receive(NO_HEARTBEAT_S if is_quick else SILENCE_S)
+                    payloads = await stream.receive(self.known.silence_s if is_quick else SILENCE_S)
             finally:
                 if self._stream is stream:  # after a fork, it may be a new one
                     self._stream = None

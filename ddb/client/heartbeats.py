@@ -65,7 +65,7 @@ class Heartbeats:
         reply = decoded if isinstance(decoded, dict) else {}
         self.expected = reply.get("heartbeats") is True
         if self.expected:
-            self._known.introduce(self._address, reply.get("address"), reply.get("members"))
+            self._known.introduce(self._address, reply)
         # A server that refuses the whole connection says so once, and reads no request.
         is_first = self._known.credentials_for(self._address) is None
         return not (is_first and reply.get("error") in (Unauthorized.code, Overloaded.code))

@@ -6,7 +6,7 @@ jitter).
 
 A call leaves a node that is silent, and waits for one that is busy. Heartbeats tell them apart (heartbeats.py). A call
 that may be repeated leaves after READ_ATTEMPT_S, and allows twice as much in each further round. Any other write is
-lost by leaving, so it waits for NO_HEARTBEAT_S, or until its deadline if there is no other node.
+lost by leaving, so it waits for `Knowledge.silence_s`, or until its deadline if there is no other node.
 
 Nothing here does I/O or reads a clock. A call is a generator: it yields an `Exchange` or a `Sleep`, and gets the
 answers back. connections.py and aio_connections.py carry that out, and so do the simulator and tests.
@@ -53,7 +53,6 @@ T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 1.0
 READ_ATTEMPT_S: Final = 1.0
-NO_HEARTBEAT_S: Final = 1.6  # twice the default election timeout, so a leader is replaced by then
 ASIDE_S: Final = 1.0
 DOUBTFUL_S: Final = 0.2
 EACH_MORE_S: Final = 0.002
@@ -414,7 +413,7 @@ def together(address: str, calls: Sequence[Call]) -> Exchange:
         until_s = min(until_s, now_s + first.attempt_s + EACH_MORE_S * (len(calls) - 1))
         silence_s = first.attempt_s
     elif first.at is None and first.knowledge.has_choice:
-        silence_s = NO_HEARTBEAT_S
+        silence_s = first.knowledge.silence_s
     timeout_s = _servers_s(until_s - now_s)
     payloads = []
     for call in calls:

@@ -15,7 +15,7 @@ import contextlib
 import logging
 import os
 import socket
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
@@ -29,6 +29,9 @@ VARIABLE: Final = "DDB_CREDENTIALS"
 OF_REGISTRY: Final = "registry="
 SHUN_FIRST_S: Final = 5.0
 SHUN_MAX_S: Final = 120.0
+NO_HEARTBEAT_S: Final = 1.6
+"""A node counts as silent after so long, or after twice its election timeout if that is more. The cluster has replaced
+a silent leader by then, and bears with a shorter pause."""
 
 
 State = Literal["connected", "suspended", "lost"]
@@ -59,6 +62,7 @@ class Knowledge:
     late_s: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
     own_addresses: dict[str, str] = field(default_factory=dict, repr=False)  # what the node at an address calls itself
     members: int = field(default=0, repr=False)  # of the cluster, as a node said last
+    silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)  # after which a node with heartbeats is silent
     closed: bool = False  # the client was closed: nothing more is sent
     learn_due: bool = field(init=False)  # whether the next server that serves is asked who the others are
     registry_due: bool = False  # whether the next call first asks the registry, because the last one found no server
@@ -102,11 +106,13 @@ class Knowledge:
             self.ids = [cluster, *(node.get("id") for node in listed)]
             self.learnt = addresses
 
-    def introduce(self, address: str, own_address: Any, members: Any) -> None:
-        """The node at `address` has said its `own_address`, and how many `members` its cluster has."""
-        self.own_addresses[address] = next(iter(_addresses([own_address])), address)
-        if isinstance(members, int):
-            self.members = members
+    def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
+        """Learn from the reply with which the node at `address` has promised heartbeats."""
+        self.own_addresses[address] = next(iter(_addresses([pong.get("address")])), address)
+        if isinstance(pong.get("members"), int):
+            self.members = pong["members"]
+        if isinstance(pong.get("election_timeout"), int | float):
+            self.silence_s = max(2 * pong["election_timeout"], NO_HEARTBEAT_S)
 
     @property
     def has_choice(self) -> bool:

@@ -176,8 +176,13 @@ class NodeService:
         """Say who answers here, and begin the heartbeats if a client asks for them."""
         reply = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
         if request.get("heartbeats") is True and self._heartbeats.add(responder):
-            members = len(self._state.raft.config.members)
-            reply |= {"heartbeats": True, "address": self._identity.address, "members": members}
+            raft = self._state.raft
+            reply |= {
+                "heartbeats": True,
+                "address": self._identity.address,
+                "members": len(raft.config.members),
+                "election_timeout": raft.timing.election_timeout_s,
+            }
         responder.reply(wire.encode(reply))
 
     def _ready(self, request: Request, responder: Responder) -> None:

@@ -19,7 +19,7 @@ from ddb import errors, wire
 from ddb.client import aio_connections, connections, retry
 from ddb.client.connecting import Choice
 from ddb.client.retry import Answer, Exchange, Failed
-from ddb.client.servers import Knowledge
+from ddb.client.servers import NO_HEARTBEAT_S, Knowledge
 from ddb.protocol import HEARTBEAT
 from tests.client.test_retry import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 from tests.support import virtual_time
@@ -118,9 +118,9 @@ def test_a_write_waits_as_long_as_heartbeats_come(client: Callable[..., tuple[An
 @pytest.mark.parametrize(
     ("knowledge", "at", "silence_s"),
     [
-        (knowing(A, B), None, retry.NO_HEARTBEAT_S),
-        (knowing(A, learnt=(A, B)), None, retry.NO_HEARTBEAT_S),
-        (knowing(A, members=3), None, retry.NO_HEARTBEAT_S),  # a balancer, perhaps
+        (knowing(A, B), None, NO_HEARTBEAT_S),
+        (knowing(A, learnt=(A, B)), None, NO_HEARTBEAT_S),
+        (knowing(A, members=3), None, NO_HEARTBEAT_S),  # a balancer, perhaps
         (knowing(A, learnt=(B,), members=1), None, None),  # two names of a single node
         (knowing(A, B), A, None),
     ],
@@ -130,6 +130,15 @@ def test_a_write_gives_up_early_only_if_another_node_could_serve_the_next(
 ) -> None:
     world = World(a=[ok()])
     world.call(knowledge, PUT, at=at)
+    assert world.exchanges[0].silence_s == silence_s
+
+
+@pytest.mark.parametrize(("election_timeout_s", "silence_s"), [(0.1, NO_HEARTBEAT_S), (0.75, NO_HEARTBEAT_S), (5, 10)])
+def test_a_write_bears_a_pause_that_the_cluster_bears(election_timeout_s: float, silence_s: float) -> None:
+    knowledge = knowing(A, B)
+    knowledge.introduce(A, {"election_timeout": election_timeout_s})
+    world = World(a=[ok()])
+    world.call(knowledge, PUT)
     assert world.exchanges[0].silence_s == silence_s
 
 
@@ -155,7 +164,7 @@ def test_later_calls_avoid_a_silent_node_under_all_its_names_though_a_follower_n
     world = World(a=[LOST], b=[LOST], c=[ok(leader=B)])
     knowledge = knowing(A, B, C, leader=B, home=A)
     for address, own_address in ((A, B), (B, B), (C, C)):
-        knowledge.introduce(address, own_address, 3)
+        knowledge.introduce(address, {"address": own_address, "members": 3})
     with pytest.raises(errors.OutcomeUnknown):
         world.call(knowledge, PUT)
     for _ in range(3):
@@ -165,7 +174,7 @@ def test_later_calls_avoid_a_silent_node_under_all_its_names_though_a_follower_n
 
 def test_an_address_that_leads_nowhere_says_nothing_of_the_tunnel_to_the_same_node() -> None:
     knowledge = knowing(A, learnt=(B,))
-    knowledge.introduce(A, B, 3)
+    knowledge.introduce(A, {"address": B, "members": 3})
     knowledge.missed(B, 100.0, late=True)
     assert knowledge.answering == {A} and not knowledge.is_shunned(A, 100.0)
 

@@ -98,7 +98,8 @@ def test_calls_and_watches_leave_a_frozen_leader(
 def test_a_node_sends_heartbeats_while_a_write_waits_for_a_majority(three: Cluster) -> None:
     leader = three.wait_ready()
     with Lines(leader) as lines:
-        assert lines.pong.items() >= {"heartbeats": True, "address": leader.address, "members": 3}.items()
+        told = {"heartbeats": True, "address": leader.address, "members": 3, "election_timeout": 0.75}
+        assert lines.pong.items() >= told.items()
         with frozen(*[node for node in three.nodes if node is not leader]):
             lines.send(op="put", key="waits", value=VALUE, timeout=HOUR_S)
             assert [lines.message() for _ in range(2)] == [HEARTBEAT] * 2

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
@@ -69,7 +70,7 @@ class Window:
         return numbered
 
 
-class Numbering:
+class Numbering(ABC):
     """Gives numbers to the writes of one process. Any number of threads may share it."""
 
     def __init__(self, connections: Connections) -> None:
@@ -79,6 +80,7 @@ class Numbering:
         self._served_s = 0.0  # when the cluster last served one of the writes
         self._opened_s = 0.0  # when a session was last opened
 
+    @abstractmethod
     def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
         """Return as many of the first `requests` as may be sent now. The first one is a write. Writes get numbers, and
         count as under way until `end`.
@@ -86,7 +88,6 @@ class Numbering:
         Raises Overloaded if none may begin within `timeout_s`, or without it, if no other write is served for the
         client's time-out.
         """
-        raise NotImplementedError
 
     def _note(self, begun: Request, outcome: Outcome) -> bool:
         """Learn from the `outcome` of a request that has `begun`. Returns whether to begin it anew."""
