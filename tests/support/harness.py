@@ -33,6 +33,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ddb.errors import StartupError
+from ddb.operations import ports
 from ddb.operations.child import Child
 from tests.support.processes import Fork, environment
 
@@ -94,12 +95,9 @@ def read_reply(connection: socket.socket) -> dict[str, Any]:
 def hold_port(owner: object, host: str) -> int:
     """A free port at `host` that the system gives to nobody else while `owner` lives. A server that allows reuse, as all
     of ours do, can listen there."""
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as held:
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind((host, 0))
-        port: int = held.getsockname()[1]
-        weakref.finalize(owner, os.close, held.detach())
-    return port
+    held = contextlib.ExitStack()
+    weakref.finalize(owner, held.close)
+    return held.enter_context(ports.hold_port(host))
 
 
 def _receive(connection: socket.socket) -> bytes:
