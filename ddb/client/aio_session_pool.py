@@ -15,6 +15,7 @@ import atexit
 import contextlib
 import os
 import weakref
+from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
@@ -22,6 +23,7 @@ from ddb.client import connections as blocking
 from ddb.client.aio_connections import Connections
 from ddb.client.aio_numbering import Numbered, Numbering, Request, Window, end, next_write, take
 from ddb.client.retry import CLOSED, Outcome
+from ddb.client.servers import Knowledge
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 
@@ -29,7 +31,8 @@ SESSIONS_MAX: Final = 32
 PIPELINE_SESSIONS_MAX: Final = 16  # for one pipeline at a time, so that it leaves some to other writes
 UNUSED_S: Final = 30.0  # then a session is replaced; a crowded cluster keeps it for twice as long
 SPARE_S: Final = 1.0  # for opening a session that a call can do without, and from a failure to the next try
-FORGOTTEN_S: Final = 1.0  # for closing the sessions of a client that its program did not close
+FORGOTTEN_S: Final = 1.0  # for closing the sessions of all clients that a program did not close
+FORGOTTEN_MAX: Final = 100  # such clients; the sessions of earlier ones expire
 
 
 class SessionPool(Numbering):
@@ -143,16 +146,14 @@ class SessionPool(Numbering):
         self._windows = []
         return _closing(windows) if self._connections.known.state == "connected" and not self.is_parents else []
 
-    def _close_forgotten(self) -> None:
-        """Close the sessions if the program has not. Else short programs could use up those of the cluster. This needs
-        no event loop, because that may have ended."""
+    def _forget(self) -> None:
+        """Leave the sessions for the end of the program. The garbage collector may call this anywhere, so it must not
+        wait for the network."""
         if requests := self._give_up():
-            connections = blocking.Connections(self._connections.known, FORGOTTEN_S)
-            with contextlib.suppress(DdbError), contextlib.closing(connections):
-                connections.call_many(requests, None)
+            _forgotten.append((self._process, self._connections.known, requests))
 
     def __del__(self) -> None:
-        self._close_forgotten()
+        self._forget()
 
 
 def _wants_more(requests: Sequence[Request], begun: Sequence[Request]) -> bool:
@@ -167,9 +168,19 @@ def _closing(windows: Sequence[Window]) -> list[Request]:
 
 
 _pools: Final[weakref.WeakSet[SessionPool]] = weakref.WeakSet()
+_forgotten: Final[deque[tuple[int, Knowledge, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
 
 
 @atexit.register
-def _close_all_forgotten() -> None:
+def _close_forgotten() -> None:
+    """Close the sessions of the clients that the program has not closed. Else short programs could use up those of the
+    cluster. This needs no event loop, because that may have ended."""
     for pool in list(_pools):
-        pool._close_forgotten()
+        pool._forget()
+    end_s = now() + FORGOTTEN_S
+    while _forgotten and now() < end_s:
+        process, known, requests = _forgotten.pop()
+        if process == os.getpid():
+            connections = blocking.Connections(known, end_s - now())
+            with contextlib.suppress(DdbError), contextlib.closing(connections):
+                connections.call_many(requests, None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import gc
 import inspect
 import subprocess
 import sys
@@ -497,20 +496,16 @@ asyncio.run(main())
 db = ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60)
 ddb.client.generated.session_pool.FORGOTTEN_S = 60
 db.incr("n")
+ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60).incr("n")  # this one is collected before the end
 """
 
 
-def test_a_program_that_never_closes_its_clients_leaves_no_session(
-    alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(session_pool, "FORGOTTEN_S", HANG_S)
+def test_a_program_that_never_closes_its_clients_leaves_no_session(alone: Cluster, client: Client) -> None:
     before = sessions(alone)
     command = [sys.executable, "-c", FORGETFUL, alone.addresses]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=2 * HANG_S)
     assert (done.returncode, done.stderr) == (0, "")
-    with pytest.warns(ResourceWarning):  # of its socket
-        assert ddb.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True).incr("n").value == 3
-        gc.collect()
+    assert client["n"] == 3
     assert sessions(alone) == before
 
 

@@ -52,7 +52,7 @@ class Cluster:
     def client(self) -> Client:
         db = Client(Knowledge(("memory:1",), discover=False), 5.0)
         db._connections = _Connections(self, db._known)  # type: ignore[assignment]
-        db._pool = SessionPool(db._connections)
+        db._pool = _Pool(db._connections)
         return db
 
     async def ask(self, request: dict[str, Any], again: bool) -> dict[str, Any]:
@@ -78,6 +78,11 @@ class Cluster:
     def end(self, lease: int) -> None:
         """Let a lease run out."""
         self.database("lease_revoke", lease=lease)
+
+
+class _Pool(SessionPool):
+    def _forget(self) -> None:
+        """No server is there to close the sessions when the tests end."""
 
 
 class _Connections:
