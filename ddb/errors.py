@@ -200,6 +200,7 @@ class ResultLost(DdbError):
 
     code = "result_lost"
     definite = False
+    exit_code = 6
 
 
 class StartupError(DdbError):

@@ -93,7 +93,8 @@ class Relay(FakeServer):
         """Each write is applied, but the reply to its first attempt is lost."""
         reply = self.passed_on(request)
         is_write = properties(request["op"]).action is Action.WRITE and not request["op"].startswith("session")
-        attempts = [one for one in self.requests if {**one, "timeout": 0} == {**request, "timeout": 0}]
+        untimed = {"timeout": 0, "timeout_max": 0}
+        attempts = [one for one in self.requests if one | untimed == request | untimed]
         return None if is_write and len(attempts) == 1 else reply
 
     def expire(self, *clients: int) -> None:

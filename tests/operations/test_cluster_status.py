@@ -13,7 +13,7 @@ def asked(monkeypatch):
     """The statuses by the address at which they are answered. Nobody answers elsewhere."""
     answers = {}
 
-    def ask(address, name="?", timeout_s=1.0):
+    def ask(address, name="?", timeout_s=1.0, credentials=None):
         if address in answers:
             return cluster_status.View(address, answers[address]["node"], answers[address])
         return cluster_status.View(address, name, None, Unreachable("It timed out."))

@@ -33,10 +33,10 @@ from ddb.client.replicated_copy import Copy, Snapshot
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
 from ddb.errors import Compacted, DdbError, Diverged, OutcomeUnknown
-from ddb.state.history import HISTORY_LIMIT_MAX
 
 S = TypeVar("S")
 
+PAGE_CHANGES: Final = 1000
 PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program has died
 COVERED_MAX: Final = 9000
 """A new snapshot covers at most this many more calls, because its transaction must delete each."""
@@ -151,7 +151,7 @@ class CallLog:
                     prefix=self._calls_prefix(head.epoch),
                     from_rev=rev + 1,
                     to_rev=end.rev,
-                    limit=HISTORY_LIMIT_MAX,
+                    limit=PAGE_CHANGES,
                     timeout_s=self.timeout_s,
                 )
             except Compacted:
