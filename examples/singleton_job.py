@@ -6,6 +6,7 @@ This starts a cluster and three processes that stand for hosts. On real hosts, s
 `python3 -m examples.singleton_job NAME` on each.
 """
 
+import contextlib
 import subprocess
 import sys
 import time
@@ -16,9 +17,9 @@ import ddb.testing
 
 def host(name: str) -> None:
     """Wait until this host is elected, and do one round of the job after another."""
-    with ddb.connect(exactly_once=True) as db:
+    with ddb.connect(exactly_once=True, timeout_s=30) as db:
         while True:
-            with db.election("report", ttl_s=2, value=name) as election:
+            with contextlib.suppress(ddb.LockLost), db.election("report", ttl_s=2, value=name) as election:
                 # A host may pause, and wake up after another one was elected. Then the guard refuses its write.
                 while db.put("report", {"by": name, "round": next_round(db)}, if_=election.guard):
                     time.sleep(0.1)
@@ -30,14 +31,13 @@ def next_round(db: ddb.Client) -> int:
 
 def demo() -> None:
     with ddb.testing.Cluster(3) as cluster:
-        db = cluster.connect()
+        db = cluster.connect(timeout_s=30)
         reports = db.watch("report")
         command = [sys.executable, "-m", "examples.singleton_job"]
         hosts = {name: subprocess.Popen([*command, name], env=cluster.environment()) for name in ("a", "b", "c")}
         try:
             seen = [next(reports).value]
-            first = seen[0]["by"]
-            print(f"The job runs on host {first}.")
+            print(f"The job runs on host {seen[0]['by']}.")
 
             cluster.leader().kill()
             seen += [next(reports).value for _ in range(5)]

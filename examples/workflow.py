@@ -62,12 +62,12 @@ def work(db: ddb.Client) -> int:
 
 def main() -> None:
     with ThreadPoolExecutor() as pool, ddb.testing.Cluster(3) as cluster:
-        orders = cluster.connect().replicated("orders", Orders)
+        orders = cluster.connect(timeout_s=30).replicated("orders", Orders)
         for number in range(30):
             orders.call(Orders.place, f"order-{number}")
         print("Open orders:", orders.read(lambda state: len(state.open)))
 
-        workers = [pool.submit(work, cluster.connect()) for _ in range(3)]
+        workers = [pool.submit(work, cluster.connect(timeout_s=30)) for _ in range(3)]
         orders.wait_for(lambda state: state.shipped >= 10)
         cluster.leader().kill()
         print("The leader of ddb has died.")

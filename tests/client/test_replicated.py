@@ -2,11 +2,12 @@
 
 import asyncio
 import contextlib
+import hashlib
 import itertools
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
@@ -14,6 +15,7 @@ import ddb
 from ddb import aio
 from ddb.client.generated import replicated, replicated_log
 from ddb.client.replicated_copy import CALLS_MIN
+from ddb.security.credentials import Credentials, hash_token
 from tests.client.timing import HANG_S, HOUR_S
 from tests.support import processes
 from tests.support.alone import node_alone
@@ -509,6 +511,22 @@ def test_a_program_goes_on_from_a_restored_backup_and_forgets_the_later_calls(tm
         assert caller.call(Journal.everything) == ["kept", "new"]
 
 
+def test_an_object_that_5_1_0_has_stored_opens(db):
+    commands = ["add(self, line)", "add_and_fail(self, line)", "add_set(self, really)", "everything(self, lazily)"]
+    state = '{"lines":["\\ud83e\\udd86"]}'
+    head = {"epoch": "0a", "version": 1, "commands": [*commands, "remove_sets(self)"], "attributes": ["lines"]}
+    stored = {
+        "info/head": {**head, "calls": 200, "digest": hashlib.sha256(state.encode()).hexdigest()},
+        "info/count": 202,
+        "state": state,
+        "log/0a/ff": ['["add",[{"$b64":"AA=="}],{}]'],
+        "log/0a/00": ['["add",[],{"line":"last"}]'],
+    }
+    for key, value in stored.items():
+        db.put(f"ddb/object/old/{key}", value)
+    assert db.replicated("old", Journal).read() == Journal(["🦆", b"\0", "last"])
+
+
 @pytest.mark.parametrize("how", ["export", "mirror"])
 def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how):
     def copy(source, target):
@@ -525,6 +543,27 @@ def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how)
         db.delete_prefix("")
         copy(node.address, alone.addresses)
     assert journal(db).read() == Journal(list(range(CALLS_MIN + 40)))
+
+
+# --- rights
+
+
+def test_a_user_needs_rights_only_to_the_keys_of_the_object(cluster):
+    secured = cluster(1, secure=True)
+    admin = secured.client(timeout_s=HANG_S)
+    credentials = Credentials.load(secured.registry.directory / "admin.ddb")
+
+    def as_user(right):
+        admin.call({"op": "user_add", "name": right, "hash": hash_token(right), "allow": {"ddb/object/j/": right}})
+        return secured.client(credentials=replace(credentials, token=right), timeout_s=HANG_S).replicated("j", Journal)
+
+    writer, reader = as_user("rw"), as_user("r")
+    add_all(writer, range(CALLS_MIN + 1))
+    assert stored_calls(admin) == 1
+    with pytest.raises(ddb.Forbidden) as caught:
+        reader.call(Journal.add, "refused")
+    assert caught.value.definite
+    assert reader.wait_for(lambda state: state.lines) == list(range(CALLS_MIN + 1))
 
 
 # --- asyncio

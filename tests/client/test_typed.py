@@ -23,6 +23,23 @@ def administer(db: Client, condition: Conditions) -> tuple[State, Lock, int]:
     return db.state, db.lock("printer"), db.snapshot() + db.member_remove("n4") + len(db.log(1, 5))
 
 
+class Seats:
+    def __init__(self) -> None:
+        self.taken: dict[str, str] = {}
+
+    @ddb.command
+    def book(self, seat: str, who: str) -> bool:
+        return self.taken.setdefault(seat, who) == who
+
+
+def embed() -> tuple[bool, int, Seats, str | None]:
+    with ddb.start_node("data", cache_mib=8) as node, ddb.testing.Cluster(3, retain=9) as cluster:
+        cluster.leader().freeze()
+        seats = ddb.connect(node.address, exactly_once=True).replicated("seats", Seats)
+        booked = seats.call(Seats.book, "1A", who="Ada")
+        return booked, seats.read(lambda s: len(s.taken)), seats.read(), seats.wait_for(lambda s: s.taken.get("1A"))
+
+
 def main() -> int:
     with ddb.connect("127.0.0.1:8050") as db:
         rev: int = db.put("city", "Oslo", if_={"exists": False}).rev
@@ -64,6 +81,7 @@ async def work() -> None:
             print(number, lock.token, lease.id, watch.rev)
             async for event in watch:
                 print(event.key)
+        booked: bool = await db.replicated("seats", Seats).call(Seats.book, "1A", "Bob")
         lease = await db.lease(3)
         lease.close()
         await lease.close()
@@ -106,6 +124,9 @@ def test_a_program_that_misuses_the_client_is_told_so(directory: Path) -> None:
         "rev=rev": 'rev="last"',
         "rev: int =": "rev: str =",
         "ddb.DdbError": "ddb.DbError",
+        'who="Ada"': "who=7",
+        "len(s.taken)": "len(s.free)",
+        "cache_mib=8": "cache=8",
         '{"exists": False}': '{"exist": False}',
         "kind: str = event.kind": "kind: str = event.sort",
     }
