@@ -96,8 +96,8 @@ class Numbering(ABC):
         return False
 
     def _left_s(self, began_s: float, timeout_s: float | None) -> float | None:
-        """What is left of the `timeout_s` of a call. None stands for the client's time-out, which does not run while
-        the call waits for its turn, but does while it waits for a session to open."""
+        """The rest of a call's `timeout_s`. None stands for the client's timeout, which does not run while the call
+        waits for its turn, but does while it waits for a session to open."""
         if timeout_s is None and not self._served_s < began_s <= self._opened_s:
             return None
         return self._wait_s(began_s, timeout_s)
