@@ -27,6 +27,7 @@ from ddb.cli.import_formats.recognition import FORMATS
 from ddb.cli.import_source import Place, Source
 from ddb.cli.progress import Progress, Show, insist, weight
 from ddb.client.generated.client import Client
+from ddb.client.recipe_keys import replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.plural import plural
 
@@ -58,7 +59,8 @@ def import_(client: Client, args: argparse.Namespace) -> int:
 
     FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
     {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, or CSV with
-    the columns key and value. Other keys in the database are left alone.
+    the columns key and value. Other keys in the database are left alone, but a replicated object is replaced as a
+    whole.
 
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines stay stored. Any other
     file is validated in full before anything is stored.
@@ -148,11 +150,14 @@ class Importer:
                 self._write(ops, first, before)
                 raise
             more = weight(line, BATCH_BYTES)
-            if said is None or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
+            old_log = None if said is None else replaced_log(said["key"], said.get("value"))
+            if said is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
                 self._write(ops, first, before)
                 ops, size, first = [], 0, before.lines + 1
             if said is None:
                 break
+            if old_log:
+                self._client.delete_prefix(old_log, timeout_s=self._patience_s)
             op = {"op": "put" if "value" in said else "delete", "key": said["key"]}
             ops.append({**op, "value": said["value"]} if "value" in said else op)
             size += more

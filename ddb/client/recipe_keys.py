@@ -28,6 +28,7 @@ PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # the l
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 _CALL: Final = re.compile(f"{ROOT}object/[^/]+/log/[0-9a-f]+/[0-9a-f]+")
+_HEAD: Final = re.compile(f"({ROOT}object/[^/]+/)info/head")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,10 +92,21 @@ def value_to_copy(item: Mapping[str, Any]) -> Any:
     """The value that an export or a mirror writes for an `item` of a scan or of the history.
 
     The calls of a replicated object are ordered by their revisions, and a copy gets new ones. So each copy of a call
-    adds the old revision to its value: `[text]` becomes `[text, rev]`.
+    adds the old revision to its value: `[text]` becomes `[text, rev]`. A scanned head is marked for `replaced_log`.
     """
     value = item["value"]
-    return [*value, item["rev"]] if isinstance(value, list) and _CALL.fullmatch(item["key"]) else value
+    if isinstance(value, list) and _CALL.fullmatch(item["key"]):
+        return [*value, item["rev"]]
+    if isinstance(value, dict) and "event" not in item and _HEAD.fullmatch(item["key"]):
+        return {**value, "log_follows": True}
+    return value
+
+
+def replaced_log(key: str, value: Any) -> str | None:
+    """The prefix that an import must empty before it puts `key`, or None. An object's whole log follows its head in an
+    export, and must not mix with the calls that the object has got since."""
+    head = _HEAD.fullmatch(key) if isinstance(value, dict) and "log_follows" in value else None
+    return None if head is None else f"{head[1]}log/"
 
 
 def call_order(item: Item) -> tuple[int, int]:

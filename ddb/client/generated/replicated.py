@@ -61,6 +61,7 @@ class Replicated(Generic[S]):
         self._db = db
         self._kind = ReplicatedClass(cls)
         self._log = CallLog(db, name, seconds(timeout_s, "timeout_s"))
+        self.prefix = self._log.prefix
         self._follower = Follower(self._log, self._kind, version, _by_version(migrations, version), self._keep_outcome)
         self._outcomes: dict[str, Outcome | None] = {}  # of this program's calls that are under way, by key
         self._tried: set[str] = set()  # the commands that have passed a trial

@@ -96,19 +96,19 @@ class CallLog:
     def __init__(self, db: Core, name: str, timeout_s: float) -> None:
         prefix = prefix_of("object", name)
         self.name = name
+        self.prefix = prefix
         self.timeout_s = timeout_s
         self.count_key = f"{prefix}info/count"
         self._head_key = f"{prefix}info/head"
         self._pause_key = f"{prefix}info/pause"
         self._state_key = f"{prefix}state"
         self._db = db
-        self._prefix = prefix
 
     # --- read ---------------------------------------------------------------------------------------------------
 
     def view(self) -> View:
         """Read the head and the end of the log. Raises Diverged if they are damaged."""
-        page = self._db.scan(f"{self._prefix}info/", timeout_s=self.timeout_s)
+        page = self._db.scan(f"{self.prefix}info/", timeout_s=self.timeout_s)
         items = {item.key: item for item in page}
         head = items.get(self._head_key)
         count = items.get(self.count_key)
@@ -159,7 +159,8 @@ class CallLog:
             puts += [change for change in page if change.kind == "put"]
             rev = page.changes[-1].rev if page.more else end.rev
         is_whole = puts and start.calls + len(puts) == end.calls and puts[-1].rev == end.call_rev
-        return _calls_of(puts) if is_whole else None
+        is_copied = any(len(put.value) > 1 for put in puts)  # an import writes them in another order
+        return _calls_of(puts) if is_whole and not is_copied else None
 
     # --- write --------------------------------------------------------------------------------------------------
 
@@ -234,12 +235,12 @@ class CallLog:
         return {"key": self._head_key, "rev": view.head_rev}
 
     def _calls_prefix(self, epoch: str) -> str:
-        return f"{self._prefix}log/{epoch}/"
+        return f"{self.prefix}log/{epoch}/"
 
     def _damaged(self) -> Diverged:
         return Diverged(
-            f"The keys below {self._prefix} don't fit together, because something else has changed them. Restore a "
-            "backup, or `reset` the object."
+            f"The keys below {self.prefix} don't fit together, because something else has changed them. Restore them "
+            "from a backup or an export, or discard the state with `reset`."
         )
 
 
