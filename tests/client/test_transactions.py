@@ -213,3 +213,11 @@ def test_a_watch_continues_from_the_revision_of_a_transaction_that_only_read(db:
                 assert (await anext(watch)).value == "new"
 
     asyncio.run(main())
+
+
+def test_the_blocking_client_refuses_a_coroutine_instead_of_writing_nothing(client):
+    async def write(tx):
+        tx.put("city", "Oslo")
+
+    with pytest.raises(errors.BadRequest, match="returned a coroutine"):
+        client.transact(write)

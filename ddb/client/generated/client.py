@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar, Unpack
@@ -26,6 +27,7 @@ from ddb.client.clock import seconds
 from ddb.client.replicated_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.servers import Knowledge, know
+from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
 
 __all__ = ["TIMEOUT_S", "Client", "connect", "next_page"]
@@ -147,6 +149,12 @@ class Client(Core):
         for attempt in self.transaction(timeout_s=timeout_s):
             with attempt as tx:
                 done = function(tx)
+                if inspect.iscoroutine(done):
+                    done.close()
+                    raise BadRequest(
+                        "The function returned a coroutine, so nothing was written. Use the client of ddb.aio, and "
+                        "make sure that each coroutine is awaited."
+                    )
         return done
 
     # ----------------------------------------------------------- recipes
