@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from ddb.client.aio_replicated_log import Call, CallLog, End, Head, View
 from ddb.client.aio_runtime import sleep
 from ddb.client.replicated_class import Migration, Outcome, ReplicatedClass
 from ddb.client.replicated_copy import Copy, Snapshot
 from ddb.clock import now
-from ddb.errors import Conflict, DdbError, Diverged, Unreachable, WrongVersion
+from ddb.errors import Conflict, DdbError, Diverged, Forbidden, Unreachable, WrongVersion
 
 S = TypeVar("S")
 
@@ -119,12 +119,14 @@ class Follower(Generic[S]):
 
     def _check_class(self, head: Head) -> None:
         """Raise WrongVersion if a class with other commands or attributes has made the object."""
-        stored = {*head.commands, *head.attributes}
-        if differences := stored.symmetric_difference([*self._kind.commands, *self._kind.attributes]):
+        missing = _missing(head, self._kind)
+        added = {*self._kind.commands, *self._kind.attributes}.difference(head.commands, head.attributes)
+        if missing or added:
+            migration = f"{head.version}, OldClass, convert" if missing else head.version
             raise WrongVersion(
                 f"{self._kind.name} differs from version {head.version} of the object {self._log.name!r} in "
-                f"{', '.join(sorted(differences))}. If the class is newer, pass version={head.version + 1} and "
-                f"migrations=[ddb.Migration({head.version})]. To discard the state, `reset` the object."
+                f"{', '.join(sorted(missing | added))}. If the class is newer, pass version={head.version + 1} and "
+                f"migrations=[ddb.Migration({migration})]. To discard the state, `reset` the object."
             )
 
     async def _set_up(self, view: View) -> None:
@@ -134,6 +136,13 @@ class Follower(Generic[S]):
                 await self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), view)
             else:
                 await self._migrate(view.head, view)
+        except Forbidden as error:
+            if view.head is None:
+                raise
+            raise Forbidden(
+                f"The object {self._log.name!r} still has version {view.head.version}. A user who may write below "
+                f"{self._log.prefix} must use version {self._version} first, which migrates it."
+            ) from error
         except DdbError as error:
             if error.definite:
                 raise
@@ -150,10 +159,15 @@ class Follower(Generic[S]):
                 f"The object {self._log.name!r} has version {head.version}, and this program {self._version}. {cure}."
             )
         old = self._kind if migration.old is None else ReplicatedClass(migration.old)
-        if missing := set(head.commands).difference(old.commands):
+        if missing := _missing(head, old):
             raise WrongVersion(
                 f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't apply the calls "
                 f"on {self._log.name!r}. Give the ddb.Migration the class of that version as `old`."
+            )
+        if migration.convert is None and (dropped := set(head.attributes).difference(self._kind.attributes)):
+            raise WrongVersion(
+                f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Give the ddb.Migration a "
+                "function `convert`, so that no data is lost by mistake."
             )
         # Without the pause, the calls of older programs could overtake every attempt.
         async with await self._log.pause(view):
@@ -164,6 +178,11 @@ class Follower(Generic[S]):
             state = contents.replay(old).state
             state = self._kind.decode(old.encode(state)) if migration.convert is None else migration.convert(state)
             await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view)
+
+
+def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:
+    """The commands and attributes of the stored object that `kind` lacks."""
+    return {*head.commands, *head.attributes}.difference(kind.commands, kind.attributes)
 
 
 class Attempts:

@@ -46,8 +46,8 @@ class Migration:
     """How an object of the earlier `version` becomes one of the current class.
 
     `old` is the class of that version, which applies the calls since its last snapshot. Leave it out if the current
-    class has all those commands, unchanged. `convert` gets the old state and returns the new one. Without it, the
-    attributes are kept, and new ones have their initial values.
+    class has all those commands and attributes, unchanged. `convert` gets the old state and returns the new one.
+    Without it, the attributes are kept, and new ones have their initial values.
     """
 
     version: int
@@ -86,7 +86,7 @@ class ReplicatedClass(Generic[S]):
                     "write its name in capitals if it is a constant."
                 )
         self.encode(initial)
-        self.attributes = [] if hasattr(cls, "__setstate__") else sorted(_data_of(initial))
+        self.attributes = sorted(_by_name(object.__getstate__(initial)))
         self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
 
     # --- states -------------------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ class ReplicatedClass(Generic[S]):
 
     def try_out(self, state: S, name: str, text: str) -> None:
         """Run the call `text` on two copies of `state`. Raises BadRequest or TooLarge if they differ afterwards, or if
-        they can't be stored."""
+        they can't be stored. A state that is too large may shrink step by step."""
         states = set()
         for _ in range(2):
             trial = copy.deepcopy(state)
@@ -171,8 +171,11 @@ class ReplicatedClass(Generic[S]):
             try:
                 states.add(self.encode(trial))
             except (BadRequest, TooLarge) as error:
+                if isinstance(error, TooLarge) and error.fields["bytes"] < self._bytes_if_too_large(state):
+                    return
                 raise type(error)(
-                    f"{self.name}.{name} was not called, because the state could not be stored after it. {error}"
+                    f"{self.name}.{name} was not called, because the state could not be stored after it. {error} If "
+                    "the state is like that already, pass a mended copy of `read()` to `reset`."
                 ) from None
         if len(states) > 1:
             raise BadRequest(
@@ -180,19 +183,29 @@ class ReplicatedClass(Generic[S]):
                 "states. Pass it times, random numbers and ids as arguments."
             )
 
+    def _bytes_if_too_large(self, state: S) -> int:
+        """The size of `state` if that is why it can't be stored, or else 0."""
+        try:
+            self.encode(state)
+        except (BadRequest, TooLarge) as error:
+            return int(error.fields.get("bytes", 0))
+        return 0
+
 
 def _is_command(member: object) -> bool:
     return inspect.isfunction(member) and hasattr(member, _MARK)
 
 
 def _data_of(state: object) -> Any:
-    """The attributes of `state` by name. A class with `__getstate__` and `__setstate__` chooses its own form."""
-    data: Any = state.__getstate__()
-    if hasattr(state, "__setstate__"):
-        return data
-    if isinstance(data, tuple):  # the class has slots
-        return {**(data[0] or {}), **data[1]}
-    return data or {}
+    """The attributes of `state`. A class with `__getstate__` and `__setstate__` chooses its own form."""
+    return state.__getstate__() if hasattr(state, "__setstate__") else _by_name(state.__getstate__())
+
+
+def _by_name(attributes: Any) -> dict[str, Any]:
+    """One dictionary for each form that `object.__getstate__` returns."""
+    if isinstance(attributes, tuple):  # the class has slots
+        return {**(attributes[0] or {}), **attributes[1]}
+    return attributes or {}
 
 
 def _text_of(value: Any, subject: str) -> str:
@@ -201,7 +214,8 @@ def _text_of(value: Any, subject: str) -> str:
     except (TypeError, ValueError) as error:
         raise BadRequest(f"{subject} is not JSON: {error}.") from None
     if len(text) > TEXT_BYTES_MAX:
-        raise TooLarge(f"{subject} takes {len(text):,} bytes as JSON, and the limit is {TEXT_BYTES_MAX:,}.")
+        message = f"{subject} takes {len(text):,} bytes as JSON, and the limit is {TEXT_BYTES_MAX:,}."
+        raise TooLarge(message, bytes=len(text))
     return text
 
 

@@ -13,6 +13,8 @@ import pytest
 
 import ddb
 from ddb import aio
+from ddb.cli import export_data
+from ddb.client import replicated_class
 from ddb.client.generated import replicated, replicated_log
 from ddb.client.replicated_copy import CALLS_MIN
 from ddb.security.credentials import Credentials, hash_token
@@ -259,6 +261,21 @@ def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_
     assert stored_calls(db) == 1
 
 
+def test_a_state_that_is_too_large_can_shrink_step_by_step(db, monkeypatch):
+    class Stack(Journal):
+        @ddb.command
+        def pop(self):
+            return self.lines.pop()
+
+    monkeypatch.setattr(replicated_class, "TEXT_BYTES_MAX", 400)
+    stack = db.replicated(NAME, Stack)
+    add_all(stack, [0] * CALLS_MIN)
+    with pytest.raises(ddb.TooLarge, match="was not called"):
+        stack.call(Stack.add, 0)
+    assert [stack.call(Stack.pop) for _ in range(10)] == [0] * 10
+    assert stack.call(Stack.add, 0) == CALLS_MIN - 9
+
+
 # --- divergence
 
 
@@ -452,6 +469,24 @@ def test_a_migration_that_fails_leaves_the_old_version_working(db, migration, er
     assert old.call(Journal.add, "b") == 2
 
 
+def test_a_renamed_attribute_needs_the_old_class_and_a_conversion(db):
+    class Renamed(Journal):
+        def __init__(self):
+            self.rows = []
+
+    def migrated(*how):
+        return db.replicated(NAME, Renamed, version=2, migrations=[ddb.Migration(1, *how)]).read()
+
+    add_all(journal(db), "ab")
+    with pytest.raises(ddb.WrongVersion, match=r"in lines, rows\..*Migration\(1, OldClass, convert\)"):
+        db.replicated(NAME, Renamed).read()
+    with pytest.raises(ddb.WrongVersion, match="Renamed lacks lines of version 1"):
+        migrated()
+    with pytest.raises(ddb.WrongVersion, match="no attribute lines any more"):
+        migrated(Journal)
+    assert journal(db).read() == Journal(["a", "b"])
+
+
 def test_calls_go_on_if_the_migrating_program_dies(db, monkeypatch):
     monkeypatch.setattr(replicated_log, "PAUSE_TTL_S", 0.3)
     old = journal(db)
@@ -545,6 +580,34 @@ def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how)
     assert journal(db).read() == Journal(list(range(CALLS_MIN + 40)))
 
 
+@pytest.mark.parametrize("later_calls", [0, 1, CALLS_MIN + 1])
+def test_an_import_replaces_an_object_that_has_changed_since_the_export(alone, db, tmp_path, later_calls):
+    file = str(tmp_path / "all.jsonl")
+    one, idle = journal(db), journal(db)
+    one.reset()
+    idle.read()
+    add_all(one, range(20))
+    assert processes.ddb(alone.addresses, "export", file).returncode == 0
+    add_all(one, range(later_calls))
+    assert processes.ddb(alone.addresses, "import", file).returncode == 0
+    assert one.read() == idle.read() == journal(db).read() == Journal(list(range(20)))
+    assert one.call(Journal.add, 20) == 21
+
+
+def test_an_export_follows_the_calls_and_snapshots_that_come_while_it_runs(alone, db, tmp_path, monkeypatch):
+    monkeypatch.setattr(export_data, "PAGE_ITEMS", 60)
+    one = journal(db)
+    numbers = itertools.count()
+    add_all(one, itertools.islice(numbers, CALLS_MIN - 20))
+    exporter = export_data.Exporter(db, {}, HANG_S, lambda _: add_all(one, itertools.islice(numbers, 15)))
+    with (tmp_path / "all.jsonl").open("wb") as file:
+        exporter.to_stream(file)
+    assert exporter.is_consistent and exporter.sums.changes > CALLS_MIN
+    assert processes.ddb(alone.addresses, "import", file.name).returncode == 0
+    lines = journal(db).read().lines
+    assert len(lines) > CALLS_MIN and lines == list(range(len(lines)))
+
+
 # --- rights
 
 
@@ -554,16 +617,22 @@ def test_a_user_needs_rights_only_to_the_keys_of_the_object(cluster):
     credentials = Credentials.load(secured.registry.directory / "admin.ddb")
 
     def as_user(right):
-        admin.call({"op": "user_add", "name": right, "hash": hash_token(right), "allow": {"ddb/object/j/": right}})
-        return secured.client(credentials=replace(credentials, token=right), timeout_s=HANG_S).replicated("j", Journal)
+        admin.call(
+            {"op": "user_add", "name": right, "hash": hash_token(right), "allow": {journal(admin).prefix: right}}
+        )
+        return secured.client(credentials=replace(credentials, token=right), timeout_s=HANG_S)
 
-    writer, reader = as_user("rw"), as_user("r")
+    writer = journal(as_user("rw"))
+    reading = as_user("r")
+    reader = journal(reading)
     add_all(writer, range(CALLS_MIN + 1))
     assert stored_calls(admin) == 1
     with pytest.raises(ddb.Forbidden) as caught:
         reader.call(Journal.add, "refused")
     assert caught.value.definite
     assert reader.wait_for(lambda state: state.lines) == list(range(CALLS_MIN + 1))
+    with pytest.raises(ddb.Forbidden, match="still has version 1"):
+        reading.replicated(NAME, Numbered, **TO_NUMBERED).read()
 
 
 # --- asyncio
