@@ -187,15 +187,18 @@ class Link(asyncio.Protocol):
         if self.retired:
             answer.set_result(Failed("it closed the connection", sent=False))
             return answer
-        frame = self.heartbeats.frame(payload)
-        self._offered += len(frame)
-        self._transport.write(frame)
+        self._send(payload)
         now_s = time.monotonic()
         unsent = self._transport.get_write_buffer_size()
         request = Request(answer, self._offered, deadline_s - now_s, end_s, silence_s, unsent, now_s)
         self._look_later(request, now_s, FIRST_LOOK * self._patience_s(request), False)
         self.waiting.append(request)
         return answer
+
+    def _send(self, payload: bytes) -> None:
+        for frame in self.heartbeats.frames(payload):
+            self._offered += len(frame)
+            self._transport.write(frame)
 
     def _patience_s(self, request: Request) -> float:
         """How long `request` waits while no byte comes or goes."""
@@ -294,7 +297,7 @@ class Stream(Link):
         await stream.connect(known, address, deadline_s)
         if known.is_learnt(address):
             await stream.check(known, address, deadline_s)
-        stream._transport.write(stream.heartbeats.frame(payload))
+        stream._send(payload)
         return stream
 
     async def receive(self, timeout_s: float) -> list[bytes]:

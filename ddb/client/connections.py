@@ -145,8 +145,8 @@ class Link:
 
     def _framed(self, payload: bytes) -> bytes:
         """The bytes to send for `payload`."""
-        frame = self.heartbeats.frame(payload)
-        return frame if self._encryption is None else self._encryption.encrypt(frame)
+        frames = self.heartbeats.frames(payload)
+        return b"".join(frames if self._encryption is None else map(self._encryption.encrypt, frames))
 
     def _check_process(self) -> None:
         """Raise OSError if the process was forked while this green thread waited."""

@@ -31,22 +31,23 @@ class Heartbeats:
         self.expected = False  # true from `ask` on, unless the node's answer promises none
         self._known = known
         self._address = address
-        self._unsent = b""
+        self._unsent: tuple[bytes, ...] = ()
         self._is_answer_due = False
 
     def ask(self) -> None:
         """Ask for heartbeats with the next request. Call it once the client has said who it is."""
         credentials = self._known.credentials_for(self._address)
         if credentials is None or credentials.token:  # only users may ping
-            self._unsent = ASK
+            self._unsent = (ASK,)
             self._is_answer_due = True
             self.expected = True
 
-    def frame(self, payload: bytes) -> bytes:
-        """The bytes to send for the request `payload`."""
-        data = self._unsent + wire.frame(payload)
-        self._unsent = b""
-        return data
+    def frames(self, payload: bytes) -> list[bytes]:
+        """The frames to send for the request `payload`. Encrypt each by itself, or the node could read the `ping` only
+        when a large part of the request has arrived."""
+        frames = [*self._unsent, wire.frame(payload)]
+        self._unsent = ()
+        return frames
 
     def others(self, payloads: list[bytes]) -> list[bytes]:
         """The received `payloads`, without heartbeats and without the answer to the request for them."""

@@ -315,6 +315,8 @@ class Call:
                 error.definite = "seq" in self.request and not self._is_idempotent
                 return error
         elif not error.retry:
+            if isinstance(error, Timeout):  # the node may be cut off from its cluster
+                self.knowledge.avoid(address, self.now())
             if isinstance(error, OutcomeUnknown) and self.tells_state:
                 self.knowledge.turn("suspended")
             return error

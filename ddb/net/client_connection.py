@@ -89,8 +89,8 @@ class ClientConnection(Connection):
     __slots__ = (
         "_awaited",
         "_finishing",
-        "_has_received",
         "_interrupted",
+        "_is_arriving",
         "_make_responder",
         "_member",
         "_output_bytes_max",
@@ -154,7 +154,7 @@ class ClientConnection(Connection):
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
         self._awaited: Responder | None = None  # later requests must wait for this reply
-        self._has_received = False  # since the last `send_if_client_waits`
+        self._is_arriving = False  # a part of a request has come since the last `send_if_client_waits`
         self._interrupted = False  # `_handle` must stop after the current message
         self._finishing = False  # the connection takes no more requests, and closes after the last reply
 
@@ -250,11 +250,15 @@ class ClientConnection(Connection):
             if parser is None:
                 return
         self.arrived_at = self.loop.arrived_at
-        self._has_received = True
         self._handle(_messages(parser, data))
-        # After a pause of this process, the next turn would be too late to notice that the client has left.
-        if self.arrived_at < self.loop.turned_at and self.has_heartbeats and self._is_at_end_of_input():
-            self.receive_end()
+        if self.has_heartbeats:
+            self._is_arriving = len(parser) > 0
+            # After a pause of this process, the next turn would be too late to notice that the client has left.
+            if self.arrived_at < self.loop.turned_at and self._is_at_end_of_input():
+                self.receive_end()
+
+    def receive_part(self) -> None:
+        self._is_arriving = True
 
     def _is_at_end_of_input(self) -> bool:
         """Whether the client has closed the connection, and all its input was read."""
@@ -387,8 +391,8 @@ class ClientConnection(Connection):
 
     def send_if_client_waits(self, heartbeat: bytes) -> None:
         """Send `heartbeat` ahead of the missing replies, if a request is unanswered, unread, or still arriving."""
-        is_arriving = self._has_received and self.parser is not None and len(self.parser) > 0
-        self._has_received = False
+        is_arriving = self._is_arriving
+        self._is_arriving = False
         if (self.pending or is_arriving or self.loop.is_deferred(self)) and not self._blocked:
             super().send(heartbeat)
 

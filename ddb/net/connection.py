@@ -237,7 +237,9 @@ class Connection:
             if data:
                 if not self.closed:
                     self.receive(data)
-            elif data is not None:
+            elif data is None:
+                self.receive_part()
+            else:
                 self._input_ended()
         if mask & EVENT_WRITE and self.sock is not None:
             self._blocked = False
@@ -261,6 +263,9 @@ class Connection:
             on_payload(payload)
         if self.parser.error is not None:
             self.end(f"sent something that is no frame: {self.parser.error.message}")
+
+    def receive_part(self) -> None:
+        """Bytes have come, but TLS keeps them until their record is complete."""
 
     def receive_end(self) -> None:
         """The other side has finished sending. Between members, that ends the connection."""

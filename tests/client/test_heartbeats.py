@@ -186,3 +186,12 @@ def test_after_a_silence_no_older_connection_to_that_address_is_used() -> None:
         older, newer = Choice(knowledge, A), Choice(knowledge, A)
     knowledge.missed(A, 100.0, late=True)
     assert older.has_failed and not newer.has_failed
+
+
+def test_the_write_after_a_timeout_goes_to_another_node() -> None:
+    world = World(a=[no("timeout")], b=[ok()])
+    knowledge = knowing(A, B, leader=A)
+    with pytest.raises(errors.Timeout):
+        world.call(knowledge, PUT)
+    world.call(knowledge, PUT)
+    assert [exchange.address for exchange in world.exchanges] == [A, B]

@@ -10,17 +10,18 @@ import contextlib
 import json
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 import ddb
-from ddb import aio, errors
+from ddb import aio, errors, wire
+from ddb.client.connections import Link
 from ddb.net.loop import PAUSE_S
 from tests.client.test_addresses import VALUE, Either
 from tests.client.timing import HANG_S, HOUR_S
-from tests.support.harness import Cluster, NodeServer
+from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.proving import few
 
 HEARTBEAT = {"event": "heartbeat"}
@@ -115,6 +116,24 @@ def test_a_node_sends_heartbeats_while_a_request_arrives_and_none_when_it_is_idl
         idle.socket.setblocking(False)
         with pytest.raises(BlockingIOError):
             idle.socket.recv(1)
+
+
+def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..., Cluster]) -> None:
+    db = cluster(1, secure=True).client()
+    link = Link(db._known, db.given[0], time.monotonic() + HANG_S)
+    with contextlib.closing(link):
+        unsent = link._framed(wire.encode({"op": "put", "key": "slow", "value": "x" * 10_000}))
+        heard = []
+        link.heartbeats.others = heard.extend
+        link._socket.sendall(unsent[:200])
+        trickle = iter(unsent[200:-1])
+
+        def has_heartbeat() -> bool:
+            link._socket.sendall(bytes([next(trickle)]))
+            link._receive()
+            return wire.encode(HEARTBEAT) in heard
+
+        wait(has_heartbeat, HANG_S)
 
 
 def test_a_node_that_wakes_up_does_not_begin_the_write_of_a_client_that_has_left(three: Cluster) -> None:
