@@ -63,7 +63,10 @@ class NodeProcess:
 
     @property
     def running(self) -> bool:
-        """Whether the node still runs. A fork of the program can't tell, and gets False."""
+        """Whether the node still runs. A fork of the program can't ask the system, so it tries the node's port."""
+        return self._is_own_and_running() if self._owner == os.getpid() else _accepts_clients(self.data_dir)
+
+    def _is_own_and_running(self) -> bool:
         # A fork polls, too. Otherwise its copy of the Popen object would warn at exit that a process still runs.
         return self._child.running and self._owner == os.getpid()
 
@@ -72,7 +75,7 @@ class NodeProcess:
 
         Does nothing if the node has ended, or in a fork of the program.
         """
-        if self.running:
+        if self._is_own_and_running():
             self._child.stop(timeout_s)
         _started.discard(self)
 
@@ -127,10 +130,12 @@ def start_node(
         raise StartupError(f"A node {NEEDS_UNIX}. This program can connect to one that runs there.")
     if not sys.executable or getattr(sys, "frozen", False):  # it would start this program again, and so on
         raise StartupError("A node needs a Python interpreter, and `sys.executable` names none.")
-    if not timeout_s > 0:
+    if not (isinstance(timeout_s, int | float) and timeout_s > 0):
         raise StartupError(f"`timeout_s` must be a number of seconds above 0, not {timeout_s!r}.")
     if not isinstance(join, str | None):
         raise StartupError("`join` must be a string. Give the path of a file as `join_file`.")
+    if registry is None and expect not in (None, 1):
+        raise StartupError("`expect` needs a `registry`, where the nodes find each other.")
     deadline = time.monotonic() + timeout_s
     directory = _absolute(data_dir)
     flags = flags_of(
@@ -240,7 +245,7 @@ def _start(child: Child, deadline: float, timeout_s: float) -> str:
 @atexit.register
 def _stop_all() -> None:
     """Stop the nodes together, so that their cluster keeps its voters (cluster/departure.py)."""
-    nodes = [node for node in _started.copy() if node.running]
+    nodes = [node for node in _started.copy() if node._is_own_and_running()]
     for node in nodes:
         node._child.terminate()
     for node in nodes:

@@ -77,5 +77,6 @@ class Readiness:
         if self._cluster.peers.refusals() or self._identity.data.identity.missing is not None:
             return False
         voters = self._state.raft.config.voters
-        reached = [voter for voter in voters if voter == self._identity.id or self._state.reaches(voter)]
+        running = {self._identity.id, *self._cluster.peers.introduced()}  # a frozen node accepts connections, too
+        reached = running.intersection(voters)
         return bool(voters) and 2 * len(reached) <= len(voters) and self._now() - self._began_at >= SEARCH_S

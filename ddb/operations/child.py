@@ -116,7 +116,7 @@ class Child:
         deadline = time.monotonic() + timeout_s
         while not (found := LISTENING.search(self.output())):
             if not self.running or time.monotonic() >= deadline:
-                raise self.failure("did not start")
+                raise self.failure("did not start in time" if self.running else "did not start")
             time.sleep(POLL_S)
         self.address = found[1].decode()
         if "--port" in self.command:

@@ -62,5 +62,5 @@ def _checked(keyword: str, value: object) -> str:
     try:
         parser.parse_args([f"{flag}={value}"])
     except argparse.ArgumentError as error:
-        raise StartupError(f"`{keyword}` can't be used: {error.message}.") from None
+        raise StartupError(f"`{keyword}` can't be used: {error.message.rstrip('.')}.") from None
     return f"{flag}={value}"

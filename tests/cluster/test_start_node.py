@@ -144,6 +144,8 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
     ("options", "message"),
     [
         ({"port": 70000}, "`port` can't be used: '70000' is not a whole number from 0 to 65535"),
+        ({"expect": 3}, "`expect` needs a `registry`"),
+        ({"timeout_s": None}, "`timeout_s` must be"),
         ({"expect": True}, "`expect` can't be used: 'True' is not a whole number"),
         ({"election": "paxos"}, "'paxos' is not bully or raft"),
         ({"registry": "host:port"}, "`registry` can't be used"),
@@ -254,6 +256,15 @@ def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
         assert db["k"] == VALUE
 
 
+def test_a_member_does_not_wait_for_a_majority_that_is_frozen(start: Start, cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3)
+    first, *others = three.nodes
+    first.kill()
+    for node in others:
+        node.stop_signal()
+    assert "waits for other nodes" in start(first.directory, three.registry.address).log_path.read_text()
+
+
 def test_a_node_joins_a_secured_cluster_with_a_code_that_other_users_do_not_see(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:
@@ -334,6 +345,7 @@ def test_a_fork_of_the_program_does_not_stop_the_node(tmp_path: Path) -> None:
     code = """
 if os.fork() == 0:
     with node:
+        print(node.running, flush=True)
         sys.exit()
 os.wait()
 with ddb.connect(node.address, timeout_s=60) as db:
@@ -341,4 +353,4 @@ with ddb.connect(node.address, timeout_s=60) as db:
 node.stop(0)
 """
     with program(tmp_path, code) as (process, _):
-        assert (process.stdout.read(), process.stderr.read()) == ("True True False\n", "")
+        assert (process.stdout.read(), process.stderr.read()) == ("True\nTrue True False\n", "")
