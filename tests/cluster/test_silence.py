@@ -118,8 +118,12 @@ def test_a_node_sends_heartbeats_while_a_request_arrives_and_none_when_it_is_idl
             idle.socket.recv(1)
 
 
-def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..., Cluster]) -> None:
-    db = cluster(1, secure=True).client()
+def test_a_node_sends_heartbeats_while_a_tls_record_arrives(
+    cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.connections.CONNECT_TIMEOUT_S", HANG_S)
+    db = cluster(1, secure=True).client(timeout_s=HANG_S)
+    db.put("ready", True, repeat=True)
     link = Link(db._known, db.given[0], time.monotonic() + HANG_S)
     with contextlib.closing(link):
         unsent = link._framed(wire.encode({"op": "put", "key": "slow", "value": "x" * 10_000}))
