@@ -443,7 +443,7 @@ def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(cluster: Callabl
             db.lock("resource").acquire()
         interrupt.join()
         assert db.count("ddb/lock/") == 1
-    assert set(threading.enumerate()) <= before
+    wait(lambda: set(threading.enumerate()) <= before, HANG_S, "the watch that was being opened ends")
 
 
 def test_a_client_tells_how_it_stands_to_its_cluster(cluster: Callable[..., Cluster]) -> None:
