@@ -15,16 +15,22 @@ from typing import Any
 
 from bench import databases, load
 from bench.load import Workload
-from bench.servers import Cluster, run_command
+from bench.servers import Cluster, Server, run_command
+
+
+def aimed(workload: Workload, cluster: Cluster, node: Server) -> Workload:
+    """`workload` for this `node` of `cluster`."""
+    return replace(workload, servers=(node.address,), database=cluster.name, credentials=cluster.credentials)
 
 
 def measure(cluster: Cluster, workload: Workload, follower: bool = False) -> dict[str, Any]:
-    """The figures of `bench.load` for the leader, or for a follower, and what each node took of a core."""
+    """The figures of `bench.load` for the leader, or for a follower, and what the nodes took of the machine."""
     leader = cluster.await_leader()
     others = [node for node in cluster.nodes if node is not leader]
     target = others[0] if follower else leader
     before, began = {node.name: node.cpu_s() for node in cluster.nodes}, time.monotonic()
-    figures = load.run(replace(workload, servers=(target.address,), database=cluster.name)).figures()
+    disk_bytes_before = leader.disk_bytes()
+    figures = load.run(aimed(workload, cluster, target)).figures()
     seconds = time.monotonic() - began
     shares = {node.name: round(100 * (node.cpu_s() - before[node.name]) / seconds) for node in cluster.nodes}
     return {
@@ -32,6 +38,7 @@ def measure(cluster: Cluster, workload: Workload, follower: bool = False) -> dic
         "leader_cpu_percent": shares[leader.name],
         "other_cpu_percent": [shares[node.name] for node in others],
         "memory_mib": max(node.memory_mib() for node in cluster.nodes),
+        "disk_bytes_per_op": (leader.disk_bytes() - disk_bytes_before) / max(1.0, figures["ops_per_s"] * seconds),
     }
 
 

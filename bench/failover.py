@@ -1,4 +1,7 @@
-"""How long clients can't write after the leader was killed.
+"""How long clients can't write after the leader was killed or frozen.
+
+A killed process closes its connections, so the others may notice at once. A frozen one says nothing, like a host that
+lost its power or its network.
 
 What counts is the time from the last acknowledged write to the next one, at whichever node. Nobody knows which node
 will lead next, so all that remain are asked at once, over and over.
@@ -6,6 +9,7 @@ will lead next, so all that remain are asked at once, over and over.
 
 from __future__ import annotations
 
+import signal
 import threading
 import time
 
@@ -13,6 +17,7 @@ from bench import databases
 from bench.load import Client, Result
 from bench.servers import Cluster
 
+FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 WRITING_S = 0.3
 NO_REPLY_S = 0.1
 """Some servers keep a request for seconds if it came while there was no leader. So it is sent again."""
@@ -29,20 +34,19 @@ def write(client: Client) -> bool:
     return not result.errors
 
 
-def failover_s(cluster: Cluster) -> float:
-    """Kill the leader while a client writes, and return how long no write succeeded. Then restart the node."""
+def failover_s(cluster: Cluster, fault: str) -> float:
+    """Stop the leader with one of FAULTS, and return how long no write succeeded. Then restart the node."""
     leader = cluster.await_leader()
-    last_at = time.perf_counter()
+    assert leader.process is not None
     writer = Client(leader.address, databases.codec(cluster.name, 256))
-    until = last_at + WRITING_S
+    until = time.perf_counter() + WRITING_S
     try:
-        while True:
-            if write(writer):
-                last_at = time.perf_counter()
-            if last_at >= until and leader.process is not None:
-                leader.process.kill()
-                until = float("inf")
-    except OSError:
+        while not write(writer) or time.perf_counter() < until:
+            if time.perf_counter() > until + GIVE_UP_S:
+                raise RuntimeError(f"no write has succeeded for {GIVE_UP_S:.0f} s")
+        last_at = time.perf_counter()
+        leader.process.send_signal(FAULTS[fault])
+    finally:
         writer.socket.close()
     gap_s = _first_write([node.address for node in cluster.nodes if node is not leader], cluster.name) - last_at
     leader.kill()

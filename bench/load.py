@@ -17,7 +17,9 @@ import random
 import resource
 import select
 import socket
+import struct
 import sys
+import threading
 import time
 from array import array
 from collections import Counter, deque
@@ -29,13 +31,20 @@ from typing import Any
 from bench import databases
 from bench.databases import Codec
 from bench.servers import run_command
+from ddb import wire
+from ddb.security.credentials import Credentials
 
 FILL_CLIENTS = 16
+FILL_PIPELINE = 32  # if a request puts only one key
 NO_REPLY_S = 20.0
-RECEIVE_BYTES = 1 << 18
+RECEIVE_BYTES = 100 << 10  # for more, the allocator would ask the kernel each time
 SPARE_DESCRIPTORS = 128
 SPAWN_S = 1.0  # for several processes to start and connect
 QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
+
+
+class NoReply(RuntimeError):
+    """Requests are open, and no server has answered for NO_REPLY_S."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +62,7 @@ class Workload:
     seconds: float = 5.0
     warm_up_s: float = 1.0
     processes: int = 1
+    credentials: str = ""  # the file, for a secured cluster of ddb
 
 
 @dataclass(slots=True)
@@ -80,14 +90,30 @@ class Result:
 class Client:
     """One connection and the times at which its open requests were sent."""
 
-    def __init__(self, address: str, codec: Codec) -> None:
+    def __init__(self, address: str, codec: Codec, credentials: str = "") -> None:
         host, _, port = address.rpartition(":")
-        self.socket = socket.create_connection((host.strip("[]"), int(port)), NO_REPLY_S)
+        host = host.strip("[]")
+        self.socket = socket.create_connection((host, int(port)), NO_REPLY_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.codec = codec
         self._sent_at: deque[float] = deque()
         self._rest = b""
+        if credentials:
+            self._authenticate(Credentials.load(credentials), host)
         codec.greet(self.socket)
+        # The kernel keeps the timeout. Python would make one more system call before each send and receive.
+        self.socket.settimeout(None)
+        for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
+            self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(NO_REPLY_S), 0))
+
+    def _authenticate(self, credentials: Credentials, host: str) -> None:
+        self.socket = credentials.context().wrap_socket(self.socket, server_hostname=host)
+        self.send([wire.frame(credentials.introduction)])
+        result = Result()
+        while not self.receive(result):
+            pass  # only a part of the reply has come
+        if result.errors:
+            raise RuntimeError(f"the server refuses the credentials: {dict(result.errors)}")
 
     def send(self, requests: list[bytes]) -> None:
         """Send `requests` together."""
@@ -101,6 +127,9 @@ class Client:
         if not data:
             raise ConnectionError("a server has closed a connection")
         errors, self._rest = self.codec.replies(self._rest + data)
+        if self.codec.due:
+            self.socket.sendall(self.codec.due)
+            self.codec.due = b""
         now = time.perf_counter()
         for error in errors:
             sent_at = self._sent_at.popleft()
@@ -129,7 +158,7 @@ class Clients:
         self._poller = select.epoll() if hasattr(select, "epoll") else select.poll()
         for number in range(count):
             address = workload.servers[number % len(workload.servers)]
-            client = Client(address, databases.codec(workload.database, workload.value_bytes))
+            client = Client(address, databases.codec(workload.database, workload.value_bytes), workload.credentials)
             self._clients[client.socket.fileno()] = client
             self._poller.register(client.socket.fileno(), select.POLLIN)
 
@@ -146,7 +175,7 @@ class Clients:
                 open_requests += self._send(client, answered, make) - answered
                 heard_at = time.perf_counter()
             if time.perf_counter() - heard_at > NO_REPLY_S:
-                raise RuntimeError(f"no server has answered for {NO_REPLY_S:.0f} s")
+                raise NoReply(f"no server has answered for {NO_REPLY_S:.0f} s")
         result.seconds, result.cpu_s = time.perf_counter() - began, time.process_time() - cpu_began
         return result
 
@@ -175,15 +204,15 @@ def _allow_descriptors(count: int) -> None:
 
 def fill(workload: Workload) -> None:
     """Put every key once. Raises RuntimeError if that fails."""
+    size = databases.codec(workload.database, workload.value_bytes).batch_keys_max
     with Clients(workload, FILL_CLIENTS) as clients:
-        size = databases.codec(workload.database, workload.value_bytes).batch_keys_max
         starts = iter(range(0, workload.keys, size))
 
         def next_batch(codec: Codec) -> bytes | None:
             start = next(starts, None)
             return None if start is None else codec.batch(start, min(size, workload.keys - start))
 
-        result = clients.run(1, next_batch)
+        result = clients.run(FILL_PIPELINE if size == 1 else 1, next_batch)
     if result.errors:
         raise RuntimeError(f"the keys could not be put: {dict(result.errors)}")
 
@@ -209,27 +238,37 @@ def run(workload: Workload) -> Result:
     return total
 
 
+def run_until(workload: Workload, ended: threading.Event) -> Result:
+    """Like `run`, in this process and without a warm-up, but it stops early when `ended` is set."""
+    make = _requests(workload, workload.seconds)
+    with Clients(workload, workload.clients) as connected:
+        return connected.run(workload.pipeline, lambda codec: None if ended.is_set() else make(codec))
+
+
 def _measure(workload: Workload, clients: int, start_at: float) -> Result:
     """Measure with `clients` in this process, from `start_at` on."""
-    draw = random.random
-    keys = workload.keys
-
-    def requests_until(end: float) -> Callable[[Codec], bytes | None]:
-        def make(codec: Codec) -> bytes | None:
-            if time.perf_counter() >= end:
-                return None
-            if workload.op == "batch":
-                return codec.batch(int(draw() * (keys - workload.batch_keys + 1)), workload.batch_keys)
-            request: bytes = getattr(codec, workload.op)(int(draw() * keys))
-            return request
-
-        return make
-
     with Clients(workload, clients) as connected:
         time.sleep(max(0.0, start_at - time.time()))
         if workload.warm_up_s:
-            connected.run(workload.pipeline, requests_until(time.perf_counter() + workload.warm_up_s))
-        return connected.run(workload.pipeline, requests_until(time.perf_counter() + workload.seconds))
+            connected.run(workload.pipeline, _requests(workload, workload.warm_up_s))
+        return connected.run(workload.pipeline, _requests(workload, workload.seconds))
+
+
+def _requests(workload: Workload, seconds: float) -> Callable[[Codec], bytes | None]:
+    """A function that makes the next request, for `seconds` from now."""
+    draw = random.random
+    keys = workload.keys
+    end = time.perf_counter() + seconds
+
+    def make(codec: Codec) -> bytes | None:
+        if time.perf_counter() >= end:
+            return None
+        if workload.op == "batch":
+            return codec.batch(int(draw() * (keys - workload.batch_keys + 1)), workload.batch_keys)
+        request: bytes = getattr(codec, workload.op)(int(draw() * keys))
+        return request
+
+    return make
 
 
 def add_options(parser: argparse.ArgumentParser, seconds: float = 5.0) -> None:

@@ -41,9 +41,12 @@ def _kill_all() -> None:
 
 
 class Server:
-    """One server process. Processor time and memory are read from /proc, and are 0 where there is none."""
+    """One server process. Processor time, memory and disk use are read from /proc, and are 0 where there is none."""
 
-    def __init__(self, name: str, command: Sequence[str], directory: Path, port: int) -> None:
+    def __init__(
+        self, name: str, command: Sequence[str], directory: Path, port: int, checkout: Path = REPOSITORY
+    ) -> None:
+        self.checkout = checkout
         self.name = name
         self.command = command
         self.directory = directory
@@ -65,7 +68,8 @@ class Server:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env={**settings, "PYTHONPATH": str(REPOSITORY)},
+                cwd=self.checkout,
+                env={**settings, "PYTHONPATH": str(self.checkout)},
             )
         _started.append(self.process)
 
@@ -95,21 +99,37 @@ class Server:
             return int(found[1]) >> 10 if found else 0
         return 0
 
+    def disk_bytes(self) -> int:
+        """How many bytes it has written to the disk."""
+        with contextlib.suppress(OSError):
+            found = re.search(r"^write_bytes: (\d+)", Path(f"/proc/{self.pid}/io").read_text(), re.MULTILINE)
+            return int(found[1]) if found else 0
+        return 0
+
 
 class Cluster(ABC):
     """A cluster of one database with durable default settings. It runs while its `with` block does."""
 
     name: str
     """The module in `bench.databases` that runs it."""
+    title: str
+    """Its column in a table."""
+    credentials = ""
+    """The file with which its clients prove who they are, if they must."""
 
     def __init__(self, count: int = 3, parent: Path | None = None) -> None:
         if parent is not None:
             parent.mkdir(parents=True, exist_ok=True)
-        self.directory = Path(tempfile.mkdtemp(prefix=f"bench-{self.name}-", dir=parent))
+        self.directory = Path(tempfile.mkdtemp(prefix=f"bench-{self.name}-", dir=parent)).resolve()
         self.nodes: list[Server] = []
         self.helpers: list[Server] = []
         """Servers that no client connects to, like ddb's registry."""
         self.configure(count)
+
+    @classmethod
+    @abstractmethod
+    def version(cls) -> str:
+        """The name and version of the installed database. Raises RuntimeError if there is none."""
 
     @abstractmethod
     def configure(self, count: int) -> None:
@@ -131,11 +151,15 @@ class Cluster(ABC):
             time.sleep(0.02)
         raise RuntimeError(f"{self.name} has had no leader for {READY_TIMEOUT_S:.0f} s")
 
+    def start(self) -> None:
+        """Start all servers, and wait until they are ready."""
+        for server in (*self.helpers, *self.nodes):
+            server.start()
+        self.await_leader()
+
     def __enter__(self) -> Cluster:
         try:
-            for server in (*self.helpers, *self.nodes):
-                server.start()
-            self.await_leader()
+            self.start()
         except BaseException:
             self.__exit__()
             raise

@@ -6,6 +6,7 @@ measured by the same loop.
 
 from __future__ import annotations
 
+import functools
 import importlib
 import random
 import socket
@@ -26,6 +27,8 @@ class Codec(Protocol):
     """How many keys one `batch` may put."""
     goodbye: bytes
     """What to send before the connection is closed."""
+    due: bytes
+    """What to send at once, because of what `replies` has read. The sender empties it."""
 
     def greet(self, connection: socket.socket) -> None:
         """Do what comes before the first request."""
@@ -59,6 +62,7 @@ def cluster(database: str) -> type[Cluster]:
     return cast(type[Cluster], importlib.import_module(f"bench.databases.{database}").Cluster)
 
 
+@functools.cache
 def value(size: int) -> bytes:
     """A value of random letters and digits, which can't be compressed much."""
     return "".join(random.Random(1).choices(string.ascii_letters + string.digits, k=size)).encode()

@@ -3,14 +3,26 @@ settings."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
+import platform
+import shutil
 import socket
+import sqlite3
 import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
 
+import ddb
 from bench import servers
-from bench.servers import Server, free_ports
+from bench.servers import READY_TIMEOUT_S, REPOSITORY, Server, free_ports
 from ddb import wire
+from ddb.net.server import SOCKET
 from ddb.operations import cluster_status
+from ddb.security.credentials import ADMIN, Credentials, hash_token, new_token
 
 BATCH_KEYS_MAX = 1000
 BATCH_BYTES_MAX = 1 << 20
@@ -20,14 +32,18 @@ class Codec:
     """The codec of ddb's protocol."""
 
     goodbye = b""
+    due = b""
 
     def __init__(self, value: bytes) -> None:
-        self._put = b'{"op":"put","key":"k%07d","value":"' + value + b'"}'
+        self._value = value
         # All keys are of one length, so the frames are made once.
-        self._put_frame = self._frame(self._put)
+        self._put_head, _, self._put_tail = wire.frame(self._put(0)).partition(b"0000000")
         self._get_frame = self._frame(b'{"op":"get","key":"k%07d"}')
         self._stale_frame = self._frame(b'{"op":"get","key":"k%07d","read":"stale"}')
-        self.batch_keys_max = max(1, min(BATCH_KEYS_MAX, BATCH_BYTES_MAX // len(self._put)))
+        self.batch_keys_max = max(1, min(BATCH_KEYS_MAX, BATCH_BYTES_MAX // len(self._put(0))))
+
+    def _put(self, number: int) -> bytes:
+        return b'{"op":"put","key":"k%07d","value":"%b"}' % (number, self._value)
 
     def _frame(self, template: bytes) -> bytes:
         return b"%d\n%b\n" % (len(template % 0), template)
@@ -36,7 +52,7 @@ class Codec:
         """Frames need no greeting."""
 
     def put(self, number: int) -> bytes:
-        return self._put_frame % number
+        return b"%b%07d%b" % (self._put_head, number, self._put_tail)
 
     def get(self, number: int) -> bytes:
         return self._get_frame % number
@@ -45,7 +61,7 @@ class Codec:
         return self._stale_frame % number
 
     def batch(self, first: int, count: int) -> bytes:
-        puts = b",".join([self._put % number for number in range(first, first + count)])
+        puts = b",".join([self._put(number) for number in range(first, first + count)])
         return wire.frame(b'{"op":"batch","ops":[%b]}' % puts)
 
     def replies(self, data: bytes) -> tuple[list[str], bytes]:
@@ -65,26 +81,87 @@ class Cluster(servers.Cluster):
     """A registry and nodes."""
 
     name = "ddb"
+    title = "ddb"
+    checkout = REPOSITORY
     node_module = "ddb.node"
     node_flags: tuple[str, ...] = ()
+    registry_flags: tuple[str, ...] = ()
+    administrator = ""  # its credentials
+
+    @classmethod
+    def version(cls) -> str:
+        return f"ddb {ddb.__version__} on Python {platform.python_version()} with SQLite {sqlite3.sqlite_version}"
 
     def configure(self, count: int) -> None:
-        registry = self._server("registry", "ddb.registry")
-        self.helpers = [registry]
-        flags = ("--registry", registry.address, *self.node_flags)
-        self.nodes = [self._server(f"n{i + 1}", self.node_module, "--name", f"n{i + 1}", *flags) for i in range(count)]
+        self._numbers = itertools.count(1)
+        self.helpers = [self._server("registry", "ddb.registry", *self.registry_flags)]
+        self.nodes = [self._node() for _ in range(count)]
+
+    def _node(self) -> Server:
+        name = f"n{next(self._numbers)}"
+        flags = ("--name", name, "--registry", self.helpers[0].address, *self.node_flags)
+        return self._server(name, self.node_module, *flags)
 
     def _server(self, name: str, module: str, *flags: str) -> Server:
         (port,) = free_ports(1)
         directory = str(self.directory / name)
         command = [sys.executable, "-m", module, "--port", str(port), "--data-dir", directory, *flags]
-        return Server(name, command, self.directory, port)
+        return Server(name, command, self.directory, port, self.checkout)
+
+    @contextlib.contextmanager
+    def extra_node(self) -> Iterator[Server]:
+        """One more node. It is killed at the end of the `with` block, and its data is removed."""
+        node = self._node()
+        node.start()
+        try:
+            yield node
+        finally:
+            node.kill()
+            shutil.rmtree(self.directory / node.name, ignore_errors=True)
 
     def find_leader(self) -> Server | None:
-        views = [cluster_status.ask(node.address) for node in self.nodes]
+        views = [cluster_status.ask(node.address, credentials=self.administrator) for node in self.nodes]
         leader = cluster_status.leader_of(views)
         joined = [view.status["members"] for view in views if view.status and view.status.get("leader")]
         ready = len(joined) == len(views) and all(len(members) == len(views) for members in joined)
         if leader is None or not ready or cluster_status.survives(leader) != (len(views) - 1) // 2:
             return None
         return next(node for node in self.nodes if node.address == leader.address)
+
+
+class SecuredCluster(Cluster):
+    """Nodes that speak only TLS. The clients are a user who may read and write the keys of the benchmark."""
+
+    title = "ddb, secured"
+    registry_flags = ("--secure",)
+
+    def start(self) -> None:
+        (registry,) = self.helpers
+        registry.start()
+        path = str(self.directory / registry.name / SOCKET)
+        with ddb.connect([path], credentials="", timeout_s=READY_TIMEOUT_S) as client:
+            while not Path(path).exists():
+                registry.check()
+                time.sleep(0.02)
+            for node in self.nodes:
+                node.command = [*node.command, "--join", client.call({"op": "invite"})["code"]]
+                node.start()
+        self.administrator = str(self.directory / registry.name / ADMIN)
+        self._add_user(self.await_leader())
+
+    def _add_user(self, leader: Server) -> None:
+        token = new_token()
+        with ddb.connect(leader.address, credentials=self.administrator) as db:
+            db.call({"op": "user_add", "name": "bench", "hash": hash_token(token), "allow": {"k": "rw"}})
+        self.credentials = str(self.directory / "bench.ddb")
+        replace(Credentials.load(self.administrator), token=token).save(self.credentials)
+
+
+class OtherCheckout(Cluster):
+    """The servers of the ddb in the directory `checkout`."""
+
+    title = "other ddb"
+
+    def __init__(self, count: int, parent: Path | None, checkout: Path) -> None:
+        self.checkout = checkout.resolve()
+        super().__init__(count, parent)

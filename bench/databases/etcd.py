@@ -3,8 +3,10 @@
 A gRPC call is an HTTP/2 stream: a HEADERS frame, then a DATA frame with a protobuf message behind five bytes. The
 headers of a call are encoded once, with HPACK's literals, which leave the decoder's table alone (RFC 7541 §6.2.2). Only
 the stream's number and the key's digits change. A reply is HEADERS, DATA, and HEADERS again. A call that failed has no
-DATA, so the headers need not be decoded. The flow-control windows are opened so wide that they never close (RFC 9113
-§5.2).
+DATA, so the headers need not be decoded.
+
+The flow-control windows for replies are opened so wide that they never close. A request that does not fit into the
+server's windows is sent in parts, as they open (RFC 9113 §5.2).
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ import json
 import shutil
 import socket
 import struct
+import subprocess
+from dataclasses import dataclass
 from typing import Any
 
 from bench import servers
@@ -27,6 +31,7 @@ INITIAL_WINDOW_SIZE = 4
 FRAME_BYTES_MAX = 16_384
 KEY_BYTES_MAX = 32  # with what stands around it in a transaction
 KEY = b"k%07d"
+QUOTA_BYTES = 8 << 30  # etcd keeps every old value, and large ones fill its default of 2 GiB within a minute
 STATUS_TIMEOUT_S = 5.0
 _HEAD = struct.Struct(">IBI")  # length and type share four bytes
 
@@ -75,17 +80,30 @@ class Call:
     """A call whose message holds the key `number`. Another key can take its place."""
 
     def __init__(self, method: bytes, message: bytes, number: int = 0) -> None:
-        block = headers(b"/etcdserverpb.KV/" + method)
-        self._first = _HEAD.pack(len(block) << 8 | HEADERS, END_HEADERS, 0)[:5]
+        self.block = headers(b"/etcdserverpb.KV/" + method)
         body = b"\0" + struct.pack(">I", len(message)) + message
-        self._second = block + _HEAD.pack(len(body) << 8 | DATA, END_STREAM, 0)[:5]
+        self.body_bytes = len(body)
+        self._first = _HEAD.pack(len(self.block) << 8 | HEADERS, END_HEADERS, 0)[:5]
+        self._second = self.block + _HEAD.pack(len(body) << 8 | DATA, END_STREAM, 0)[:5]
         before, _, self._after = body.partition(KEY % number)
         self._before = before + b"k"
 
     def request(self, stream: int, number: int) -> bytes:
-        """The HEADERS and DATA frames of the call for key `number`."""
+        """The HEADERS frame and the only DATA frame of the call for key `number`."""
         s = stream.to_bytes(4, "big")
         return b"%b%b%b%b%b%07d%b" % (self._first, s, self._second, s, self._before, number, self._after)
+
+    def body(self, number: int) -> bytes:
+        """The content of all DATA frames of the call for key `number`."""
+        return b"%b%07d%b" % (self._before, number, self._after)
+
+
+@dataclass(slots=True)
+class Upload:
+    """The `rest` of a call's body. Its stream's window is the initial one plus `credit`."""
+
+    rest: memoryview
+    credit: int = 0
 
 
 class Codec:
@@ -94,6 +112,8 @@ class Codec:
     goodbye = b""
 
     def __init__(self, value: bytes) -> None:
+        self.due = b""
+        self.batch_keys_max = max(1, FRAME_BYTES_MAX // (len(value) + KEY_BYTES_MAX))
         self._value = field(2, value)
         self._put = Call(b"Put", field(1, KEY % 0) + self._value)
         self._get = Call(b"Range", field(1, KEY % 0))
@@ -101,9 +121,9 @@ class Codec:
         self._stream = -1
         self._control = b""  # frames to send with the next request
         self._answered: set[int] = set()  # streams whose DATA has come
-        self.batch_keys_max = FRAME_BYTES_MAX // (len(value) + KEY_BYTES_MAX)
-        if self.batch_keys_max < 1:
-            raise RuntimeError(f"etcd can be measured with values of up to {FRAME_BYTES_MAX - KEY_BYTES_MAX} bytes")
+        self._window = DEFAULT_WINDOW  # of the connection
+        self._initial_window = DEFAULT_WINDOW  # of each stream
+        self._uploads: dict[int, Upload] = {}  # by stream
 
     def greet(self, connection: socket.socket) -> None:
         """Open the windows."""
@@ -124,10 +144,30 @@ class Codec:
 
     def _call(self, call: Call, number: int) -> bytes:
         self._stream += 2
-        request = call.request(self._stream, number)
+        if call.body_bytes <= min(self._window, FRAME_BYTES_MAX) and not self._uploads:
+            self._window -= call.body_bytes
+            request = call.request(self._stream, number)
+        else:
+            self._uploads[self._stream] = Upload(memoryview(call.body(number)))
+            request = frame(HEADERS, END_HEADERS, self._stream, call.block) + self._upload()
         if self._control:
             request, self._control = self._control + request, b""
         return request
+
+    def _upload(self) -> bytes:
+        """The DATA frames that the windows allow now."""
+        frames = []
+        for stream, upload in list(self._uploads.items()):
+            while (
+                size := min(len(upload.rest), FRAME_BYTES_MAX, self._window, self._initial_window + upload.credit)
+            ) > 0:
+                part, upload.rest = upload.rest[:size], upload.rest[size:]
+                frames.append(frame(DATA, 0 if upload.rest else END_STREAM, stream, bytes(part)))
+                self._window -= size
+                upload.credit -= size
+            if not upload.rest:
+                del self._uploads[stream]
+        return b"".join(frames)
 
     def replies(self, data: bytes) -> tuple[list[str], bytes]:
         found = []
@@ -140,28 +180,44 @@ class Codec:
             kind = head & 255
             if kind == DATA:
                 answered.add(stream)
-            elif kind == HEADERS and flags & END_STREAM:
+            elif kind != HEADERS:
+                self._on_control(kind, flags, stream, data[start + 9 : end])
+            elif flags & END_STREAM:
                 found.append("" if stream in answered else "grpc_error")
                 answered.discard(stream)
-            elif kind == GOAWAY:
-                raise ConnectionError("etcd has closed the connection")
-            elif kind == PING and not flags & ACK:
-                self._control += frame(PING, ACK, 0, data[start + 9 : end])
-            elif kind == SETTINGS and not flags & ACK:
-                self._control += frame(SETTINGS, ACK, 0, b"")
             start = end
+        if self._uploads:
+            self.due, self._control = self.due + self._control + self._upload(), b""
         return found, data[start:]
+
+    def _on_control(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+        if kind == GOAWAY:
+            raise ConnectionError("etcd has closed the connection")
+        if kind == WINDOW_UPDATE and not stream:
+            self._window += int.from_bytes(payload, "big")
+        elif kind == WINDOW_UPDATE and stream in self._uploads:
+            self._uploads[stream].credit += int.from_bytes(payload, "big")
+        elif kind == PING and not flags & ACK:
+            self._control += frame(PING, ACK, 0, payload)
+        elif kind == SETTINGS and not flags & ACK:
+            settings = dict(struct.iter_unpack(">HI", payload))
+            self._initial_window = settings.get(INITIAL_WINDOW_SIZE, self._initial_window)
+            self._control += frame(SETTINGS, ACK, 0, b"")
 
 
 class Cluster(servers.Cluster):
     """Servers that are told of one another. etcd's JSON gateway says which of them leads."""
 
     name = "etcd"
+    title = "etcd"
+
+    @classmethod
+    def version(cls) -> str:
+        output = subprocess.run([_program(), "--version"], capture_output=True, text=True, check=False).stdout
+        return "etcd " + output.partition("\n")[0].rpartition(" ")[2]
 
     def configure(self, count: int) -> None:
-        program = shutil.which("etcd")
-        if program is None:
-            raise RuntimeError("etcd is not installed: `apt-get install etcd-server` (Debian 13 has etcd 3.5)")
+        program = _program()
         ports = free_ports(2 * count)
         urls = [f"http://127.0.0.1:{port}" for port in ports]
         members = ",".join(f"n{i + 1}={url}" for i, url in enumerate(urls[:count]))
@@ -171,6 +227,7 @@ class Cluster(servers.Cluster):
                 program, "--name", name, "--data-dir", str(self.directory / name), "--log-level", "warn",
                 "--listen-client-urls", url, "--advertise-client-urls", url,
                 "--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url, "--initial-cluster", members,
+                "--quota-backend-bytes", str(QUOTA_BYTES),
             ]  # fmt: skip
             self.nodes.append(Server(name, command, self.directory, ports[count + i]))
 
@@ -182,6 +239,14 @@ class Cluster(servers.Cluster):
         leaders = {reply.get("leader") for reply in replies}
         ids = [reply["header"]["member_id"] for reply in replies]
         return self.nodes[ids.index(leader)] if len(leaders) == 1 and (leader := leaders.pop()) in ids else None
+
+
+def _program() -> str:
+    """The path of etcd. Raises RuntimeError."""
+    program = shutil.which("etcd")
+    if program is None:
+        raise RuntimeError("etcd is not installed: `apt-get install etcd-server` (Debian)")
+    return program
 
 
 def _status(address: str) -> dict[str, Any]:

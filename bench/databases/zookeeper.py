@@ -11,6 +11,7 @@ import re
 import shutil
 import socket
 import struct
+import subprocess
 from pathlib import Path
 
 from bench import servers
@@ -18,6 +19,7 @@ from bench.servers import Server, free_ports
 
 JAR = Path("/usr/share/java/zookeeper.jar")
 MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+VERSION = "org.apache.zookeeper.Version"
 STATUS_TIMEOUT_S = 5.0
 SESSION_MS = 30_000
 CREATE, GET, SET, SYNC, CLOSE = 1, 4, 5, 9, -11
@@ -41,6 +43,7 @@ class Codec:
 
     batch_keys_max = 1
     goodbye = record(CLOSE, XID, b"")
+    due = b""
 
     def __init__(self, value: bytes) -> None:
         path = text(b"/k%07d" % 0)
@@ -94,13 +97,19 @@ class Cluster(servers.Cluster):
     """Servers as Debian's package would run them. The four-letter word `srvr` says which of them leads."""
 
     name = "zookeeper"
+    title = "ZooKeeper"
+
+    @classmethod
+    def version(cls) -> str:
+        def first_number(*arguments: str) -> str:
+            done = subprocess.run([_java(), *arguments], capture_output=True, text=True, check=False)
+            found = re.search(r"\d+(\.\d+)+", done.stdout)
+            return found[0] if found else "?"
+
+        return f"ZooKeeper {first_number('-cp', str(JAR), VERSION)} on Java {first_number('--version')}"
 
     def configure(self, count: int) -> None:
-        java = shutil.which("java")
-        if java is None or not JAR.exists():
-            raise RuntimeError(
-                "ZooKeeper is not installed: `apt-get install --no-install-recommends zookeeper` (Debian)"
-            )
+        java = _java()
         ports = free_ports(3 * count)
         quorum = [f"server.{i + 1}=127.0.0.1:{ports[3 * i]}:{ports[3 * i + 1]}" for i in range(count)]
         for i in range(count):
@@ -126,6 +135,14 @@ class Cluster(servers.Cluster):
             return None
         ready = modes.count("leader") == 1 and modes.count("follower") == len(modes) - 1
         return self.nodes[modes.index("leader")] if ready else None
+
+
+def _java() -> str:
+    """The program that runs ZooKeeper. Raises RuntimeError."""
+    java = shutil.which("java")
+    if java is None or not JAR.exists():
+        raise RuntimeError("ZooKeeper is not installed: `apt-get install --no-install-recommends zookeeper` (Debian)")
+    return java
 
 
 def _mode(node: Server) -> str:

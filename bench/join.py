@@ -1,0 +1,82 @@
+"""How long a new node of ddb needs until it has all data, and how much the cluster serves meanwhile.
+
+The time runs from the start of the node's process until it has applied what the leader had committed a moment before.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from statistics import median
+
+import ddb
+from bench import load
+from bench.cluster import aimed
+from bench.databases.ddb import Cluster as DdbCluster
+from bench.load import Workload
+from bench.servers import Cluster, Server
+from ddb.operations import cluster_status
+
+LOOK_EVERY_S = 0.1
+GIVE_UP_S = 600.0
+BEFORE = 4
+"""The throughput before the join is measured for so many times the `seconds` of the workload."""
+COLUMNS = ("MB", "seconds", "MB a second", "throughput meanwhile")
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """A file of `megabytes` took `seconds`. The cluster served this `share` of its usual requests."""
+
+    megabytes: float
+    seconds: float
+    share: float
+
+    def __str__(self) -> str:
+        return f"{self.megabytes:,.0f} MB in {self.seconds:.1f} s, at {self.share:.0%}"
+
+
+def measure(cluster: Cluster, workload: Workload) -> Join:
+    """Let a node join under `workload`, and remove it again. Raises RuntimeError."""
+    assert isinstance(cluster, DdbCluster)
+    leader = cluster.await_leader()
+    workload = aimed(workload, cluster, leader)
+    before = load.run(replace(workload, seconds=BEFORE * workload.seconds)).figures()
+    joined = threading.Event()
+    with cluster.extra_node() as node, ThreadPoolExecutor(1) as pool:
+        try:
+            loading = pool.submit(load.run_until, replace(workload, seconds=GIVE_UP_S), joined)
+            began = time.monotonic()
+            while not _has_caught_up(node, leader):
+                node.check()
+                if time.monotonic() > began + GIVE_UP_S:
+                    raise RuntimeError(f"{node.name} has not joined within {GIVE_UP_S:.0f} s")
+                time.sleep(LOOK_EVERY_S)
+            seconds = time.monotonic() - began
+        finally:
+            joined.set()
+        during = loading.result().figures()
+    with ddb.connect(leader.address, credentials="") as db:
+        db.call({"op": "member_remove", "name": node.name})
+    size_bytes = (cluster.directory / leader.name / "state.db").stat().st_size
+    return Join(size_bytes / 1e6, seconds, during["ops_per_s"] / before["ops_per_s"])
+
+
+def _has_caught_up(node: Server, leader: Server) -> bool:
+    of_leader = cluster_status.ask(leader.address, credentials="").status
+    time.sleep(LOOK_EVERY_S)
+    own = cluster_status.ask(node.address, credentials="").status
+    return own is not None and of_leader is not None and own["log"]["applied"] >= of_leader["log"]["commit"]
+
+
+def cells(joins: Sequence[Join]) -> list[str]:
+    """The medians of `joins`, for `COLUMNS`."""
+    return [
+        f"{median(join.megabytes for join in joins):,.0f}",
+        f"{median(join.seconds for join in joins):.1f}",
+        f"{median(join.megabytes / join.seconds for join in joins):.0f}",
+        f"{100 * median(join.share for join in joins):.0f} %",
+    ]

@@ -1,0 +1,83 @@
+"""How often a lock changes hands among Python threads, each with a client of its own.
+
+ZooKeeper's lock is that of kazoo. ddb uses no library outside its tests, so the few lines for kazoo live there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.metadata
+import importlib.util
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from typing import Any
+
+import ddb
+from bench import databases
+from bench.servers import Cluster
+
+KAZOO = "tests.bench.kazoo_client"
+VALUE = databases.value(256)
+
+Calls = tuple[AbstractContextManager[Any], Callable[[], object]]
+"""A client's lock, and a function that makes it put one key."""
+
+
+def has_kazoo() -> bool:
+    """Whether ZooKeeper's lock can be measured."""
+    return importlib.util.find_spec("kazoo") is not None
+
+
+def kazoo_version() -> list[str]:
+    """Its name and version, if it is installed."""
+    return [f"kazoo {importlib.metadata.version('kazoo')}"] if has_kazoo() else []
+
+
+@contextlib.contextmanager
+def client_of(cluster: Cluster) -> Iterator[Calls]:
+    """A client that knows all nodes of `cluster`."""
+    addresses = ",".join(node.address for node in cluster.nodes)
+    if cluster.name == "zookeeper":
+        with importlib.import_module(KAZOO).client(addresses, VALUE) as calls:
+            yield calls
+    else:
+        with ddb.connect(addresses, credentials=cluster.credentials) as db:
+            yield db.lock("bench"), lambda: db.put("k0000000", VALUE.decode())
+
+
+def locks_per_s(cluster: Cluster, contenders: int, seconds: float) -> float:
+    """Let `contenders` acquire and release one lock for `seconds`. Raises RuntimeError if two held it at once."""
+    holders: list[object] = []
+
+    def contend(lock: AbstractContextManager[Any], until: float) -> int:
+        count = 0
+        while not count or time.perf_counter() < until:
+            with lock:
+                holders.append(lock)
+                if len(holders) > 1:
+                    raise RuntimeError(f"two clients of {cluster.title} hold one lock")
+                holders.pop()
+            count += 1
+        return count
+
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(contenders) as pool:
+        locks = [stack.enter_context(client_of(cluster))[0] for _ in range(contenders)]
+        list(pool.map(contend, locks, [0.0] * contenders))  # so that all are connected
+        began = time.perf_counter()
+        count = sum(pool.map(contend, locks, [began + seconds] * contenders))
+        return count / (time.perf_counter() - began)
+
+
+def puts_per_s(cluster: Cluster, seconds: float) -> float:
+    """Let one client put a key again and again, for `seconds`."""
+    with client_of(cluster) as (_, put):
+        put()
+        count = 0
+        began = time.perf_counter()
+        while not count or time.perf_counter() < began + seconds:
+            put()
+            count += 1
+        return count / (time.perf_counter() - began)

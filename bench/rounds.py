@@ -1,0 +1,129 @@
+"""A fair comparison: several clusters get the same work in turn, and the medians of several rounds count.
+
+All clusters run the whole time, and another one begins in each round. So whatever slows the machine down slows all of
+them down. Each is warmed up first, because Java compiles only what has run often. A turn begins when the other clusters
+have finished their work in the background.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from statistics import median
+from typing import Any
+
+from bench import load
+from bench.cluster import aimed, measure, progress, table
+from bench.load import Workload
+from bench.servers import Cluster
+
+QUIET_S = 0.25
+QUIET_SHARE = 0.2  # of a core, for each node
+QUIET_TIMEOUT_S = 20.0
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """One row of a table."""
+
+    title: str
+    workload: Workload
+    at_follower: bool = False
+
+
+@contextlib.contextmanager
+def running(makers: Sequence[Callable[[], Cluster]]) -> Iterator[list[Cluster]]:
+    """The clusters that `makers` make. They end with the `with` block."""
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(make()) for make in makers]
+
+
+def warm_up(clusters: Sequence[Cluster], workload: Workload, seconds: float) -> None:
+    """Put every key of `workload`, and then give each cluster puts and gets for `seconds`."""
+    for cluster in clusters:
+        progress(f"warming up {cluster.title}")
+        load.fill(aimed(workload, cluster, cluster.await_leader()))
+        for op in ("put", "get") if seconds else ():
+            _take_turn(cluster, replace(workload, op=op, seconds=seconds / 2, warm_up_s=0.0))
+
+
+def in_turn(clusters: Sequence[Cluster], round_number: int) -> Iterator[Cluster]:
+    """Each of `clusters` once, as soon as all of them are quiet."""
+    first = round_number % len(clusters)
+    for cluster in (*clusters[first:], *clusters[:first]):
+        _await_quiet(clusters)
+        yield cluster
+
+
+def _await_quiet(clusters: Sequence[Cluster]) -> None:
+    nodes = [node for cluster in clusters for node in cluster.nodes]
+    deadline = time.monotonic() + QUIET_TIMEOUT_S
+    while time.monotonic() < deadline:
+        before_s = [node.cpu_s() for node in nodes]
+        time.sleep(QUIET_S)
+        if all(node.cpu_s() - old_s < QUIET_SHARE * QUIET_S for node, old_s in zip(nodes, before_s, strict=True)):
+            return
+
+
+def _take_turn(cluster: Cluster, workload: Workload, at_follower: bool = False) -> dict[str, Any]:
+    """The figures of `measure`. ZooKeeper sometimes leaves a lone request unanswered, so a turn gets a second try."""
+    try:
+        return measure(cluster, workload, at_follower)
+    except load.NoReply as error:
+        progress(f"{cluster.title}: {error}, so its turn is repeated")
+        figures = measure(cluster, workload, at_follower)
+        figures["errors"]["no_reply"] = 1
+        return figures
+
+
+class Rounds:
+    """The figures of `measure` for each work and cluster, one for each round."""
+
+    def __init__(self) -> None:
+        self._figures: dict[str, dict[str, list[dict[str, Any]]]] = defaultdict(lambda: defaultdict(list))
+
+    @classmethod
+    def of(cls, clusters: Sequence[Cluster], works: Sequence[Work], count: int) -> Rounds:
+        """Measure `count` rounds."""
+        rounds = cls()
+        for number in range(count):
+            for work in works:
+                for cluster in in_turn(clusters, number):
+                    figures = _take_turn(cluster, work.workload, work.at_follower)
+                    rounds.add(work.title, cluster.title, figures)
+                    progress(f"round {number + 1}: {work.title}: {cluster.title} {figures['ops_per_s']:,.0f}/s")
+        return rounds
+
+    def add(self, work: str, cluster: str, figures: dict[str, Any]) -> None:
+        """Record one turn."""
+        self._figures[work][cluster].append(figures)
+
+    def table(self, clusters: Sequence[str], with_costs: bool = False) -> str:
+        """The medians of `clusters`, and the throughput of the first as a multiple of each other's. Failed requests get
+        a row of their own, and so do memory and disk `with_costs`."""
+        rows = []
+        for work, by_cluster in self._figures.items():
+            turns = [by_cluster[cluster] for cluster in clusters]
+            first, *others = (_median(of_one, "ops_per_s") for of_one in turns)
+            ratios = ", ".join(f"{first / other:.2f}×" if other else "-" for other in others)
+            rows.append([work, *map(_speed, turns), ratios])
+            errors = [sum(sum(turn["errors"].values()) for turn in of_one) for of_one in turns]
+            if any(errors):
+                rows.append(["failed requests", *(f"{count:,}" for count in errors), ""])
+            if with_costs and work.startswith("put"):
+                rows.append(
+                    ["KB to disk a put", *(f"{_median(t, 'disk_bytes_per_op') / 1000:,.1f}" for t in turns), ""]
+                )
+                rows.append(["MiB of memory", *(f"{max(turn['memory_mib'] for turn in t):,}" for t in turns), ""])
+        return table(["a second (p50 / p99 in ms)", *clusters, "ratio"], rows)
+
+
+def _median(turns: Sequence[dict[str, Any]], figure: str) -> float:
+    return float(median(turn[figure] for turn in turns))
+
+
+def _speed(turns: Sequence[dict[str, Any]]) -> str:
+    return f"{_median(turns, 'ops_per_s'):,.0f} ({_median(turns, 'p50_ms'):.2f} / {_median(turns, 'p99_ms'):.1f})"
