@@ -22,6 +22,7 @@ from ddb.errors import BadRequest
 
 ELECTIONS: Final = ("bully", "raft")
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
+POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes")
 USAGE: Final = 2
 MIB: Final = 1 << 20
 IS_UNIX: Final = hasattr(signal, "SIGQUIT")
@@ -67,12 +68,16 @@ class Bounds:
 @dataclass(frozen=True, slots=True)
 class CheckpointPolicy:
     """A checkpoint is due after so many `entries` or `bytes` of log. The log keeps `retain_entries` before it, for
-    followers that lag a little. History keeps as many, and at most `retain_bytes`."""
+    followers that lag a little. History keeps as many, and at most `retain_bytes`.
+
+    The checkpoint of a large file may wait for up to `stretch_max` times as much log (engine/checkpoint_schedule.py).
+    """
 
     entries: int = 100_000
     bytes: int = 64 * MIB
     retain_entries: int = 20_000
     retain_bytes: int = 64 * MIB
+    stretch_max: int = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +160,7 @@ def node_parser() -> ServerParser:
         dest="entries",
         type=whole(1, 1 << 40),
         metavar="ENTRIES",
-        help="update the snapshot after this many log entries (default: 100,000)",
+        help="update the snapshot after this many log entries (default: 100,000, or up to 400,000 for a large one)",
     )
     add(
         "--retain",
@@ -175,7 +180,7 @@ def node_parser() -> ServerParser:
         dest="cache_bytes_max",
         type=_mebibytes,
         metavar="MIB",
-        help="memory for caching values; the data may be larger than this (default: 256)",
+        help="memory for cached and changed values; the data may be larger than this (default: 256)",
     )
     add(
         "--ballast",
@@ -200,7 +205,9 @@ def node_parser() -> ServerParser:
 def node_settings(arguments: list[str] | None) -> NodeSettings:
     """The settings of `ddb-node`. Ends the process with exit code 2 if they can't be used."""
     found = vars(node_parser().read(arguments))
-    policy = {name: found.pop(name) for name in ("entries", "retain_entries", "retain_bytes") if name in found}
+    policy: dict[str, int] = {name: found.pop(name) for name in POLICY_OPTIONS if name in found}
+    if "entries" in policy:  # the user's number holds for a file of any size
+        policy["stretch_max"] = 1
     if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):
         found["join"] = file  # unless the command line has a code
     found.setdefault("data_dir", Path(f"ddb-data-{found['port']}"))

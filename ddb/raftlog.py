@@ -16,7 +16,7 @@ from typing import Final
 from ddb.errors import invariant
 from ddb.messages import Batch
 
-HELD_BYTES_MAX: Final = 64 << 20
+HELD_BYTES_MAX: Final = 32 << 20
 _TERM: Final = attrgetter("term")
 
 

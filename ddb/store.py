@@ -7,6 +7,8 @@ A read looks in four places, the newest first:
     cache       rows that were written or read lately
     file        all rows as of the last checkpoint (storage/snapshot_file.py)
 
+The first three share one amount of memory: the cache shrinks as the changes grow.
+
 The file always holds the whole state at one index of the log, and the log holds what came later. So a crash leaves
 either the previous checkpoint or the new one.
 
@@ -35,6 +37,7 @@ from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_snapshot import Meta
 
 PREFETCHED_AT_ONCE: Final = 512
+PREFETCHED_PART: Final = 4  # prefetching stops at a quarter of the memory
 
 
 class Store:
@@ -46,6 +49,7 @@ class Store:
     def __init__(self, path: Path, disk: Disk, cache_bytes_max: int) -> None:
         self.path = path
         self.disk = disk
+        self.memory_bytes = cache_bytes_max  # for the cache and the changed rows together
         self.digest = 0
         self.key_count = 0  # in the file and in memory together
         self.cold = False
@@ -55,7 +59,7 @@ class Store:
         self.lend_space: Callable[[bool], object] = lambda grows: None  # a checkpoint calls it on a full disk
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
-        self._cache_bytes_max = cache_bytes_max
+        self._prefetched: Rows = {}
         self._checkpoint: Checkpoint | None = None
 
     @classmethod
@@ -120,7 +124,7 @@ class Store:
         if row is UNKNOWN:
             if self.flushing is not None:
                 row = self.flushing.rows.get(key, UNKNOWN)
-            if row is UNKNOWN:
+            if row is UNKNOWN and (row := self._prefetched.get(key, UNKNOWN)) is UNKNOWN:
                 row = self._cache.get(key)
                 if row is UNKNOWN:
                     if not self._file_has_rows:
@@ -131,14 +135,28 @@ class Store:
         return row
 
     def prefetch(self, keys: Collection[str]) -> None:
-        """Load into the cache those `keys` that memory knows nothing of. Raises CorruptStore."""
-        unknown = sorted([key for key in keys if not self._is_changed(key) and self._cache.get(key) is UNKNOWN])
+        """Look up the unchanged rows among `keys` together, and keep them until the next call or `fit_memory`. Most are
+        about to be replaced, so they stay out of the cache. Raises CorruptStore."""
+        wanted = set(keys).difference(self.recent)
+        if self.flushing is not None:
+            wanted = wanted.difference(self.flushing.rows)
+        again = {key: self._prefetched[key] for key in wanted.intersection(self._prefetched)}
+        self._prefetched = self._cache.pick(wanted) | again
+        unknown = sorted(wanted.difference(self._prefetched))
         self.cold = bool(unknown)
+        bytes_left = self.memory_bytes // PREFETCHED_PART
         for first in range(0, len(unknown), PREFETCHED_AT_ONCE):
             some = unknown[first : first + PREFETCHED_AT_ONCE]
             rows = self._file.rows_of(some)
-            for key in some:
-                self._cache.add(key, rows.get(key))  # the cache also remembers that a key does not exist
+            self._prefetched |= dict.fromkeys(some) | rows  # None says that a key does not exist
+            bytes_left -= sum([len(row[0]) for row in rows.values()])
+            if bytes_left < 0:
+                break
+
+    def fit_memory(self) -> None:
+        """Shrink the cache by the memory that the changed rows take."""
+        self._prefetched = {}
+        self._cache.leave(self.changed.bytes + (0 if self.flushing is None else self.flushing.bytes))
 
     def put(self, key: str, row: Row, old: Row | None) -> None:
         """Store `row` under `key`. `old` is the present row."""
@@ -250,6 +268,7 @@ class Store:
         if checkpoint.new is not None:
             self._file.replace_with(checkpoint.new, self._is_changed)
         self._file.meta = checkpoint.meta
+        self.fit_memory()  # and forget prefetched rows, which `memtable` may have hidden
         self._cache.absorb(memtable)
 
     def abandon_checkpoint(self, checkpoint: Checkpoint) -> None:
@@ -299,7 +318,8 @@ class Store:
         self._file_has_rows = self.meta.count > 0
         self.flushing = None
         self._set_changed(Memtable())
-        self._cache = RowCache(self._cache_bytes_max)
+        self._cache = RowCache(self.memory_bytes)
+        self._prefetched = {}
 
     def verify(self) -> Meta:
         """Read the whole file and compare every checksum; for a worker thread.

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb import config, registry, wire
-from ddb.engine import backup_copy, checkpoints, lease_expiry
+from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
 from ddb.service import handlers
@@ -70,7 +70,12 @@ LIMITS: dict[str, list[float]] = {
     "Join code": [joining.VALID_S, credentials.USES_MAX],
     "Names and addresses per certificate": [joining.HOSTS_MAX],
     "Cache": [NODE.cache_bytes_max],
-    "Changes between checkpoints": [NODE.policy.entries, NODE.policy.bytes, checkpoints.REMOVED_DUE],
+    "Changes between checkpoints": [
+        NODE.policy.entries,
+        NODE.policy.bytes,
+        checkpoint_schedule.REMOVED_DUE,
+        NODE.policy.stretch_max,
+    ],
     "Disk reserve": [NODE.ballast_bytes],
     "Stalled fsync": [log_writer.STALLED_S],
     "Path of the database file": [sqlite_snapshot.PATH_BYTES_MAX],

@@ -98,7 +98,8 @@ def small_step_patches() -> list[tuple[Any, str, Any]]:
         (stored_rows, "ROW_BYTES_MAX", 12),
         (stored_rows, "PART_BYTES_MAX", 50),
         (checkpoint_writer, "COPIED_AT_ONCE", 3),
-        (checkpoint_writer, "SLICE_KEYS", 4),
+        (checkpoint_writer, "RUN_KEYS", 4),
+        (checkpoint_writer, "SAMPLED_EVERY", 2),
         (memtable, "SLICE_KEYS", 3),
         (disks, "PAUSE_S", 0),
         (sqlite_snapshot, "SYNCHRONOUS", "OFF"),  # only power failures would show the difference
@@ -883,6 +884,27 @@ def test_a_store_is_cold_while_what_is_asked_for_has_to_be_read_from_the_file(pa
         assert not target.cold and not statements
         target.prefetch(rows)
         assert target.cold and {key: target.row(key) for key in some} == rows
+
+
+def test_a_prefetched_row_is_not_served_after_a_checkpoint_has_replaced_it(path: Path) -> None:
+    with Store.open(path) as target:
+        before = fill(target, 10)
+        checkpoint(target, 5)
+    with Store.open(path) as target:
+        target.prefetch(before)
+        after = fill(target, 5, rev=6)
+        checkpoint(target, 10)
+        assert {key: target.row(key) for key in before} == {**before, **after}
+
+
+def test_changed_rows_take_their_memory_from_the_cache(path: Path) -> None:
+    with Store.open(path, cache_bytes_max=400_000) as target:
+        fill(target, 700)
+        checkpoint(target, 5)
+        assert target._cache.bytes > 200_000
+        fill(target, 700, rev=6)
+        target.fit_memory()
+        assert 0 < target._cache.bytes <= 400_000 - target.changed.bytes
 
 
 def test_what_has_changed_is_not_prefetched_from_the_file(path: Path) -> None:

@@ -1,9 +1,9 @@
 """Checkpoints: what has changed in memory goes into the snapshot file, and the log before it is dropped.
 
-A checkpoint is due after so many entries, bytes or deleted keys. A worker thread writes it while the loop's thread goes
-on serving. What changes meanwhile stays in memory until the next one. If writes come faster than the disk takes
-checkpoints, the leader slows them down (`holds_writes`). A follower can't do that, so it stops applying (`may_apply`).
-Its log goes on, and has the entries on disk meanwhile.
+checkpoint_schedule.py says when one is due. A worker thread writes it while the loop's thread goes on serving. What
+changes meanwhile stays in memory until the next one. If writes come faster than the disk takes checkpoints, the leader
+slows them down (`holds_writes`). A follower can't do that, so it stops applying (`may_apply`). Its log goes on, and has
+the entries on disk meanwhile.
 
 Invariants:
 - The log is dropped only up to a checkpoint whose fsync has returned.
@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from ddb.codec import begins_cluster
 from ddb.config import CheckpointPolicy
+from ddb.engine.checkpoint_schedule import CheckpointSchedule
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.messages import Batch
@@ -40,9 +41,6 @@ COUNTS_MAX: Final = 50  # at a time; each has the snapshot file open
 RETRY_S: Final = 5.0  # after a checkpoint that failed
 FREE_EVERY_S: Final = 1.0  # while the disk is full
 HOLD_PERIOD_S: Final = 0.05
-REMOVED_DUE: Final = 10_000  # deleted keys make a checkpoint due: each scan walks over those that are still in the file
-REMOVED_DUE_FULL: Final = 1_500  # the same on a nearly full disk, for SQLite writes a page or two for each
-NEARLY_FULL_BYTES: Final = 256 << 20
 REMOVED_HELD: Final = 20_000  # from so many on, and up to twice as many, writes are slowed down while one is written
 
 Done = Callable[[Any, Exception | None], None]
@@ -84,12 +82,12 @@ class Checkpoints:
         self._verification = verification or maintenance
         self._drop_log_below = drop_log_below
         self._policy = policy or CheckpointPolicy()
+        self._schedule = CheckpointSchedule(store, self._policy, replica.raft)
         self.retention = LogRetention(replica.raft)
         self.lacks_space = False  # the last checkpoint failed because the disk is full
         self.failure = ""  # why the last checkpoint failed, if not because the disk is full
         self.retry_at = 0.0
         self._now = 0.0
-        self._bytes_since = 0  # of the log since the last checkpoint
         self._full_since = 0  # on a full disk, the log is kept only from this index on
         self._begun: _Begun | None = None
         self._waiters: list[tuple[int, Waiter]] = []  # each with the index that it wants on disk
@@ -105,7 +103,7 @@ class Checkpoints:
 
     def applied(self, batch: Batch) -> None:
         """The state machine has applied `batch`."""
-        self._bytes_since += len(batch.data)
+        self._schedule.applied(batch)
         if begins_cluster(batch):  # those who watched the old cluster may have seen changes that are not here
             self._history.reset(batch.first - 1, batch.last, self._store)
 
@@ -119,7 +117,7 @@ class Checkpoints:
         On a nearly full disk, writes wait as soon as deletions make a checkpoint due, for a larger one might find no
         space. If even that one fails, they go on: when nearly all keys are deleted, a new file is small.
         """
-        if self._has_much_to_remove and not (self.lacks_space or self.failure):
+        if self._schedule.has_much_to_remove and not (self.lacks_space or self.failure):
             return True
         if not self._is_behind:
             return False
@@ -146,36 +144,20 @@ class Checkpoints:
     def tick(self, now: float) -> None:
         """Let time pass."""
         self._now = now
+        self._store.fit_memory()
         self._is_replacement_waiting = False  # or it says so again
         if self._begun is not None:
             self._write()
         if now >= self.retry_at and self._state.read_only:
             self._free_space(now)
-        elif self._waiters or (now >= self.retry_at and self._is_due):  # waiters: for one that could not begin before
-            self.checkpoint(None, now)
+        elif self._waiters or (now >= self.retry_at and self._schedule.is_due(self._replica.machine.applied)):
+            self.checkpoint(None, now)  # there are waiters if theirs could not begin before
 
     def close(self) -> None:
         """Have workers give up what they do with the file, but don't wait for that. May be called twice."""
         self._store.ending = True
 
     # --- writing ------------------------------------------------------------------------------------------------
-
-    @property
-    def _is_due(self) -> bool:
-        store = self._store
-        policy = self._policy
-        count = max(self._replica.machine.applied - store.meta.applied, len(store.changed.rows))
-        is_large = count >= policy.entries or self._bytes_since >= policy.bytes
-        return is_large or len(store.changed.removed) >= REMOVED_DUE or self._has_much_to_remove
-
-    @property
-    def _has_much_to_remove(self) -> bool:
-        """Whether the disk is nearly full, and has little space for more deletions in one checkpoint."""
-        store = self._store
-        return (
-            len(store.changed.removed) >= REMOVED_DUE_FULL
-            and store.disk.free_bytes(store.path.parent) < NEARLY_FULL_BYTES
-        )
 
     def checkpoint(self, waiter: Waiter | None, now: float) -> None:
         """Write a checkpoint now, if one can begin. `waiter` is told the `rev` of the next one."""
@@ -190,7 +172,7 @@ class Checkpoints:
             return
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")
-        self._bytes_since = 0
+        self._schedule.start_over()
         extract = self._history.extract(applied)
         checkpoint = store.begin_checkpoint(applied, term or 0, self._raft.config_at(applied), extract)
         done = partial(self._written, checkpoint)
@@ -217,6 +199,7 @@ class Checkpoints:
             self.lacks_space = False
             self.failure = ""
             store.finish_checkpoint(checkpoint)
+            self._schedule.measure_file()
             if checkpoint.new is not None:
                 self._history.forget(self._replica.machine.applied)  # the new file has no history
             self._compact()
@@ -230,7 +213,7 @@ class Checkpoints:
             is_full = isinstance(error, ReadOnly) and sqlite_snapshot.is_full(error)
             self.lacks_space = store.meta.applied < applied and (self.lacks_space or is_full)
             self.failure = "" if is_full else error.message
-            self._bytes_since = self._policy.bytes  # so another one is due
+            self._schedule.failed()
             # If another program has locked the file, that would not help.
             smaller = self.lacks_space and self._history.forget(self._replica.machine.applied)
             self.retry_at = self._now + (FREE_EVERY_S if smaller else RETRY_S)
@@ -320,7 +303,8 @@ class Checkpoints:
         self._store.install(path)
         self.lacks_space = False
         self.failure = ""
-        self._bytes_since = 0
+        self._schedule.start_over()
+        self._schedule.measure_file()
         self._full_since = 0
         if meta.applied > raft.commit:
             raft.restore(meta.applied, meta.term, meta.configuration)

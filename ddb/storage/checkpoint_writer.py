@@ -9,10 +9,10 @@ from __future__ import annotations
 import logging
 import sqlite3
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from heapq import merge
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,6 @@ from ddb.state.system_records import Records
 from ddb.state.table import Rows
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.disk import pause
-from ddb.storage.memtable import SLICE_KEYS
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_rows import RowWriter
 from ddb.storage.sqlite_snapshot import Meta, errors, translated
@@ -31,8 +30,10 @@ from ddb.storage.sqlite_snapshot import Meta, errors, translated
 logger = logging.getLogger(__name__)
 
 KEYS_AT_ONCE: Final = 512  # written with a few statements
+RUN_KEYS: Final = 2048  # sorted without a pause: under a millisecond
+SAMPLED_EVERY: Final = 64
 COPIED_AT_ONCE: Final = 32  # few, because their values are in memory and may be large
-WRITER_CACHE_KIB: Final = 16 << 10
+WRITER_CACHE_KIB: Final = 4 << 10  # the keys come in order, so few pages are needed twice
 UNUSED_PAGES_MIN: Final = 256  # 1 MiB, which the next checkpoint is likely to need
 SHRINK_PAGES: Final = 512  # given back in one step
 
@@ -184,13 +185,21 @@ def _empty_wal(connection: sqlite3.Connection, path: Path) -> bool:
 
 
 def sorted_keys(rows: Rows) -> Iterator[list[str]]:
-    """The keys of `rows` in order, some hundred at a time. Sorting all at once would block the loop's thread, so
-    this sorts runs of a thousand and merges them."""
+    """The keys of `rows` in order, some hundred at a time. Sorting all at once would block the loop's thread. So this
+    sorts short runs, cuts all of them at the same sampled keys, and sorts one section after another."""
     keys = iter(rows)
     runs: list[list[str]] = []
-    while run := sorted(islice(keys, SLICE_KEYS)):
+    while run := sorted(islice(keys, RUN_KEYS)):
         runs.append(run)
         pause()
-    merged = merge(*runs)
-    while some := list(islice(merged, KEYS_AT_ONCE)):
-        yield some
+    samples = sorted([key for run in runs for key in run[::SAMPLED_EVERY]])
+    starts = [0] * len(runs)
+    for cut in [*samples[:: RUN_KEYS // SAMPLED_EVERY], None]:
+        section: list[str] = []
+        for number, run in enumerate(runs):
+            end = len(run) if cut is None else bisect_left(run, cut, starts[number])
+            section += run[starts[number] : end]
+            starts[number] = end
+        section.sort()
+        for first in range(0, len(section), KEYS_AT_ONCE):
+            yield section[first : first + KEYS_AT_ONCE]

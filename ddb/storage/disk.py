@@ -25,7 +25,7 @@ from typing import Final
 from urllib.parse import quote
 
 DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # to wait for another program that holds a lock on the file
-FLUSH_EVERY_S: Final = 0.03
+FLUSH_EVERY_S: Final = 0.01
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get the interpreter
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 UNREADABLE: Final = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})

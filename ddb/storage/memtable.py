@@ -6,9 +6,10 @@ last one.
 
 from __future__ import annotations
 
+import math
 import threading
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import filterfalse, islice
 from typing import Any, Final
 
@@ -19,6 +20,8 @@ ROW_OVERHEAD_BYTES: Final = 350  # of a row in a dict, beside its key's and its 
 INSERTED_MAX: Final = 64  # more new keys than this are sorted in, not inserted one by one
 MOVED_MAX: Final = 10_000  # rows that one call may move between dicts: about a millisecond
 GENERATIONS_MAX: Final = 4
+KEPT_PART: Final = 16  # the cache keeps a sixteenth of its memory, however much has changed
+SLACK_PART: Final = 1024
 SLICE_KEYS: Final = 1000  # handled without a pause: some 0.3 ms
 
 UNKNOWN: Final[Any] = object()
@@ -104,17 +107,21 @@ class Memtable:
 
 
 class RowCache:
-    """Copies of rows in the snapshot file, which save look-ups there. They take about `bytes_max` bytes of memory.
+    """Copies of rows in the snapshot file, which save look-ups there. They take about `bytes_max` bytes of memory, less
+    what `leave` says.
 
-    They are in a few generations of dicts, the newest first. A hit in an older one moves the row to the newest, and the
-    oldest is dropped whole. That is nearly LRU, and costs a dict look-up rather than a linked list. After a checkpoint,
-    its memtable becomes a generation as it is.
+    They are in a few generations of dicts, the newest first. A hit in an older one copies the row to the newest, and
+    rows are dropped from the oldest. That is nearly LRU, and costs a dict look-up rather than a linked list. After a
+    checkpoint, its memtable becomes a generation as it is.
+
+    A generation may hide an outdated row in an older one. So it loses no row while an older one exists.
     """
 
-    __slots__ = ("_generations", "_share", "_sizes", "bytes_max")
+    __slots__ = ("_generations", "_limit", "_share", "_sizes", "bytes_max")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
+        self._limit = bytes_max
         self._share = bytes_max // GENERATIONS_MAX
         self._generations: list[Rows] = [{}]
         self._sizes: list[int] = [0]
@@ -123,6 +130,14 @@ class RowCache:
     def bytes(self) -> int:
         """How much memory the rows take, about."""
         return sum(self._sizes)
+
+    def pick(self, keys: Collection[str]) -> Rows:
+        """The rows of those `keys` that are here. That does not count as a use."""
+        found: Rows = {}
+        for generation in reversed(self._generations):
+            for key in filter(generation.__contains__, keys):
+                found[key] = generation[key]
+        return found
 
     def get(self, key: str) -> Any:
         """The row. None: the key is known to be absent. UNKNOWN: nothing is known of it."""
@@ -140,8 +155,7 @@ class RowCache:
         """Remember `row`, the newest that is known of `key`."""
         self._generations[0][key] = row
         self._sizes[0] += row_bytes(key, row)
-        if self._sizes[0] > self._share:
-            self._begin({}, 0)
+        self._grown()
 
     def absorb(self, memtable: Memtable) -> None:
         """Take over all rows of `memtable`, which is newer than anything here."""
@@ -150,20 +164,43 @@ class RowCache:
         else:
             self._generations[0].update(memtable.rows)
             self._sizes[0] += memtable.bytes
+        self._grown()
+
+    def leave(self, taken_bytes: int) -> None:
+        """Leave `taken_bytes` of the memory to other rows, but keep a small part of it."""
+        self._limit = max(self.bytes_max - taken_bytes, self.bytes_max // KEPT_PART)
+        self._shrink()
+
+    def _grown(self) -> None:
         if self._sizes[0] > self._share:
             self._begin({}, 0)
+        self._shrink()
 
     def _begin(self, rows: Rows, size: int) -> None:
-        """Make `rows` the newest generation, and drop old ones until it can grow by a share."""
+        """Make `rows` the newest generation."""
         self._generations.insert(0, rows)
         self._sizes.insert(0, size)
-        while len(self._sizes) > 1 and (
-            len(self._sizes) > GENERATIONS_MAX or self.bytes > self.bytes_max - self._share
-        ):
-            self._sizes.pop()
-            dropped = self._generations.pop()
-            if len(dropped) > SLICE_KEYS:  # freeing a million rows at once would block the loop for 0.1 s
-                threading.Thread(target=_free, args=(dropped,), name="ddb-free", daemon=True).start()
+        if len(self._sizes) > GENERATIONS_MAX:
+            self._drop_oldest()
+
+    def _shrink(self) -> None:
+        """Drop the oldest rows until the rest is within the limit. A little more goes, so that this seldom has work."""
+        while (excess := sum(self._sizes) - self._limit) > 0:
+            oldest = self._generations[-1]
+            share = (excess + self._limit // SLACK_PART) / max(1, self._sizes[-1])
+            count = math.ceil(share * len(oldest))
+            if count >= len(oldest) or count > MOVED_MAX:
+                self._drop_oldest()
+            else:
+                self._sizes[-1] -= sum([row_bytes(*oldest.popitem()) for _ in range(count)])
+
+    def _drop_oldest(self) -> None:
+        dropped = self._generations.pop()
+        self._sizes.pop()
+        if not self._sizes:
+            self._begin({}, 0)
+        if len(dropped) > SLICE_KEYS:  # freeing a million rows at once would block the loop for 0.1 s
+            threading.Thread(target=_free, args=(dropped,), name="ddb-free", daemon=True).start()
 
 
 def _free(rows: Rows) -> None:

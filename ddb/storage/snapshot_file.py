@@ -121,9 +121,11 @@ class SnapshotFile:
 
     def rows_of(self, keys: Sequence[str]) -> dict[str, Row]:
         """The rows of those `keys` that exist."""
-        with errors(self.path):
+        try:
             found = execute_in(self._connection, MANY, keys)
-        return {key: self._checked(key, tuple(fields)) for key, *fields in found}
+        except sqlite_snapshot.FAILURES as error:
+            raise translated(error, self.path) from error
+        return {fields[0]: self._checked(fields[0], fields[1:]) for fields in found}
 
     def rows(self, start: str, end: str | None, reverse: bool, *, skip_changed: bool) -> Iterator[tuple[str, Row]]:
         """The rows in the range, read lazily. With `skip_changed`, SQLite leaves out the keys that `is_changed`."""

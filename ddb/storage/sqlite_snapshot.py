@@ -290,8 +290,9 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
 
 def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
     """Whether `row`, read from a file under `key`, is what was once written there."""
+    value, rev, created, version, crc = row
     try:
-        return bool(checksum(key, *row[:4]) == row[4])
+        return bool(checksum(key, value, rev, created, version) == crc)
     except (AttributeError, TypeError, ValueError):
         return False  # not even of the right types
 
@@ -314,8 +315,9 @@ def select_rows(
     last: str | None = None
     with errors(path):
         cursor = connection.execute(SELECT + where + order, (start,) if end is None else (start, end))
-        for key, *fields in cursor:
-            row: Row = tuple(fields)
+        for fields in cursor:
+            key = fields[0]
+            row: Row = fields[1:]
             if not is_intact(key, row) or (last is not None and (last >= key) is not reverse):
                 raise corrupt(path, f"the row of {key!r} is not what was written")
             last = key
@@ -374,7 +376,7 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
         for _, row in select_rows(connection, path):
             if count % PAUSE_EVERY_ROWS == 0:
                 pause()
-            digest += row[4] ** 2
+            digest += row[4] * row[4]
             count += 1
         if (digest & DIGEST_MASK, count) != (meta.digest, meta.count):
             raise corrupt(path, f"{count} rows are sound, but they are not the {meta.count} that were written")

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from bench.databases import zookeeper
+from bench.rounds import Rounds
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import few
@@ -30,11 +31,6 @@ def start(module: str, directory: Path, *arguments: str) -> subprocess.Popen[str
         [
             ("cluster", ["--nodes", "1", "--clients", "1,8"], ["| put   |       8 |", "| stale |       8 |"]),
             ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
-            (
-                "compare",
-                ["--databases", "ddb", "--clients", "4", "--rounds", "1", "--failovers", "1"],
-                ["put, 4", "killed"],
-            ),
             ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
             ("profile", ["--clients", "4"], ["µs a request", "| all"]),
         ]
@@ -47,14 +43,48 @@ def test_each_benchmark_prints_a_table(module: str, arguments: list[str], shown:
     assert not list(tmp_path.iterdir())
 
 
+def compare(directory: Path, *arguments: str) -> str:
+    brief = ["--rounds", "1", "--rehearsal", "0", "--warm-up", "0", "--keys", "100", "--many-keys", "3000"]
+    output, _ = (process := start("compare", directory, *QUICK, *brief, *arguments)).communicate(timeout=240)
+    assert process.returncode == 0 and not list(directory.iterdir())
+    return output
+
+
+@pytest.mark.parametrize(
+    ("part", "shown"),
+    few(
+        [
+            ("small", ["put, 4 clients", "ddb, secured"]),
+            ("many", ["3,000 keys", "MiB of memory"]),
+            ("large", ["100 keys of 64 KiB"]),
+            ("locks", ["lock and release, 32 clients"]),
+            ("join", ["MB a second"]),
+            ("failover", ["leader killed", "leader frozen"]),
+        ]
+    ),
+)
+def test_each_part_of_the_comparison_prints_its_table(part: str, shown: list[str], tmp_path: Path) -> None:
+    output = compare(tmp_path, "--databases", "ddb", "--only", part, "--clients", "4", "--failovers", "1")
+    assert all(text in output for text in ["on Python 3.", "fdatasync takes", *shown]), output
+
+
+def test_the_table_has_medians_ratios_and_failures() -> None:
+    rounds = Rounds()
+    for title, rates in {"ours": (900, 300, 200), "theirs": (100, 400, 600)}.items():
+        for rate in rates:
+            errors = {"timeout": 2} if title == "theirs" else {}
+            rounds.add("put", title, {"ops_per_s": rate, "p50_ms": 1, "p99_ms": 1000 / rate, "errors": errors})
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in rounds.table(["ours", "theirs"]).splitlines()]
+    assert rows[2:] == [["put", "300 (1.00 / 3.3)", "400 (1.00 / 2.5)", "0.75×"], ["failed requests", "0", "6", ""]]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["etcd", "zookeeper"])
 def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> None:
     if not (shutil.which("etcd") if name == "etcd" else zookeeper.JAR.exists()):
         pytest.skip(f"{name} is not installed")
-    arguments = ["--databases", name, "--clients", "4", "--rounds", "1", "--failovers", "1"]
-    output, _ = (process := start("compare", tmp_path, *QUICK, *arguments)).communicate(timeout=180)
-    assert process.returncode == 0 and "stale get" in output
+    output = compare(tmp_path, "--databases", name, "--only", "small,large,locks", "--clients", "4")
+    assert "stale get" in output and "put, 16 clients" in output and "failed requests" not in output
 
 
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="processes are found in /proc")

@@ -131,8 +131,21 @@ def test_an_etcd_batch_is_one_transaction_in_one_frame() -> None:
     puts = [fields(fields(operation)[0][1]) for number, operation in message(codec.batch(20, 5)) if number == 2]
     assert puts == [[(1, b"k%07d" % n), (2, VALUE)] for n in range(20, 25)]
     assert all(len(data) <= etcd.FRAME_BYTES_MAX for *_, data in frames(codec.batch(0, codec.batch_keys_max)))
-    with pytest.raises(RuntimeError, match="values of up to"):
-        etcd.Codec(databases.value(20_000))
+
+
+def test_a_large_etcd_put_goes_on_as_the_windows_open() -> None:
+    value = databases.value(100_000)
+    codec = etcd.Codec(value)
+    sent = frames(codec.put(7))[1:]
+    assert sum(len(data) for *_, data in sent) == etcd.DEFAULT_WINDOW
+    more = (50_000).to_bytes(4, "big")
+    codec.replies(etcd.frame(etcd.WINDOW_UPDATE, 0, 0, more))
+    assert not codec.due, "the stream's window is still closed"
+    codec.replies(etcd.frame(etcd.WINDOW_UPDATE, 0, 1, more))
+    sent += frames(codec.due)
+    assert [flags for _, flags, _, _ in sent] == [0] * (len(sent) - 1) + [etcd.END_STREAM]
+    assert all(len(data) <= etcd.FRAME_BYTES_MAX for *_, data in sent)
+    assert fields(b"".join(data for *_, data in sent)[5:]) == [(1, b"k0000007"), (2, value)]
 
 
 def reply(stream: int, ok: bool = True) -> bytes:

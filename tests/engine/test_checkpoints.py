@@ -15,7 +15,7 @@ import pytest
 
 from ddb.codec import encode_batch, encode_config
 from ddb.config import CheckpointPolicy
-from ddb.engine import checkpoints
+from ddb.engine import checkpoint_schedule, checkpoints
 from ddb.engine.checkpoints import HOLD_PERIOD_S, Background, Checkpoints
 from ddb.engine.disk_space import DiskSpace
 from ddb.errors import Overloaded, ReadOnly
@@ -149,7 +149,7 @@ def test_many_deleted_or_changed_keys_make_a_checkpoint_due_and_more_slow_the_wr
     disk: SimDisk,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(checkpoints, "REMOVED_DUE", 100)
+    monkeypatch.setattr(checkpoint_schedule, "REMOVED_DUE", 100)
     monkeypatch.setattr(checkpoints, "REMOVED_HELD", 200)
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(entries=1000))

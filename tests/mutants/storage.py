@@ -224,8 +224,8 @@ STORAGE: list[Mutant] = [
         "a prefetched row's checksum is not compared",
         "a flipped bit in the snapshot is served after a start",
         "ddb.storage.snapshot_file:SnapshotFile.rows_of",
-        "self._checked(key, tuple(fields))",
-        "tuple(fields)",
+        "self._checked(fields[0], fields[1:])",
+        "fields[1:]",
         claim="test_store.py::test_no_damaged_row_is_prefetched",
     ),
     mutant(

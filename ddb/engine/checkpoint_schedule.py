@@ -1,0 +1,95 @@
+"""When the next checkpoint is due.
+
+SQLite writes whole pages, each twice. If the changes are spread over a large file, a checkpoint rewrites most of that
+file, however few they are. So the larger the file, the more log a checkpoint waits for: its *stretch* is a multiple of
+the policy's limits. The price is a longer replay at the next start, and more memory and disk until the checkpoint.
+
+A long checkpoint slows its member down, and writes wait only for a majority. So the members take turns: each begins its
+first stretched checkpoint after another share of the interval, and from then on they stay apart.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ddb.config import CheckpointPolicy
+from ddb.messages import Batch
+from ddb.raft_state import RaftState
+from ddb.store import Store
+
+LOG_BYTES_PER_FILE_BYTE: Final = 4
+CHANGED_SHARE: Final = 0.5  # of the store's memory; the rest is for what changes while the checkpoint is written
+REMOVED_DUE: Final = 10_000  # deleted keys make a checkpoint due: each scan walks over those that are still in the file
+REMOVED_DUE_FULL: Final = 1_500  # the same on a nearly full disk, for SQLite writes a page or two for each
+NEARLY_FULL_BYTES: Final = 256 << 20
+
+
+class CheckpointSchedule:
+    """Counts what was applied to `store` since its last checkpoint began. `raft` knows the other members."""
+
+    def __init__(self, store: Store, policy: CheckpointPolicy, raft: RaftState) -> None:
+        self._raft = raft
+        self._store = store
+        self._policy = policy
+        self._log_bytes = 0
+        self._batches = 0
+        self._is_overdue = False
+        self._stretch = 1.0
+        self._has_its_turn = False
+        self.measure_file()
+
+    def applied(self, batch: Batch) -> None:
+        """The state machine has applied `batch`."""
+        self._log_bytes += len(batch.data)
+        self._batches += 1
+
+    def start_over(self) -> None:
+        """A checkpoint has begun, or a snapshot has replaced the file."""
+        self._has_its_turn = self._stretch == self._policy.stretch_max
+        self._log_bytes = 0
+        self._batches = 0
+        self._is_overdue = False
+
+    def failed(self) -> None:
+        """The checkpoint has failed, so another one is due."""
+        self._is_overdue = True
+
+    def measure_file(self) -> None:
+        """Choose the stretch for the file as it is now. A disk with little free space gets none."""
+        store = self._store
+        policy = self._policy
+        file_bytes = store.disk.size(store.handle)
+        stretch = min(LOG_BYTES_PER_FILE_BYTE * file_bytes / policy.bytes, policy.stretch_max)
+        needed_bytes = stretch * policy.bytes + file_bytes + NEARLY_FULL_BYTES  # for the log, and SQLite's own
+        self._stretch = stretch if stretch > 1 and store.disk.free_bytes(store.path.parent) > needed_bytes else 1.0
+
+    def is_due(self, applied: int) -> bool:
+        """Whether a checkpoint of the state at `applied` should begin."""
+        store = self._store
+        policy = self._policy
+        if self._is_overdue or len(store.changed.removed) >= REMOVED_DUE or self.has_much_to_remove:
+            return True
+        count = max(applied - store.meta.applied, len(store.changed.rows))
+        growth = max(count / policy.entries, self._log_bytes / policy.bytes)
+        if growth < 1:
+            return False
+        memory = max(  # each batch takes some, too, until the log drops it
+            store.changed.bytes / (CHANGED_SHARE * store.memory_bytes), self._batches / policy.entries
+        )
+        progress = max(growth / self._stretch, memory)
+        return progress >= 1 or (not self._has_its_turn and progress >= self._first_share)
+
+    @property
+    def _first_share(self) -> float:
+        """1/3 for the first of three voters, 2/3 for the second, and 1 for the third and for a learner."""
+        voters = self._raft.config.voters
+        return (voters.index(self._raft.id) + 1) / len(voters) if self._raft.id in voters else 1.0
+
+    @property
+    def has_much_to_remove(self) -> bool:
+        """Whether the disk is nearly full, and has little space for more deletions in one checkpoint."""
+        store = self._store
+        return (
+            len(store.changed.removed) >= REMOVED_DUE_FULL
+            and store.disk.free_bytes(store.path.parent) < NEARLY_FULL_BYTES
+        )

@@ -1,0 +1,82 @@
+"""The checkpoints of a large file wait for more log, as far as memory and disk allow, and the members take turns."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from ddb.config import MIB, CheckpointPolicy, node_settings
+from ddb.engine.checkpoint_schedule import CheckpointSchedule
+from ddb.messages import Batch
+from ddb.storage.memtable import Memtable
+
+VOTERS = ("a", "b", "c")
+
+
+def intervals(
+    file_mib,
+    *,
+    entry_bytes=100,
+    memory_per_entry=0,
+    batch_entries=1000,
+    free_mib=100_000,
+    member="c",
+    policy=None,
+):
+    """After how many entries each of three checkpoints is due."""
+    disk = SimpleNamespace(size=lambda handle: file_mib * MIB, free_bytes=lambda path: free_mib * MIB)
+    store = SimpleNamespace(
+        disk=disk, handle=0, path=SimpleNamespace(parent=None), memory_bytes=256 * MIB, meta=SimpleNamespace(applied=0)
+    )
+    raft = SimpleNamespace(id=member, config=SimpleNamespace(voters=VOTERS))
+    schedule = CheckpointSchedule(store, policy or CheckpointPolicy(), raft)
+    batch = Batch(1, batch_entries, 1, bytes(entry_bytes * batch_entries))
+    found = []
+    for _ in range(3):
+        store.changed = Memtable()
+        applied = 0
+        while not schedule.is_due(applied):
+            schedule.applied(batch)
+            applied += batch_entries
+            store.changed.bytes += memory_per_entry * batch_entries
+        schedule.start_over()
+        found.append(applied)
+    return found
+
+
+@pytest.mark.parametrize(("file_mib", "entries"), [(0, 100_000), (16, 100_000), (32, 200_000), (10_000, 400_000)])
+def test_the_interval_grows_with_the_file_up_to_a_limit(file_mib, entries):
+    assert intervals(file_mib) == [entries] * 3
+
+
+def test_large_values_count_by_their_bytes():
+    assert intervals(1, entry_bytes=MIB, batch_entries=1) == [64] * 3
+    assert intervals(500, entry_bytes=MIB, batch_entries=1) == [256] * 3
+
+
+def test_changed_rows_take_at_most_half_of_the_memory():
+    assert intervals(500, memory_per_entry=512, batch_entries=1024) == [256 * 1024] * 3
+
+
+def test_little_memory_makes_no_checkpoint_earlier_than_the_policy_does():
+    assert intervals(500, memory_per_entry=10_000) == [100_000] * 3
+
+
+def test_the_small_batches_of_a_lone_client_do_not_pile_up():
+    assert intervals(500, batch_entries=1) == [100_000] * 3
+
+
+def test_a_disk_without_space_for_a_longer_log_gets_none():
+    assert intervals(500, free_mib=1000) == [100_000] * 3
+
+
+def test_the_voters_begin_at_different_times_and_stay_apart():
+    assert [intervals(500, member=member) for member in (*VOTERS, "learner")] == [
+        [first, 400_000, 400_000] for first in (134_000, 267_000, 400_000, 400_000)
+    ]
+
+
+def test_the_option_checkpoint_every_holds_for_a_file_of_any_size():
+    assert intervals(500, policy=node_settings(["--checkpoint-every", "5000"]).policy, member="a") == [5000] * 3
+    assert intervals(500, policy=node_settings(["--retain", "5"]).policy) == [400_000] * 3
