@@ -202,7 +202,8 @@ class Reads:
                     continue
                 size = self._answer(command, reader, leader)
                 answered_bytes += size
-                is_slow = size > LARGE_REPLY_BYTES or not position % GETS_UNTIMED or command[0] != "get"
+                is_get = command[0] == "get" or (command[0] == "as" and command[-1][0] == "get")
+                is_slow = size > LARGE_REPLY_BYTES or not position % GETS_UNTIMED or not is_get
                 if is_slow and self._clock() > ends_at:
                     confirmed.appendleft((index, asked_at, reads[position:]))
                     return

@@ -29,7 +29,7 @@ from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Tim
 from ddb.histogram import Histogram
 from ddb.messages import Batch, Command, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.replica_state import ReplicaState
-from ddb.state.commands import at_level, cost, removes, well_formed
+from ddb.state.commands import WRAPPERS, at_level, cost, removes, well_formed
 from ddb.state.kv import StateMachine
 from ddb.waiter import Waiter
 
@@ -42,8 +42,10 @@ DECODED_BYTES: Final = 32  # half of what a JSON value takes in a command; see `
 SMALL_BYTES: Final = 256  # the number of such writes is limit enough
 CONFIGURATION: Final[Command] = ["configuration"]  # in the place of a command, if the cluster's configuration changes
 
-Write = tuple[bytes, Command, Waiter, int]
-"""The entry, the command that it encodes, who waits, and the number that says in which order the writes came."""
+Write = tuple[bytes, Command, Waiter, int, int, bool]
+"""The entry, the command that it encodes, who waits, the number that says in which order the writes came, about half of
+the memory that it takes, and whether it is a plain put. Most writes are: puts without options, of any user or session.
+"""
 
 
 class Writes:
@@ -70,7 +72,7 @@ class Writes:
         self._holds_writes = holds_writes
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
-        self._queue_bytes = 0  # the `_size` of the writes in it
+        self._queue_bytes = 0  # the sizes of the writes in it
         self._count = 0  # of the writes that ever came
         self._shares: dict[int, float] | None = None  # of each user in the queue, at the last tick, if that matters
         self._proposed: deque[tuple[int, int, float, list[Write]]] = deque()  # (first index, term, when, writes)
@@ -87,19 +89,24 @@ class Writes:
 
     def add(self, entry: bytes, command: Command, waiter: Waiter) -> None:
         """Have `entry`, which encodes `command`, committed, and `waiter` told the outcome."""
+        inner = command
+        while inner[0] in WRAPPERS:
+            inner = inner[-1]
+        is_plain_put = inner[0] == "put" and len(inner) == 3
+        size = len(entry) if is_plain_put and type(inner[2]) is bytes else _size(entry)
         bounds = self._bounds
         is_half_full = (
             2 * len(self._queue) >= bounds.writes_waiting_max
             or 2 * self._queue_bytes >= bounds.writes_waiting_bytes_max
         )
-        if is_half_full and not self._admits(entry, command):
+        if is_half_full and not self._admits(command, size):
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
         self._count += 1
-        self._queue.append((entry, command, waiter, self._count))
-        self._queue_bytes += _size(entry, command)
+        self._queue.append((entry, command, waiter, self._count, size, is_plain_put))
+        self._queue_bytes += size
 
-    def _admits(self, entry: bytes, command: Command) -> bool:
+    def _admits(self, command: Command, size: int) -> bool:
         """Whether the queue, which is half full, takes another write. One user may have half of it."""
         bounds = self._bounds
         if len(self._queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
@@ -107,15 +114,15 @@ class Writes:
         if command[0] != "as":
             return True
 
-        def share(entry: bytes, command: Command) -> float:
-            return max(1 / bounds.writes_waiting_max, _size(entry, command) / bounds.writes_waiting_bytes_max)
+        def share(size: int) -> float:
+            return max(1 / bounds.writes_waiting_max, size / bounds.writes_waiting_bytes_max)
 
         if self._shares is None:
             self._shares = defaultdict(float)
-            for waiting, other, _, _ in self._queue:
+            for _, other, _, _, other_size, _ in self._queue:
                 if other[0] == "as":
-                    self._shares[other[1]] += share(waiting, other)
-        self._shares[command[1]] += share(entry, command)
+                    self._shares[other[1]] += share(other_size)
+        self._shares[command[1]] += share(size)
         return self._shares[command[1]] <= 0.5
 
     def leader_changed(self, now: float) -> None:
@@ -142,7 +149,7 @@ class Writes:
                 write[2].fail(NoLeader("The leader changed first, and the change was not made; try again."))
             else:
                 own.append(write)
-                self._queue_bytes += _size(write[0], write[1])
+                self._queue_bytes += write[4]
         if own:
             self._queue = deque(sorted([*own, *self._queue], key=itemgetter(3)))
 
@@ -184,7 +191,7 @@ class Writes:
             error = why(write)
             if error is None:
                 self._queue.append(write)
-                self._queue_bytes += _size(write[0], write[1])
+                self._queue_bytes += write[4]
             else:
                 write[2].fail(error)
 
@@ -193,20 +200,20 @@ class Writes:
         queue = self._queue
         bounds = self._bounds
         taken: list[Write] = []
-        size = 0
+        entry_bytes = 0
         cost_of_all = 0
         while queue and cost_of_all < bounds.batch_cost_max:
-            write = queue[0]
-            size += len(write[0])
-            if taken and size > bounds.append_bytes_max:
+            entry, command, waiter, _, size, is_plain_put = queue[0]
+            entry_bytes += len(entry)
+            if entry_bytes > bounds.append_bytes_max and taken:
                 break
-            queue.popleft()
-            self._queue_bytes -= _size(write[0], write[1])
-            if write[2].deadline > now:
+            write = queue.popleft()
+            self._queue_bytes -= size
+            if waiter.deadline > now:
                 taken.append(write)
-                cost_of_all += 1 if write[1][0] == "put" and len(write[1]) == 3 else self._cost(write[1])
+                cost_of_all += 1 if is_plain_put else self._cost(command)
             else:
-                write[2].fail(self._why_not())
+                waiter.fail(self._why_not())
         return taken
 
     def _cost(self, command: Command) -> int:
@@ -222,16 +229,16 @@ class Writes:
             level = self._raft.config.level
             entries = [write[0] for write in writes]
             commands = [write[1] for write in writes]
-            for position, command in enumerate(commands):
-                if command[0] != "put" or len(command) != 3:  # most are plain puts, which no level changes
-                    entries[position], commands[position] = at_level(level, entries[position], command)
+            for position, write in enumerate(writes):
+                if not write[5]:  # no level changes a plain put
+                    entries[position], commands[position] = at_level(level, write[0], write[1])
             batch = self._raft.propose(entries, commands, self._wall_ms())
             self._proposed.append((batch.first, batch.term, now, writes))
 
     def change(self, config: Configuration, waiter: Waiter, now: float) -> None:
         """Make `config` the configuration, and tell `waiter` when it is committed. Raises what Raft.change raises."""
         batch = self._raft.change(config, self._wall_ms())
-        self._proposed.append((batch.first, batch.term, now, [(b"", CONFIGURATION, waiter, 0)]))
+        self._proposed.append((batch.first, batch.term, now, [(b"", CONFIGURATION, waiter, 0, 0, False)]))
 
     def _forward(self, leader: str, now: float) -> None:
         state = self._state
@@ -307,7 +314,7 @@ class Writes:
     def disconnected(self, peer: str) -> None:
         """The writes that were forwarded to `peer` may have been done, or not."""
         for request_id in [id for id, (leader, *_) in self._forwarded.items() if leader == peer]:
-            for _, _, waiter, _ in self._forwarded.pop(request_id)[1]:
+            for _, _, waiter, *_ in self._forwarded.pop(request_id)[1]:
                 waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))
 
     def restored(self, machine: StateMachine) -> None:
@@ -318,7 +325,7 @@ class Writes:
     def fail_proposed(self) -> None:
         """A snapshot replaces the state, so nobody here will learn what came of the entries that it covers."""
         for *_, writes in self._proposed:
-            for _, _, waiter, _ in writes:
+            for _, _, waiter, *_ in writes:
                 waiter.fail(Timeout("This node's data is being replaced; the write may have been done or not."))
         self._proposed.clear()
 
@@ -337,7 +344,7 @@ class Writes:
         has_leader = self._raft.leader is not None and now - self._state.led_since > self._state.reply_timeout_s
         for request_id, (_, writes, _) in list(self._forwarded.items()):
             if has_leader and self._settling:
-                for _, _, waiter, _ in writes:
+                for _, _, waiter, *_ in writes:
                     waiter.fail(
                         Timeout("The leader was replaced while it worked on the write; it may have been done or not.")
                     )
@@ -359,13 +366,9 @@ class Writes:
         return Overloaded("The write waited too long for its turn and was not done; try again later.")
 
 
-def _size(entry: bytes, command: Command) -> int:
-    """About half of the memory that a write takes: its `entry`, and as much again for its `command`. Many small
-    operations or conditions take ten times more than their text."""
-    if command[0] == "put" and len(command) == 3 and type(command[2]) is bytes:
-        return len(entry)
-    if command[0] in ("once", "as"):
-        return _size(entry, command[-1])
+def _size(entry: bytes) -> int:
+    """About half of the memory that a write with decoded values takes: its `entry`, and as much again for its command.
+    Many small operations or conditions take ten times more than their text."""
     if len(entry) < SMALL_BYTES:
         return len(entry)
     return len(entry) + DECODED_BYTES * min(entry.count(b","), wire.VALUES_MAX)

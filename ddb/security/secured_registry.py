@@ -26,7 +26,7 @@ from ddb.net.client_connection import ClientConnection
 from ddb.security.certificates import Authority
 from ddb.security.credentials import ADMIN, USES_MAX, Credentials, hash_token, new_token
 from ddb.security.joining import AUTHORITY, Issuer, join_command
-from ddb.security.tls import ServedSocket, machine_of
+from ddb.security.tls import TlsSocket, machine_of
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +117,7 @@ class SecuredRegistry:
                 f"Only {machine_of(id)} may say that, with its certificate. To get one, start the node with --join "
                 "CODE."
             )
-        if isinstance(connection.sock, ServedSocket):
+        if isinstance(connection.sock, TlsSocket):
             self._issuer.has_shown(id, connection.sock.key)
         if self._is_removed(id) and op != "unregister" and not self.wants_cluster_of(id):
             raise Forbidden(

@@ -1,13 +1,13 @@
 """TLS in the event loop, and the certificate with which a process proves which machine it is.
 
-A `TlsSocket` encrypts, and so does a `ServedSocket`. A connection uses them like any other socket, so plain connections
-pay nothing.
+A connection uses a `TlsSocket` like any other socket, so plain connections pay nothing. OpenSSL works on buffers in
+memory and never sees the socket.
 
 Invariants:
 - `recv` returns all records that have come. So nothing waits inside OpenSSL while the selector sleeps.
 - In one call, OpenSSL handles any number of messages that serve only TLS itself, like KeyUpdate. An unauthenticated
-  client could keep the loop busy with them. So a `ServedSocket` gives OpenSSL one record at a time, and counts the
-  records without data.
+  client could keep the loop busy with them. So `recv` gives OpenSSL one record at a time, and counts the records
+  without data.
 """
 
 from __future__ import annotations
@@ -21,112 +21,97 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import text
+from ddb import clock, text
 from ddb.errors import StartupError
 from ddb.security.certificates import key_in
 from ddb.security.credentials import CURVE
 
 RECORD_BYTES: Final = 1 << 14  # the largest (RFC 8446 §5.1)
 RECORD_HEAD_BYTES: Final = 5  # the last two of them are the length
-CIPHER_BYTES: Final = 2048  # by which a record may be longer when it is encrypted (RFC 5246 §6.2.3)
+ENCRYPTED_BYTES_MAX: Final = RECORD_BYTES + 2048  # of a record, without its head (RFC 5246 §6.2.3)
 SEND_BYTES: Final = 1 << 16  # are encrypted for one system call
 EMPTY_RECORDS_MAX: Final = 100  # of one connection; the handshake takes a few
 NO_TLS: Final = "it does not speak TLS"
+CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 _REASONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority of this cluster",
     "TLSV1_ALERT_UNKNOWN_CA": "it refuses this machine's certificate, which is from another authority",
     "WRONG_VERSION_NUMBER": NO_TLS,
-    "UNEXPECTED_EOF_WHILE_READING": "it closed the connection during the TLS handshake",
+    "UNEXPECTED_EOF_WHILE_READING": CLOSED_EARLY,
 }
 _OTHER_HOST: Final = (62, 64)  # OpenSSL's codes: X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
-
-class TlsSocket(ssl.SSLSocket):
-    """A socket that speaks TLS, and otherwise behaves like a plain one. `connect` makes it."""
-
-    def recv(self, buflen: int = RECORD_BYTES, flags: int = 0) -> bytes:
-        """Return the bytes that have come, decrypted. Empty at the end. Raises OSError, BlockingIOError included."""
-        data = b""
-        try:
-            while len(record := super().recv(buflen, flags)) == RECORD_BYTES and len(data) < buflen - 2 * RECORD_BYTES:
-                data += record  # more may have come
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ConnectionError) as error:
-            if not data:
-                raise _plain(error) from None
-            return data
-        except ssl.SSLError as error:
-            with contextlib.suppress(OSError):
-                socket.socket.recv(self, 1 << 18)  # closing with unread input sends a reset, which would lose the alert
-            raise _plain(error) from None
-        if not record:
-            with contextlib.suppress(OSError):
-                socket.socket.shutdown(self, socket.SHUT_RD)  # so that a selector goes on to report the end
-        return data + record
-
-    def send(self, data: Any, flags: int = 0) -> int:
-        """Encrypt `data` and send it. Returns how much of it has left. The next call must begin with the rest."""
-        view = memoryview(data)
-        sent = 0
-        try:
-            while sent < len(view):
-                sent += super().send(view[sent : sent + RECORD_BYTES])
-        except OSError as error:
-            if not sent:
-                raise _plain(error) from None
-        return sent
-
-    def shutdown(self, how: int) -> None:
-        """Tell the other side that no more will be sent. Later bytes are not decrypted any more."""
-        with contextlib.suppress(OSError, ValueError):  # it has not said the same yet
-            self.unwrap()
-        super().shutdown(how)
-
-    @property
-    def machine(self) -> str:
-        """The name in the certificate of the other side, or an empty text if it has shown none."""
-        with contextlib.suppress(ValueError, AttributeError):  # before the handshake is done, and after `shutdown`
-            return name_in(self.getpeercert())
-        return ""
+# Every request passes these, and `super()` is slow.
+_recv: Final = socket.socket.recv
+_send: Final = socket.socket.send
 
 
-class ServedSocket(socket.socket):
-    """The same for an accepted connection, whose other side may be anybody. It never blocks."""
+class TlsSocket(socket.socket):
+    """Takes the place of `sock`, speaks TLS, and otherwise behaves like a plain socket that never blocks.
 
-    def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
+    A server shakes hands in `recv`. A client calls `shake_hands` first.
+    """
+
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext, is_server: bool) -> None:
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._tls: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, is_server)
         self._received = b""  # the beginning of a record
         self._encrypted = b""  # is still to be sent
         self._under_way = 0  # so many bytes of the data are in `_encrypted`
         self._empty_records = 0
 
+    def shake_hands(self, timeout_s: float) -> None:
+        """Do the client's part of the handshake. This blocks, so the loop must not call it. Raises OSError."""
+        assert self._tls is not None
+        deadline = clock.now() + timeout_s
+        while (left_s := deadline - clock.now()) > 0:
+            self.settimeout(left_s)
+            try:
+                self._tls.do_handshake()
+            except ssl.SSLWantReadError:
+                self._flush()
+                received = _recv(self, RECORD_BYTES)
+                if not received:
+                    raise ConnectionAbortedError(errno.ECONNABORTED, CLOSED_EARLY) from None
+                self._incoming.write(received)
+            except ssl.SSLError as error:
+                raise self._alert(error) from None
+            else:
+                self._flush()
+                self.setblocking(False)
+                return
+        raise TimeoutError
+
     def recv(self, buflen: int = RECORD_BYTES, flags: int = 0) -> bytes:
         """Return the bytes that have come, decrypted. Empty at the end. Raises OSError, BlockingIOError included."""
-        received = super().recv(buflen)
+        received = _recv(self, buflen)
         if not received or self._tls is None:
             return received
         received = self._received + received
+        size = len(received)
         records: list[bytes] = []
         start = 0
-        try:
-            while (end := start + _record_size(received, start)) <= len(received):
-                self._incoming.write(memoryview(received)[start:end])
-                start = end
-                try:
-                    records.append(self._tls.read(RECORD_BYTES))
-                except ssl.SSLWantReadError:
-                    self._empty_records += 1
-                    if self._empty_records > EMPTY_RECORDS_MAX:
-                        raise ConnectionAbortedError(errno.ECONNABORTED, "it sends TLS without data") from None
-        except ssl.SSLError as error:
-            with contextlib.suppress(OSError):
-                self._flush()
-                super().recv(1 << 18)  # closing with unread input sends a reset, which would lose the alert
-            raise _plain(error) from None
+        while start + RECORD_HEAD_BYTES <= size:
+            length = received[start + 3] * 256 + received[start + 4]
+            if length > ENCRYPTED_BYTES_MAX:
+                length = ENCRYPTED_BYTES_MAX  # OpenSSL refuses such a record, so don't wait for its end
+            end = start + RECORD_HEAD_BYTES + length
+            if end > size:
+                break
+            self._incoming.write(received[start:end])
+            try:
+                records.append(self._tls.read(end - start))
+            except ssl.SSLWantReadError:
+                self._empty_records += 1
+                if self._empty_records > EMPTY_RECORDS_MAX:
+                    raise ConnectionAbortedError(errno.ECONNABORTED, "it sends TLS without data") from None
+            except ssl.SSLError as error:
+                raise self._alert(error) from None
+            start = end
         self._received = received[start:]
         if self._outgoing.pending:
             self._flush()
@@ -137,20 +122,28 @@ class ServedSocket(socket.socket):
                 super().shutdown(socket.SHUT_RD)  # so that a selector goes on to report the end
         return b"".join(records)
 
+    def _alert(self, error: ssl.SSLError) -> OSError:
+        """Tell the other side that TLS has failed. Returns the error that a plain socket would raise."""
+        with contextlib.suppress(OSError):
+            self.setblocking(False)
+            self._flush()
+            _recv(self, 1 << 18)  # closing with unread input sends a reset, which would lose the alert
+        return ConnectionAbortedError(errno.ECONNABORTED, reason_of(error))
+
     def send(self, data: Any, flags: int = 0) -> int:
         """Encrypt `data` and send it. Returns how much of it has left. The next call must begin with the rest."""
         assert self._tls is not None
-        view = memoryview(data)
+        size = len(data)
         sent = 0
-        while sent < len(view):
-            while not self._encrypted and (part := view[sent + self._under_way :][:RECORD_BYTES]):
-                self._under_way += self._tls.write(part)
-                if self._outgoing.pending > SEND_BYTES:
-                    break
+        while sent < size:
+            end = sent + self._under_way
+            while end < size and not self._encrypted and end - sent < SEND_BYTES:
+                end += self._tls.write(data[end : end + RECORD_BYTES])
             if not self._flush():
+                self._under_way = end - sent
                 break
-            sent += self._under_way
             self._under_way = 0
+            sent = end
         if not sent:
             raise BlockingIOError
         return sent
@@ -160,7 +153,7 @@ class ServedSocket(socket.socket):
         self._encrypted += self._outgoing.read()
         try:
             while self._encrypted:
-                self._encrypted = self._encrypted[super().send(self._encrypted) :]
+                self._encrypted = self._encrypted[_send(self, self._encrypted) :]
         except BlockingIOError:
             return False
         return True
@@ -185,34 +178,6 @@ class ServedSocket(socket.socket):
     def key(self) -> bytes:
         """The public key of the `machine`, if there is one."""
         return key_in(self._tls.getpeercert(binary_form=True) or b"") if self._tls is not None else b""
-
-
-def _record_size(received: bytes, start: int) -> int:
-    """The size of the record that begins at `start`. OpenSSL refuses a longer one than it may be, so that does not wait
-    for its end."""
-    length = int.from_bytes(received[start + RECORD_HEAD_BYTES - 2 : start + RECORD_HEAD_BYTES], "big")
-    return RECORD_HEAD_BYTES + min(length, RECORD_BYTES + CIPHER_BYTES)
-
-
-def connect(sock: socket.socket, context: ssl.SSLContext, host: str | None = None) -> TlsSocket:
-    """Speak TLS with the server on `sock`, whose certificate must be for `host`. `sock` has a timeout. Raises
-    OSError."""
-    context.sslsocket_class = TlsSocket
-    try:
-        encrypted = context.wrap_socket(sock, server_hostname=host)
-        assert isinstance(encrypted, TlsSocket)
-        return encrypted
-    except OSError as error:
-        raise _plain(error) from None
-
-
-def _plain(error: OSError) -> OSError:
-    """The error that a plain socket would raise."""
-    if not isinstance(error, ssl.SSLError):
-        return error
-    if isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError):
-        return BlockingIOError()
-    return ConnectionAbortedError(errno.ECONNABORTED, reason_of(error))
 
 
 def name_in(certificate: dict[str, Any] | None) -> str:
@@ -261,14 +226,20 @@ class Certificate:
 
     def accept(self, sock: socket.socket) -> socket.socket:
         """Speak TLS with the client on `sock`. Raises OSError."""
-        return ServedSocket(sock, self._server)
+        return TlsSocket(sock, self._server, is_server=True)
 
     def dial(self, sock: socket.socket, machine: str) -> TlsSocket:
         """Speak TLS with the server on `sock`, which must be `machine`. `sock` has a timeout. Raises OSError."""
-        encrypted = connect(sock, self.client)
-        if (found := encrypted.machine) != machine:
+        timeout_s = sock.gettimeout()
+        assert timeout_s is not None
+        encrypted = TlsSocket(sock, self.client, is_server=False)
+        try:
+            encrypted.shake_hands(timeout_s)
+            if (found := encrypted.machine) != machine:
+                raise ConnectionAbortedError(errno.ECONNABORTED, f"{found} answers there, not {machine}")
+        except BaseException:
             encrypted.close()
-            raise ConnectionAbortedError(errno.ECONNABORTED, f"{found} answers there, not {machine}")
+            raise
         return encrypted
 
 

@@ -36,6 +36,7 @@ LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check c
 LEADERLESS_METRICS: Final = (
     "# HELP ddb_has_leader Whether this node knows a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"
 )
+_BY_KEYS: Final = Who.BY_KEYS  # looking up a member of an enum is slow
 
 
 class Authentication:
@@ -54,6 +55,17 @@ class Authentication:
     def begin(self, operation: Operation, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
         """Call `begin(request, responder)` in its turn, if the client may do that. Raises a DdbError."""
         connection = responder.connection
+        # The usual case: a known user goes on with reads or with writes of keys, whose handlers check the rights.
+        if (
+            operation.who is _BY_KEYS
+            and connection.state is operation.ordering
+            and connection.user in self._replica.machine.users.by_id
+            and connection.is_encrypted
+            and not connection.is_local
+            and type(responder) is not HttpResponder
+        ):
+            begin(request, responder, user=connection.user)
+            return
         asks_as_machine = request["op"] == "status" and connection.user is None and self._admits(connection.machine)
         if operation.who is Who.ANYONE or connection.is_local or asks_as_machine:
             self._begin(operation, begin, request, responder, None)

@@ -78,16 +78,17 @@ class Writing:
     def _add_if_allowed(self, entry: bytes, command: Command, responder: Responder, waiter: Waiter, user: int) -> None:
         """Have a write of a `user` done, whose result `waiter` gets. It is checked when it is applied, but a user who
         may not do it must not fill the log."""
-
-        def add_if_allowed() -> None:
-            self._check_rights(user, command[-1])
-            self._writes.add(entry, command, waiter)
-
         try:
-            add_if_allowed()
+            self._check_rights(user, command[-1])
         except Forbidden:  # unless the right is so new that this node does not know it yet
             responder.connection.await_reply(responder)  # later writes must not overtake this one
-            self._reads.confirm(responder, add_if_allowed)
+            self._reads.confirm(responder, partial(self._check_and_add, entry, command, waiter, user))
+        else:
+            self._writes.add(entry, command, waiter)
+
+    def _check_and_add(self, entry: bytes, command: Command, waiter: Waiter, user: int) -> None:
+        self._check_rights(user, command[-1])
+        self._writes.add(entry, command, waiter)
 
 
 class RangeDelete:

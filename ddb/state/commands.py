@@ -139,10 +139,16 @@ def _conditions_in(command: Command) -> Sequence[dict[str, Any]]:
 
 def with_parts(commands: Sequence[Command]) -> Sequence[Command]:
     """`commands`, and the commands in them."""
-    parts = [command[-1] for command in commands if command[0] in WRAPPERS]
-    for command in [command for command in commands if command[0] in ("batch", "txn")]:
-        parts += command[1] if command[0] == "batch" else command[2] + command[3]
-    return [*commands, *with_parts(parts)] if parts else commands
+    compound = [command for command in commands if command[0] in COMPOUND]
+    if not compound:
+        return commands
+    parts: list[Command] = []
+    for command in compound:
+        if command[0] in WRAPPERS:
+            parts.append(command[-1])
+        else:
+            parts += command[1] if command[0] == "batch" else command[2] + command[3]
+    return [*commands, *with_parts(parts)]
 
 
 def removes(command: Command) -> bool:

@@ -23,7 +23,7 @@ from ddb.errors import BadRequest, Forbidden, Overloaded, SessionExpired, TooLar
 from ddb.messages import Batch, Command
 from ddb.state.commands import LIMITS_LEVEL, READS, SCAN_LIMIT_MAX, WRAPPERS, may_reply_much, with_parts
 from ddb.state.leases import Leases, seconds
-from ddb.state.rights import Range, Rights
+from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
 from ddb.state.table import DIGEST_MASK, ReadableTable, Row, Table, checksum
 from ddb.state.users import User, Users
@@ -168,6 +168,8 @@ class StateMachine:
         replies: list[bytes] = []
         try:
             for command in commands:
+                if command[0] == "as" and self._is_allowed_plain_put(command):
+                    command = command[2]  # it has the same effect whoever does it
                 if command[0] == "put" and len(command) == 3:
                     # The same as `_put` and `_change`, inlined: most writes are plain puts. A row that changed lately
                     # is replaced in `recent` without `row` and `put`, which saves a third of the time.
@@ -405,6 +407,12 @@ class StateMachine:
         """The owner whose leases `user` may see, renew and revoke, or None for all. Raises Unauthorized."""
         return None if not user or self.users.require(user).rights.is_admin else user
 
+    def _is_allowed_plain_put(self, command: Command) -> bool:
+        """Whether the write of a user is a put without options, and the user may do it."""
+        _, id, inner = command
+        user = self.users.by_id.get(id)
+        return inner[0] == "put" and len(inner) == 3 and user is not None and inner[1].startswith(user.rights.writable)
+
     def _as(self, rev: int, command: Command) -> bytes:
         _, id, inner = command
         user = self.users.require(id)
@@ -438,7 +446,7 @@ class StateMachine:
         """`user` has lost rights. Its sessions may keep replies that it may not read any more, and its leases may have
         keys that it may not write any more."""
         self.sessions.close_all(user.id)
-        self.leases.take_away(user.id, lambda key: user.rights.cover(Range(key, key + "\0", writes=True)))
+        self.leases.take_away(user.id, lambda key: key.startswith(user.rights.writable))
 
     # --- sessions and leases ------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import Forbidden
@@ -94,6 +94,13 @@ class Rights:
     """The rights of somebody: one for each prefix."""
 
     by_prefix: Mapping[str, str]
+    readable: tuple[str, ...] = field(init=False, repr=False, compare=False)  # the prefixes of the keys to read
+    writable: tuple[str, ...] = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        allowed = {"": WRITE} if self.is_admin else self.by_prefix
+        object.__setattr__(self, "readable", tuple(one for one in allowed if allowed[one] in (READ, WRITE)))
+        object.__setattr__(self, "writable", tuple(one for one in allowed if allowed[one] == WRITE))
 
     @property
     def is_admin(self) -> bool:
@@ -102,6 +109,15 @@ class Rights:
 
     def check(self, command: Command) -> None:
         """Raise Forbidden if `command` is not allowed."""
+        # Most commands get or put one key, and are allowed. That takes no ranges.
+        inner = command[-1] if command[0] == "once" else command
+        if inner[0] == "get" and inner[1].startswith(self.readable):
+            return
+        if inner[0] == "put" and len(inner) == 3 and inner[1].startswith(self.writable):
+            return
+        self._check_needs(command)
+
+    def _check_needs(self, command: Command) -> None:
         if self.is_admin:
             return
         for need in needs(command):

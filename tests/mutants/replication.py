@@ -211,7 +211,7 @@ REPLICATION: list[Mutant] = [
         "a lost forward is tried again",
         "writes that a lost leader may have done are sent to the next one, too",
         WRITES + "disconnected",
-        "for _, _, waiter, _ in self._forwarded.pop(request_id)[1]:\n"
+        "for _, _, waiter, *_ in self._forwarded.pop(request_id)[1]:\n"
         '            waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))',
         "self._queue_again(self._forwarded.pop(request_id)[1])",
         claim="test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
@@ -270,8 +270,8 @@ REPLICATION: list[Mutant] = [
         "a late write is done all the same",
         "the leader appends a forwarded write after its deadline",
         WRITES + "_take",
-        "if write[2].deadline > now:",
-        "if write[2].deadline > now or type(write[2]) is _ForwardedPart:",
+        "if waiter.deadline > now:",
+        "if waiter.deadline > now or type(waiter) is _ForwardedPart:",
         claim="cluster/test_order.py::test_a_forwarded_write_is_not_done_after_its_time",
     ),
     mutant(
