@@ -98,6 +98,8 @@ class Client:
         self.codec = codec
         self._sent_at: deque[float] = deque()
         self._rest = b""
+        self._write: Callable[[bytes], int] = self.socket.send
+        self._read: Callable[[int], bytes] = self.socket.recv
         if credentials:
             self._authenticate(Credentials.load(credentials), host)
         codec.greet(self.socket)
@@ -107,7 +109,10 @@ class Client:
             self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(NO_REPLY_S), 0))
 
     def _authenticate(self, credentials: Credentials, host: str) -> None:
-        self.socket = credentials.context().wrap_socket(self.socket, server_hostname=host)
+        self.socket = encrypted = credentials.context().wrap_socket(self.socket, server_hostname=host)
+        # `sendall` and `recv` of an SSLSocket do the same, through more layers of Python.
+        self._write = encrypted.write
+        self._read = encrypted.read
         self.send([wire.frame(credentials.introduction)])
         result = Result()
         while not self.receive(result):
@@ -119,11 +124,14 @@ class Client:
         """Send `requests` together."""
         now = time.perf_counter()
         self._sent_at.extend([now] * len(requests))
-        self.socket.sendall(b"".join(requests))
+        data = b"".join(requests)
+        sent = self._write(data)
+        if sent < len(data):
+            self.socket.sendall(memoryview(data)[sent:])
 
     def receive(self, result: Result) -> int:
         """Add the replies that have come to `result`, and return their number."""
-        data = self.socket.recv(RECEIVE_BYTES)
+        data = self._read(RECEIVE_BYTES)
         if not data:
             raise ConnectionError("a server has closed a connection")
         errors, self._rest = self.codec.replies(self._rest + data)
