@@ -115,7 +115,13 @@ def decode_batch(data: bytes) -> Batch:
 def with_text(command: Command, entry: bytes) -> Command:
     """`command`, decoded from `entry`. If it puts a large value, that stays encoded: the state machine keeps values in
     this form, and encoding this one again could take half a second."""
-    if len(entry) > LARGE_BYTES and command[0] == "put" and len(command) == 3:
+    if len(entry) <= LARGE_BYTES:
+        return command
+    if command[0] in ("as", "once"):  # the last part is the write itself
+        head = wire.encode(command[:-1])[:-1] + b","
+        if entry.startswith(head):
+            return [*command[:-1], with_text(command[-1], entry[len(head) : -1])]
+    elif command[0] == "put" and len(command) == 3:
         head = b'["put",%b,' % wire.encode_string(command[1])
         if entry.startswith(head):
             return ["put", command[1], entry[len(head) : -1]]
