@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import ssl
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from ddb import wire
 from ddb.net.access import Access
 from ddb.security import tls
+from ddb.security.certificates import Authority
 from ddb.security.joining import Issuer
 from tests.support.harness import wait
-from tests.support.serving import TIMEOUT_S, Running, frames, read_frames, running
+from tests.support.serving import TIMEOUT_S, Running, frames, read_all, read_frames, running
 
 ECHO = {"op": "echo", "value": 'ü"\\\0 😀'}
 ECHOED = {"ok": True, "value": ECHO["value"]}
@@ -24,8 +27,6 @@ SIZES = (0, 1, 16_383, 16_384, 65_535, 65_536, 65_537, 1, 5_000_000, 3, 300_000)
 
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory: pytest.TempPathFactory) -> Issuer:
-    from ddb.security.certificates import Authority
-
     return Issuer(tmp_path_factory.mktemp("registry"), ["127.0.0.1"], Authority.new())
 
 
@@ -158,6 +159,44 @@ def test_a_client_that_sends_many_records_without_data_is_ended(
 def test_a_machine_that_is_at_the_address_of_another_is_named(server: Running, issuer: Issuer) -> None:
     with server.connect() as client, pytest.raises(ConnectionAbortedError, match="registry answers there, not node 7"):
         issuer.certificate.dial(client, "node 7")
+
+
+def test_a_machine_that_has_dialled_sends_and_receives_all_sizes(server: Running, issuer: Issuer) -> None:
+    with issuer.certificate.dial(server.connect(), "registry") as client:
+        parser = wire.FrameBuffer(1 << 23)
+        for size in SIZES:
+            unsent = memoryview(frames({"op": "echo", "value": "x" * size}))
+            replies: list[bytes] = []
+            while not replies:
+                readable, writable, _ = select.select([client], [client] if unsent else [], [], TIMEOUT_S)
+                assert readable or writable
+                with contextlib.suppress(BlockingIOError):
+                    if writable:
+                        unsent = unsent[client.send(unsent) :]
+                    else:
+                        replies = parser.feed(client.recv(1 << 18))
+            assert replies == [wire.encode({"ok": True, "value": "x" * size})]
+
+
+@pytest.mark.parametrize(("said", "reason"), [(b"", tls.CLOSED_EARLY), (b"This is no TLS.", tls.NO_TLS), (None, "")])
+def test_a_machine_that_dials_says_why_the_handshake_failed(issuer: Issuer, said: bytes | None, reason: str) -> None:
+    client, other = socket.socketpair()
+    with client, other:
+        client.settimeout(0.05 if said is None else TIMEOUT_S)
+        if said is not None:
+            other.sendall(said)
+            other.shutdown(socket.SHUT_WR)
+        with pytest.raises(TimeoutError if said is None else ConnectionAbortedError, match=reason or None):
+            issuer.certificate.dial(client, "registry")
+        other.settimeout(TIMEOUT_S)
+        assert read_all(other)  # so it has closed its side
+
+
+def test_a_machine_refuses_a_server_of_another_authority(server: Running, tmp_path: Path) -> None:
+    stranger = Issuer(tmp_path, ["127.0.0.1"], Authority.new())
+    with pytest.raises(ConnectionAbortedError, match="not from the authority of this cluster"):
+        stranger.certificate.dial(server.connect(), "registry")
+    wait(lambda: is_alone(server), TIMEOUT_S)
 
 
 def test_nonsense_gets_an_alert_and_the_end(server: Running) -> None:

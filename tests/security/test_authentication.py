@@ -59,6 +59,25 @@ def test_the_connection_of_a_removed_user_is_unauthenticated(secured_nodes: None
     bob, local = (Talk(simulated, simulated.leader, token) for token in ("bob", None))
     served = bob._channel.far
     assert served.user is not None
+    assert bob.ask(op="get", key="a")["ok"]
     assert local.ask(op="user_remove", name="bob")["ok"]
     assert bob.ask(**asked)["error"] == "unauthorized"
     assert served.user is None
+
+
+@pytest.mark.parametrize(
+    "asked", [{"op": "get", "key": "a"}, {"op": "put", "key": "a", "value": 1}], ids=["get", "put"]
+)
+def test_a_user_who_goes_on_with_the_same_request_is_checked_each_time(secured_nodes: None, asked: Reply) -> None:
+    simulated = Simulated(1)
+    simulated.settle()
+    add_user(simulated, "bob", {"a": "rw"})
+    bob, local = (Talk(simulated, simulated.leader, token) for token in ("bob", None))
+    assert bob.ask(**asked)["ok"] and bob.ask(**asked)["ok"]
+    assert bob.ask(**{**asked, "key": "b"})["error"] == "forbidden"
+    with mock.patch.object(ServedConnection, "is_encrypted", False):
+        assert bob.ask(**asked)["error"] == "unauthorized"
+    assert local.ask(op="user_allow", name="bob", allow={"a": ""})["ok"]
+    assert bob.ask(**asked)["error"] == "forbidden"
+    assert local.ask(op="user_remove", name="bob")["ok"]
+    assert bob.ask(**asked)["error"] == "unauthorized"

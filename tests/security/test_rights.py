@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ddb import codec, wire
 from ddb.errors import DdbError, Forbidden
-from ddb.messages import Batch
+from ddb.messages import Batch, Command
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.commands import WRITES, prepare
 from ddb.state.kv import StateMachine
@@ -103,6 +106,71 @@ def test_a_range_is_allowed_if_one_prefix_covers_it(
     if covered:
         fitting = [prefix for prefix, right in allow.items() if right == "rw" or not is_write]
         assert all(any(key.startswith(prefix) for prefix in fitting) for key in inside)
+
+
+HOSTILE_KEYS = st.sampled_from([*KEYS, "a\0", 'a"\\', "😀", "\ud7ff\U0010ffff"])
+ALLOWS = st.dictionaries(HOSTILE_KEYS | st.just(""), st.sampled_from(["r", "rw", "", "admin", "metrics"]), max_size=3)
+VALUES = st.sampled_from(['"\\\0😀', "", 10**30, 1.5, None, [[{"a": "é"}]]])
+
+
+def refusal(check: Callable[[Command], None], command: Command) -> str:
+    try:
+        check(command)
+    except Forbidden as error:
+        return error.message
+    return ""
+
+
+@examples(400)
+@given(ALLOWS, HOSTILE_KEYS, HOSTILE_KEYS)
+def test_one_key_is_allowed_exactly_if_its_range_is(allow: dict[str, str], key: str, other: str) -> None:
+    rights = Rights(allow)
+    assert key.startswith(rights.readable) is rights.cover(Range(key, key + "\0"))
+    assert key.startswith(rights.writable) is rights.cover(Range(key, key + "\0", writes=True))
+    for command in (["get", key], ["put", key, 1], ["put", key, 1, {"if": [{"key": other}]}], ["delete", key], ["log"]):
+        for whole in (command, ["once", 1, 1, command], ["as", 1, command]):
+            assert refusal(rights.check, whole) == refusal(rights._check_needs, whole)
+
+
+@examples(200)
+@given(
+    st.lists(
+        st.builds(lambda key, value, user: ["as", user, ["put", key, value]], HOSTILE_KEYS, VALUES, st.integers(1, 3))
+        | st.builds(lambda write: ["as", 1, prepare(write)[1]], writes)
+        | st.builds(lambda allow: ["user_allow", "bob", allow], ALLOWS)
+        | st.builds(lambda key: ["as", 2, ["put", key, 1, {"lease": 3}]], HOSTILE_KEYS)
+        | st.just(["user_remove", "bob"]),
+        max_size=12,
+    )
+)
+def test_the_plain_puts_of_users_have_the_same_effect_on_the_fast_path(later: list[Command]) -> None:
+    commands = [
+        ["user_add", "bob", "0" * 64, {"a": "rw", "b": "r"}],
+        ["user_add", "ada", "1" * 64, {"": "admin"}],
+        ["as", 2, ["lease_grant", 1000]],
+        *later,
+    ]
+
+    def outcome() -> object:
+        table = MemoryTable()
+        machine = StateMachine(table)
+        changes = []
+        machine.on_changes = lambda _, more: changes.extend(more)
+        replies = machine.apply_batch(Batch(1, len(commands), 1, b"", commands=commands))
+        return replies, changes, table.recent, table.digest, machine.leases.of
+
+    fast = outcome()
+    with mock.patch.object(StateMachine, "_is_allowed_plain_put", return_value=False):
+        assert outcome() == fast
+
+
+@pytest.mark.parametrize("value", ['"\\\0😀' * 20_000, [10**30, {"é": None}] * 5000], ids=["text", "list"])
+@pytest.mark.parametrize("session", [{}, {"client": 2, "seq": 3}], ids=["alone", "session"])
+def test_a_large_value_of_a_user_is_not_encoded_again(value: Any, session: dict[str, int]) -> None:
+    entry, command = prepare({"op": "put", "key": 'a"😀', "value": value, **session}, user=7)
+    assert codec.decode_batch(codec.encode_batch(1, 1, 0, [entry]).data).commands == [command]
+    entry, _ = prepare({"op": "put", "key": "a", "value": value, "lease": 1, **session}, user=7)
+    assert codec.with_text(wire.decode_trusted(entry), entry) == wire.decode_trusted(entry)
 
 
 def test_what_nobody_has_thought_of_is_refused() -> None:
