@@ -28,7 +28,7 @@ from ddb.raft import NOTHING
 from ddb.raft_state import Ready
 from ddb.reads import LookUp, Reads
 from ddb.replica_state import ReplicaState
-from ddb.state.commands import written_keys
+from ddb.state.commands import overwritten_keys, written_keys
 from ddb.state.kv import StateMachine, answer
 from ddb.storage.log_writer import STALLED_S, LogWriter
 from ddb.writes import Writes
@@ -356,8 +356,9 @@ class Replica:
             committed = [_decoded(batch) for batch in committed]
             # Reading a key from the file takes 10 µs alone, and 3.5 µs together with some hundred others. This halves
             # the time of a start.
+            commands = [*chain(*[batch.commands or () for batch in committed])]
             try:
-                self.machine.table.prefetch(written_keys([*chain(*[batch.commands or () for batch in committed])]))
+                self.machine.table.prefetch(written_keys(commands), overwritten_keys(commands))
             except CorruptStore as error:
                 self.mark_corrupt(error.message)
                 return

@@ -7,7 +7,8 @@ A read looks in four places, the newest first:
     cache       rows that were written or read lately
     file        all rows as of the last checkpoint (storage/snapshot_file.py)
 
-The first three share one amount of memory: the cache shrinks as the changes grow.
+A plain put needs only the header of the row that it replaces. Many more of those fit into memory than rows do
+(storage/header_cache.py). All of these share one amount of memory: the cache shrinks as the others grow.
 
 The file always holds the whole state at one index of the log, and the log holds what came later. So a crash leaves
 either the previous checkpoint or the new one.
@@ -32,11 +33,13 @@ from ddb.state.table import Row, Rows
 from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
+from ddb.storage.header_cache import HeaderCache
 from ddb.storage.memtable import UNKNOWN, Memtable, RowCache
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_snapshot import Meta
 
 PREFETCHED_AT_ONCE: Final = 512
+HEADERS_PART: Final = 4  # headers may take a quarter of the memory
 PREFETCHED_PART: Final = 4  # prefetching stops at a quarter of the memory
 
 
@@ -49,7 +52,7 @@ class Store:
     def __init__(self, path: Path, disk: Disk, cache_bytes_max: int) -> None:
         self.path = path
         self.disk = disk
-        self.memory_bytes = cache_bytes_max  # for the cache and the changed rows together
+        self.memory_bytes = cache_bytes_max  # for changed rows, cache and headers together
         self.digest = 0
         self.key_count = 0  # in the file and in memory together
         self.cold = False
@@ -75,7 +78,7 @@ class Store:
 
         A file of at most `verified_at_open_bytes_max` bytes (some 0.15 s) is verified before this returns. For a larger
         one, call `verify` on a worker thread. Until then, a row that was lost to damage looks like a missing key.
-        `cache_bytes_max` limits the memory for rows that are also in the file.
+        `cache_bytes_max` is the `memory_bytes`.
 
         Raises CorruptStore if the file is damaged, StartupError if it can't be opened or belongs to a later version,
         and ReadOnly or OSError if the disk refuses.
@@ -134,12 +137,18 @@ class Store:
                     self._cache.add(key, row)
         return row
 
-    def prefetch(self, keys: Collection[str]) -> None:
+    def header(self, key: str) -> Row | None:
+        """Like `row`, but the value and the `rev` may be missing."""
+        return (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
+
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
         """Look up the unchanged rows among `keys` together, and keep them until the next call or `fit_memory`. Most are
-        about to be replaced, so they stay out of the cache. Raises CorruptStore."""
+        about to be replaced, so they stay out of the cache. For the `overwritten` ones, a header will do. Raises
+        CorruptStore."""
         wanted = set(keys).difference(self.recent)
         if self.flushing is not None:
             wanted = wanted.difference(self.flushing.rows)
+        wanted.difference_update([key for key in wanted.intersection(overwritten) if self._headers.get(key)])
         again = {key: self._prefetched[key] for key in wanted.intersection(self._prefetched)}
         self._prefetched = self._cache.pick(wanted) | again
         unknown = sorted(wanted.difference(self._prefetched))
@@ -153,10 +162,15 @@ class Store:
             if bytes_left < 0:
                 break
 
+    @property
+    def memory_for_changes(self) -> int:
+        """How many bytes `changed` may take before the cache has no more memory to give."""
+        return self.memory_bytes - self._headers.size_bytes - (0 if self.flushing is None else self.flushing.bytes)
+
     def fit_memory(self) -> None:
-        """Shrink the cache by the memory that the changed rows take."""
+        """Shrink the cache to the memory that the changed rows and the headers leave."""
         self._prefetched = {}
-        self._cache.leave(self.changed.bytes + (0 if self.flushing is None else self.flushing.bytes))
+        self._cache.limit_to(self.memory_for_changes - self.changed.bytes)
 
     def put(self, key: str, row: Row, old: Row | None) -> None:
         """Store `row` under `key`. `old` is the present row."""
@@ -257,6 +271,7 @@ class Store:
             self.flushing.rows,
             self.system_records.take_changes(),
             extract or Extract([], applied, 0),
+            headers=self._headers,
             go_on=self.go_on,
             lend_space=self.lend_space,
         )
@@ -319,6 +334,7 @@ class Store:
         self.flushing = None
         self._set_changed(Memtable())
         self._cache = RowCache(self.memory_bytes)
+        self._headers = HeaderCache(self.memory_bytes // HEADERS_PART)
         self._prefetched = {}
 
     def verify(self) -> Meta:

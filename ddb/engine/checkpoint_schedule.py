@@ -18,7 +18,7 @@ from ddb.raft_state import RaftState
 from ddb.store import Store
 
 LOG_BYTES_PER_FILE_BYTE: Final = 4
-CHANGED_SHARE: Final = 0.5  # of the store's memory; the rest is for what changes while the checkpoint is written
+CHANGED_SHARE: Final = 9 / 16  # of the store's memory; the rest is for headers, and for what changes meanwhile
 REMOVED_DUE: Final = 10_000  # deleted keys make a checkpoint due: each scan walks over those that are still in the file
 REMOVED_DUE_FULL: Final = 1_500  # the same on a nearly full disk, for SQLite writes a page or two for each
 NEARLY_FULL_BYTES: Final = 256 << 20

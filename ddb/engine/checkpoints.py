@@ -110,9 +110,9 @@ class Checkpoints:
     def holds_writes(self, now: float) -> bool:
         """Whether the leader should propose nothing just now, so that the disk can keep up.
 
-        While a checkpoint is being written, the changes since may take the memory that makes one due. From there up to
-        twice as much, writes wait for a growing share of each period. The same goes for the number of deleted keys.
-        If the last checkpoint has failed, what it should have written counts, too.
+        While a checkpoint is being written, the changes since may take half of `_waiting_bytes_max`. From there up to
+        all of it, writes wait for a growing share of each period. The same goes for the number of deleted keys. If the
+        last checkpoint has failed, what it should have written counts, too.
 
         On a nearly full disk, writes wait as soon as deletions make a checkpoint due, for a larger one might find no
         space. If even that one fails, they go on: when nearly all keys are deleted, a new file is small.
@@ -121,14 +121,15 @@ class Checkpoints:
             return True
         if not self._is_behind:
             return False
-        excess = max(self._waiting_bytes / self._policy.bytes, len(self._store.changed.removed) / REMOVED_HELD) - 1
+        removed = len(self._store.changed.removed)
+        excess = max(2 * self._waiting_bytes / self._waiting_bytes_max, removed / REMOVED_HELD) - 1
         return excess > 0 and now % HOLD_PERIOD_S < excess * HOLD_PERIOD_S
 
     @property
     def may_apply(self) -> bool:
         """Whether there is memory for more changes. If not, committed entries wait until a checkpoint is written. That
         is from the point on where a leader holds all writes."""
-        return not self._is_behind or self._waiting_bytes < 2 * self._policy.bytes
+        return not self._is_behind or self._waiting_bytes < self._waiting_bytes_max
 
     @property
     def _is_behind(self) -> bool:
@@ -140,6 +141,11 @@ class Checkpoints:
         """The memory of the changes that wait for the next checkpoint."""
         flushing = self._store.flushing
         return self._store.changed.bytes + (flushing.bytes if flushing is not None and self.failure else 0)
+
+    @property
+    def _waiting_bytes_max(self) -> int:
+        """The memory that the store has for them: from the policy's bytes up to twice as many."""
+        return max(self._policy.bytes, min(2 * self._policy.bytes, self._store.memory_for_changes))
 
     def tick(self, now: float) -> None:
         """Let time pass."""

@@ -22,7 +22,9 @@ class MemoryTable:
     def row(self, key: str) -> Row | None:
         return self.recent.get(key)
 
-    def prefetch(self, keys: Collection[str]) -> None:
+    header = row
+
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
         pass
 
     def put(self, key: str, row: Row, old: Row | None) -> None:

@@ -199,6 +199,12 @@ def written_keys(commands: Sequence[Command]) -> set[str]:
     return {command[1] for command in with_parts(commands) if command[0] in ("put", "incr", "delete")}
 
 
+def overwritten_keys(commands: Sequence[Command]) -> set[str]:
+    """The keys that `commands` write with plain puts, each an entry of its own."""
+    writes = [command[-1] if command[0] == "as" else command for command in commands]
+    return {write[1] for write in writes if write[0] == "put" and len(write) == 3}
+
+
 def prefix_end(prefix: str) -> str | None:
     """The first string after all strings that begin with `prefix`; None if there is none. Keys are ordered by code
     points. After U+D7FF comes U+E000, because surrogates are no characters, and nothing comes after U+10FFFF."""

@@ -32,7 +32,8 @@ from ddb.wire import decode_trusted, encode, encode_string, failure
 _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
 Change = tuple[int, str, Row | None, Row | None, int]
-"""rev, key, the row now (None: deleted), the row before (None: there was none), the session that wrote (0: none)"""
+"""rev, key, the row now (None: deleted), the row before (None: there was none), the session that wrote (0: none). After
+a plain put, the row before may be only a `Table.header`."""
 
 COUNTER_DIGITS_MAX: Final = 100  # of an integer that can be incremented
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
@@ -155,7 +156,7 @@ class StateMachine:
         # This is the hot path, and locals are quicker than attributes.
         table = self.table
         recent = table.recent
-        row_of = table.row
+        row_of = table.header if step else table.row  # only the parts of an entry may be undone
         put = table.put
         quote = encode_string
         changes = self._changes

@@ -63,6 +63,10 @@ class Table(ReadableTable, Protocol):
     cold: bool
     """Whether rows came from the disk lately, so that a `prefetch` is likely to save time."""
 
+    def header(self, key: str) -> Row | None:
+        """Like `row`, but only `created`, the version and the checksum need be right. That is enough to replace the
+        row, and not enough to undo that."""
+
     def put(self, key: str, row: Row, old: Row | None) -> None:
         """Store `row` under `key`. `old` is the present row."""
 
@@ -72,5 +76,6 @@ class Table(ReadableTable, Protocol):
     def grown(self, by_bytes: int) -> None:
         """Account for values that were replaced in `recent`: together they are now `by_bytes` longer."""
 
-    def prefetch(self, keys: Collection[str]) -> None:
-        """Load the rows of `keys` in one go, because they are about to be read one by one."""
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+        """Load the rows of `keys` in one go, because they are about to be read one by one. Of those that are also
+        `overwritten`, only the `header` is."""

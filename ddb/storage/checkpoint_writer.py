@@ -23,6 +23,7 @@ from ddb.state.system_records import Records
 from ddb.state.table import Rows
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.disk import pause
+from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_rows import RowWriter
 from ddb.storage.sqlite_snapshot import Meta, errors, translated
@@ -40,7 +41,7 @@ SHRINK_PAGES: Final = 512  # given back in one step
 
 class Checkpoint:
     """A running checkpoint. It writes the changed `rows`, the system `records` and an `extract` of the history to
-    `file`, as the state `meta`.
+    `file`, as the state `meta`. It also brings the `headers` of these rows up to date.
 
     It calls `go_on()` every few hundred rows, which may raise to cancel it. On a full disk it calls
     `lend_space(grows)`, which may free some of the ballast (ballast.py).
@@ -54,6 +55,7 @@ class Checkpoint:
         records: Records,
         extract: Extract,
         *,
+        headers: HeaderCache,
         go_on: Callable[[], None],
         lend_space: Callable[[bool], object],
     ) -> None:
@@ -63,6 +65,7 @@ class Checkpoint:
         self._file = file
         self._rows = rows
         self._extract = extract
+        self._headers = headers
         self._go_on = go_on
         self._lend_space = lend_space
 
@@ -141,6 +144,7 @@ class Checkpoint:
         """Write what has changed, inside the open transaction, and commit it."""
         for keys in sorted_keys(self._rows):
             self._go_on()
+            self._headers.update(keys, self._rows)
             writer.write(keys, self._rows)
         sqlite_snapshot.write_records(connection, self.records)
         before = sqlite_snapshot.read_meta(connection, self._file.path)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from ddb.state.table import Row, Rows
 from ddb.storage.disk import pause
 
-ROW_OVERHEAD_BYTES: Final = 350  # of a row in a dict, beside its key's and its value's bytes (CPython, 64 bits)
+ROW_OVERHEAD_BYTES: Final = 420  # of a row in a dict, beside its key's and its value's bytes, as measured in a node
 INSERTED_MAX: Final = 64  # more new keys than this are sorted in, not inserted one by one
 MOVED_MAX: Final = 10_000  # rows that one call may move between dicts: about a millisecond
 GENERATIONS_MAX: Final = 4
@@ -107,8 +107,8 @@ class Memtable:
 
 
 class RowCache:
-    """Copies of rows in the snapshot file, which save look-ups there. They take about `bytes_max` bytes of memory, less
-    what `leave` says.
+    """Copies of rows in the snapshot file, which save look-ups there. They take about `bytes_max` bytes of memory, or
+    what `limit_to` says.
 
     They are in a few generations of dicts, the newest first. A hit in an older one copies the row to the newest, and
     rows are dropped from the oldest. That is nearly LRU, and costs a dict look-up rather than a linked list. After a
@@ -166,9 +166,9 @@ class RowCache:
             self._sizes[0] += memtable.bytes
         self._grown()
 
-    def leave(self, taken_bytes: int) -> None:
-        """Leave `taken_bytes` of the memory to other rows, but keep a small part of it."""
-        self._limit = max(self.bytes_max - taken_bytes, self.bytes_max // KEPT_PART)
+    def limit_to(self, size_bytes: int) -> None:
+        """Take at most `size_bytes` from now on, or a small part of `bytes_max` if that is more."""
+        self._limit = max(size_bytes, self.bytes_max // KEPT_PART)
         self._shrink()
 
     def _grown(self) -> None:

@@ -55,8 +55,8 @@ def test_large_values_count_by_their_bytes():
     assert intervals(500, entry_bytes=MIB, batch_entries=1) == [256] * 3
 
 
-def test_changed_rows_take_at_most_half_of_the_memory():
-    assert intervals(500, memory_per_entry=512, batch_entries=1024) == [256 * 1024] * 3
+def test_changed_rows_take_a_little_over_half_of_the_memory():
+    assert intervals(500, memory_per_entry=512, batch_entries=1024) == [288 * 1024] * 3
 
 
 def test_little_memory_makes_no_checkpoint_earlier_than_the_policy_does():

@@ -32,7 +32,7 @@ def test_the_cache_has_the_newest_row_or_none_however_it_shrinks(seed, monkeypat
         elif step % 7 == 0:
             taken = rng.randrange(2 * BYTES_MAX // rng.choice([1, 10]))
             limit = max(BYTES_MAX - taken, BYTES_MAX // memtable.KEPT_PART)
-            cache.leave(taken)
+            cache.limit_to(BYTES_MAX - taken)
         for key in rng.sample(KEYS, 3):
             if (row := cache.get(key)) is UNKNOWN:
                 cache.add(key, truth[key])
@@ -49,7 +49,7 @@ def test_a_cache_gives_up_only_as_much_as_the_changes_take():
     cache = RowCache(BYTES_MAX)
     for key in KEYS:
         cache.add(key, None)
-    cache.leave(15_000)
+    cache.limit_to(BYTES_MAX - 15_000)
     assert BYTES_MAX - 15_500 < cache.bytes <= BYTES_MAX - 15_000
 
 

@@ -1,0 +1,64 @@
+"""The headers of rows that checkpoints have written, so that a plain put need not read the row that it replaces.
+
+A row's *header* is all that such a put needs of it: `created`, `version` and the checksum. A row in a dict takes 420
+bytes besides its value. Here, a header takes its key and some 20 bytes, because many share one string, a *bucket*:
+
+    FF key FE created version checksum FF key FE …
+
+The bytes FF and FE never occur in UTF-8. The newest headers of a bucket come first, and a full one loses the last.
+
+Invariant: a header here is that of the key's newest row, unless the key has changed since the last checkpoint began. So
+the store asks only for unchanged keys, and a running checkpoint may update the headers of its keys from its own thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+from zlib import crc32
+
+from ddb.state.table import Row, Rows
+
+BUCKET_BYTES_MAX: Final = 1024
+HEADER_BYTES_MAX: Final = 256  # a longer key would push many others out
+BUCKET_OVERHEAD_BYTES: Final = 120  # of a string in a dict
+
+
+class HeaderCache:
+    """Takes at most about `bytes_max` bytes of memory."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bucket_count = max(1, bytes_max // (BUCKET_BYTES_MAX + BUCKET_OVERHEAD_BYTES))
+        self._buckets: dict[int, bytes] = {}
+        self._bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """How much memory the headers take, about."""
+        return self._bytes + BUCKET_OVERHEAD_BYTES * len(self._buckets)
+
+    def get(self, key: str) -> Row | None:
+        """The row of `key` with an empty value and the revision 0, or None if nothing is known of it."""
+        name = b"\xff%b\xfe" % key.encode()
+        _, found, rest = self._buckets.get(crc32(name) % self._bucket_count, b"").partition(name)
+        if not found:
+            return None
+        created, version, crc = rest.partition(b"\xff")[0].split()
+        return b"", 0, int(created), int(version), int(crc)
+
+    def update(self, keys: Iterable[str], rows: Rows) -> None:
+        """Remember the headers that `keys` have in `rows` (None: removed). One thread at a time may call this."""
+        buckets = self._buckets
+        for key in keys:
+            name = b"\xff%b\xfe" % key.encode()
+            number = crc32(name) % self._bucket_count
+            old = buckets.get(number, b"")
+            before, _, rest = old.partition(name)
+            _, mark, after = rest.partition(b"\xff")
+            row = rows[key]
+            header = b"" if row is None else b"%b%d %d %d" % (name, row[2], row[3], row[4])
+            new = b"".join((header if len(header) <= HEADER_BYTES_MAX else b"", before, mark, after))
+            if len(new) > BUCKET_BYTES_MAX:
+                new = new[: new.rfind(b"\xff", 0, BUCKET_BYTES_MAX + 1)]
+            buckets[number] = new
+            self._bytes += len(new) - len(old)
