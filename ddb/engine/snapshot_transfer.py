@@ -27,6 +27,7 @@ from ddb.errors import CorruptStore
 from ddb.messages import InstallSnapshot, SnapshotReply, SnapshotRequest
 from ddb.raft_state import Ready
 from ddb.replica import Replica
+from ddb.replication import Sending
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, read_file, remove_if_there, write_all
 from ddb.storage.sqlite_snapshot import Copy, Meta, corrupt
@@ -94,7 +95,10 @@ class SnapshotTransfer:
         for peer in ready.needs_snapshot:
             if peer not in self._wanted_by:
                 self._wanted_by.add(peer)
-                self._wanted_index = self._replica.machine.applied
+                # A member that only lags can take the checkpoint under way. Another one would take as long again.
+                progress = self._raft.progress.get(peer)
+                if not (self._store.checkpointing and progress and progress.sending is Sending.SNAPSHOT):
+                    self._wanted_index = self._replica.machine.applied
         if self._wanted_by:
             self._serve(now)
         for m in ready.chunks:
