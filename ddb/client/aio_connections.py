@@ -362,12 +362,14 @@ class Connections:
         finally:
             turns.release()
 
-    async def call_many(self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None) -> list[Outcome]:
-        """Send all `requests` together. Returns the outcome of each."""
-        turns, left_s = await self._turn(requests, timeout_s)
+    async def call_many(
+        self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None, optional: int = 0
+    ) -> list[Outcome]:
+        """Send all `requests` together. Returns the outcome of each. The first `optional` ones are never retried."""
+        turns, left_s = await self._turn(requests[optional:], timeout_s)
         try:
             calls = [Call(self.known, request, None, left_s, time.monotonic, self._rng) for request in requests]
-            return await self._drive(run_together(calls))
+            return await self._drive(run_together(calls, optional))
         finally:
             turns.release()
 

@@ -179,11 +179,12 @@ class Operations(Dictionary):
             if more:
                 request = requests.next_page(request, page.items[-1].key)
 
-    async def _read(self, prefix: str, timeout_s: float | None) -> tuple[list[Item], int]:
+    async def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
         """All items with `prefix`, and the revision of the first page. Later changes may be missing in some pages."""
         items: list[Item] = []
         revs = []
-        async for page in self._pages(requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX), timeout_s):
+        request = requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX, keys_only=keys_only)
+        async for page in self._pages(request, timeout_s):
             items += page
             revs.append(page.rev)
         return items, revs[0]

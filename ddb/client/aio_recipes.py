@@ -1,6 +1,8 @@
 """Locks, semaphores, elections and parties. docs/recipes.md shows how to use them.
 
 A contender joins a line by putting a key with a lease. It holds the lock when fewer than `limit` keys are ahead of it.
+A free lock takes two round trips: one transaction puts the key and reads the line, and the release revokes the lease.
+The lease takes a third, unless it came with the previous release (spares.py).
 
 Invariants:
 - The log alone decides who holds what. Tokens grow from holder to holder.
@@ -13,17 +15,18 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import itertools
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
 from ddb.client import requests, results
 from ddb.client.aio_core import Core
-from ddb.client.aio_leases import Lease
-from ddb.client.aio_runtime import Monitor, has_ended, share_thread, surely, tell, this_task
+from ddb.client.aio_leases import Lease, end_all
+from ddb.client.aio_runtime import INTERRUPTS, Monitor, has_ended, share_thread, surely, tell, this_task
 from ddb.client.aio_watch import Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
 from ddb.client.recipe_keys import (
@@ -39,12 +42,25 @@ from ddb.client.recipe_keys import (
 )
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item, PutResult
+from ddb.client.spares import Spare
 from ddb.clock import now
 from ddb.errors import BadRequest, Compacted, LockLost, NotInTime
 
 T = TypeVar("T")
 LOOK_AGAIN_S: Final = 15.0
 CLEAN_UP_S: Final = 1.0
+SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
+
+
+@contextlib.contextmanager
+def _putting(key: str) -> Iterator[None]:
+    """Surrounds the request that puts `key` with a lease. Raises LockLost if the lease has ended."""
+    try:
+        yield
+    except BadRequest as error:
+        if "lease" not in error.fields:
+            raise
+        raise LockLost(f"The lease of {key} has ended.") from None
 
 
 class Recipe:
@@ -69,18 +85,8 @@ class Recipe:
         """Put a key that ends with `lease`, if there is none, or if it `exists`. Only this program writes it, so the
         put may be repeated. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
-        return await self._write_own(key, request, results.put_result, timeout_s)
-
-    async def _write_own(
-        self, key: str, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float
-    ) -> T:
-        """Repeat the `request` that puts `key` until it is answered. Raises LockLost if its lease has ended."""
-        try:
-            return await self._db._ask(request, read, timeout_s, repeat=True)
-        except BadRequest as error:
-            if "lease" not in error.fields:
-                raise
-            raise LockLost(f"The lease of {key} has ended.") from None
+        with _putting(key):
+            return await self._db._ask(request, results.put_result, timeout_s, repeat=True)
 
     async def _until(
         self,
@@ -95,9 +101,9 @@ class Recipe:
         off from the others reports no changes. Returns False if the changes since `rev` are no longer kept."""
         end_s = now() + LOOK_AGAIN_S
         try:
-            async with self._db.watch(
-                key, prefix=self.prefix if key is None else None, from_rev=rev + 1, timeout_s=deadline.timeout_s
-            ) as watch:
+            prefix = self.prefix if key is None else None
+            watch = await self._db._watch(key, prefix, rev + 1, deadline.timeout_s, urgent=True)
+            try:
                 if deadline in self._waiting:
                     self._waiting[deadline] = watch
                 while not watch.closed:
@@ -107,6 +113,8 @@ class Recipe:
                         break
                     if event is not None and wanted(event):
                         break
+            finally:
+                watch._abandon()
             return True
         except Compacted:
             return False
@@ -244,17 +252,31 @@ class Shared(Recipe):
         return self._release(self._owner())
 
     async def _release(self, owner: object) -> None:
-        with self._state.lock:  # else `on_lost` could get it anew at the same moment, and nobody would release that
-            hold = self._releasable(owner)
-            ending = None if hold is None or hold.lease is None else hold.lease._give_back()
-            self._holds = tuple(other for other in self._holds if other is not hold or ending is None)
-        if ending is not None:
-            await ending.wait()  # it goes on if the caller is interrupted
-        elif hold is not None:
+        lease = None
+        try:
+            with self._state.lock:  # else `on_lost` could get it anew meanwhile, and nobody would release that
+                hold = self._releasable(owner)
+                if hold is not None and (lease := hold.lease) is not None:
+                    lease._let_go()
+                    self._forget(hold)
+            if lease is not None:
+                await self._end(lease)
+        except INTERRUPTS:
+            if lease is not None:
+                lease._give_back()
+            raise
+        if hold is not None and lease is None:
             if not hold.is_parents:
                 await self._db.delete(hold.key, repeat=True)
-            with self._state.lock:
-                self._holds = tuple(other for other in self._holds if other is not hold)
+            self._forget(hold)
+
+    async def _end(self, lease: Lease) -> None:
+        """End the lease of a hold that is released."""
+        await end_all(self._db, [lease], None)
+
+    def _forget(self, hold: Hold) -> None:
+        with self._state.lock:
+            self._holds = tuple(other for other in self._holds if other is not hold)
 
 
 class Options(TypedDict, total=False):
@@ -304,20 +326,25 @@ class Semaphore(Shared):
         self._waiting[deadline] = None
         try:
             while True:
+                spare = self._db._take_spare(self.ttl_s)
                 try:
-                    return await self._join(deadline, owner, lost)
+                    return await self._join(spare, deadline, owner, lost)
                 except LockLost:  # while it waited: begin anew, at the end of the line
-                    if not deadline.wait_s:
+                    if not deadline.wait_s and spare is None:  # a spare may have been revoked before this call
                         return False
         finally:
             self._waiting.pop(deadline, None)
 
-    async def _join(self, deadline: Deadline, owner: object, lost: Hold | None) -> bool:
+    async def _join(self, spare: Spare | None, deadline: Deadline, owner: object, lost: Hold | None) -> bool:
         """Join the line, and wait for the turn. Returns whether it came in time."""
         got = False
-        lease = await self._db.lease(self.ttl_s, on_lost=lambda: self._lost(lease), timeout_s=deadline.timeout_s)
+        if spare is None:
+            lease = await self._db.lease(self.ttl_s, timeout_s=deadline.timeout_s)
+        else:
+            lease = Lease(self._db, spare.id, spare.ttl_s, spare.asked_s, None)
         try:
-            lease.keep()
+            lease._on_lost = lambda: self._lost(lease)
+            lease._keep_alive(is_brief=spare is not None)
             key = f"{self.prefix}{self.mark}{lease.id:016x}"
             token = await self._turn(key, lease, deadline, lost)
             got = token is not None and self._take(Hold(owner, key, token, lease), lost)
@@ -328,9 +355,8 @@ class Semaphore(Shared):
 
     async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
         """Put `key`, and return the token when fewer than `limit` are before it. Raises LockLost if the lease ended."""
-        await self._stand_in_line(key, lease, deadline.timeout_s)
+        items, rev = await self._stand_in_line(key, lease, deadline.timeout_s) or await self._look(deadline)
         while True:
-            items, rev = await self._db._read(self.prefix, deadline.timeout_s)
             line = line_of(items, self.prefix)
             mine = next((item for item in line if item.key == key), None)
             if mine is None or lease.lost:
@@ -344,19 +370,33 @@ class Semaphore(Shared):
             if not deadline.wait_s or lost not in (None, *self._holds):  # another call got it anew meanwhile
                 return None
             await self._until_left(before[-1:] if self.limit == 1 else before, rev, deadline, self.limit - 1, lease)
+            items, rev = await self._look(deadline)
 
-    async def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> None:
-        """Put `key`. A semaphore writes its limit in the same step, so that others notice a different one."""
-        value = whoami() if self.value is None else self.value
-        if self.kind != Semaphore.kind:
-            await self._put_own(key, value, lease, timeout_s)
-            return
-        puts = [
-            {"op": "put", "key": key, "value": value, "lease": lease.id},
-            {"op": "put", "key": limit_key(key), "value": self.limit, "lease": lease.id},
-        ]
-        request = requests.txn({"key": key, "exists": False}, puts, ())
-        await self._write_own(key, request, results.txn_result, timeout_s)
+    async def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> tuple[list[Item], int] | None:
+        """Put `key`. Returns what `_look` would, unless the line is long, or an earlier attempt has put the key."""
+        puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
+        scans = [{"op": "scan", "prefix": self.prefix, "limit": SHORT_LINE, "keys_only": True}]
+        if self.kind == Semaphore.kind:  # it writes its limit, so that others notice a different one
+            puts.append(requests.put(limit_key(key), self.limit, lease=lease))
+            scans.insert(0, {"op": "scan", "prefix": limit_key(self.prefix), "limit": SHORT_LINE})
+        request = {"op": "txn", "if": [{"key": key, "exists": False}], "then": puts + scans}
+
+        def read(reply: dict[str, Any]) -> tuple[list[Item], int] | None:
+            pages = [results.scan_result(page) for page in reply["results"][len(puts) :]]
+            if not pages or any(page.more for page in pages):
+                return None
+            return [item for page in pages for item in page.items], reply["rev"]
+
+        with _putting(key):  # in no session: it may be repeated anyway, and a session would keep the whole reply
+            reply = await self._db._connections.call(request, None, timeout_s, True)
+        return results.read(request, read, reply)
+
+    async def _look(self, deadline: Deadline) -> tuple[list[Item], int]:
+        """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
+        return await self._db._read(self.prefix, deadline.timeout_s, keys_only=self.kind != Semaphore.kind)
+
+    async def _end(self, lease: Lease) -> None:
+        await self._db._end_and_prepare(lease)
 
     def _excludes(self, key: str) -> bool:
         """Whether the holder of `key` keeps others out."""

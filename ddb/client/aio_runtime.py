@@ -133,6 +133,18 @@ class Background:
             await asyncio.wait([self._task])
 
 
+class Starter:
+    """Starts work that begins with a long pause, and is mostly ended within it. A task costs little, so it starts at
+    once."""
+
+    def start(self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, due_s: float) -> Background:
+        """Start `work`, which has nothing to do before `due_s`."""
+        return Background(work, name)
+
+    async def close(self) -> None:
+        """Start no more work."""
+
+
 class Ending(Coroutine[Any, Any, None]):
     """The result of a call that takes effect at once. A program may await it, to `wait` until its tasks have ended. It
     may also drop it, and Python does not warn. So it is a coroutine that is only made when somebody runs it."""

@@ -294,11 +294,13 @@ class Connections:
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         return self._drive(Call(self.known, request, at, timeout_s, time.monotonic, self._rng, repeat).run())
 
-    def call_many(self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None) -> list[Outcome]:
-        """Send all `requests` together. Returns the outcome of each."""
+    def call_many(
+        self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None, optional: int = 0
+    ) -> list[Outcome]:
+        """Send all `requests` together. Returns the outcome of each. The first `optional` ones are never retried."""
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         calls = [Call(self.known, request, None, timeout_s, time.monotonic, self._rng) for request in requests]
-        return self._drive(run_together(calls))
+        return self._drive(run_together(calls, optional))
 
     def close(self) -> None:
         """Close all idle connections. Calls that other threads have under way still end normally."""

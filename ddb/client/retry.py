@@ -427,11 +427,12 @@ def together(address: str, calls: Sequence[Call]) -> Exchange:
     return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s)
 
 
-def run_together(calls: Sequence[Call]) -> Steps[list[Outcome]]:
+def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome]]:
     """Run `calls`, which began together, so that they take effect in this order. Returns the outcome of each.
 
     They go to the leader together. If it does not serve all of them, the first one that is left looks for a server that
-    does, as any call, and the others follow it.
+    does, as any call, and the others follow it. The first `optional` calls are only sent along with the first attempt,
+    so they never keep the others waiting.
     """
     outcomes: dict[Call, Outcome] = {}
     left = list(calls)
@@ -442,6 +443,8 @@ def run_together(calls: Sequence[Call]) -> Steps[list[Outcome]]:
         if address in knowledge.answering and not knowledge.closed and first.now() < first.deadline_s:
             answers = yield from first.exchange(together(address, left))
             left = _settle(address, dict(zip(left, answers, strict=True)), outcomes)
+        while left and left[0] in calls[:optional]:
+            outcomes.setdefault(left.pop(0), Unreachable("No leader is known, so this was not sent."))
         if left:
             first = left.pop(0)
             try:

@@ -21,11 +21,14 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
+from ddb.clock import now
+
 _log = logging.getLogger("ddb.client")
 INTERRUPTS = (BaseException,)
 """What may end a call at any moment: Ctrl-C, and whatever else a signal handler raises, such as a time limit."""
 MISSING: Final = object()
 STOP_S: Final = 3.0
+LOOK_S: Final = 1.0  # between two looks of a Starter
 
 
 def sleep(seconds: float) -> None:
@@ -180,15 +183,20 @@ class Background:
     def __init__(self, work: Callable[[Background], None], name: str, cleans_up: bool = False) -> None:
         """If the start is interrupted, the work is not done, unless it `cleans_up`."""
         self._work = work
+        self._name = name
         self._pid = os.getpid()
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread: threading.Thread | None = None
         try:
-            self._thread.start()
+            self._begin()
         except BaseException:  # an interrupt, whether it runs already or not: nobody will have it
             if not cleans_up:
                 self._ended.set()
             raise
+
+    def _begin(self) -> None:
+        self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        self._thread.start()
 
     def _run(self) -> None:
         try:
@@ -211,6 +219,7 @@ class Background:
 
     def wait(self) -> None:
         """Wait until the work has ended by itself."""
+        assert self._thread is not None, "postponed work is stopped, and never awaited"
         self._thread.join()
 
     def end(self) -> None:
@@ -221,8 +230,69 @@ class Background:
         """End the work, and wait until it has ended, unless it calls this itself. Don't wait for ever: it may be in a
         callback that waits for the caller."""
         self.end()
-        if not self.gone and self._thread is not threading.current_thread():
-            self._thread.join(STOP_S)
+        thread = self._thread
+        if thread is not None and not self.gone and thread.is_alive() and thread is not threading.current_thread():
+            thread.join(STOP_S)
+
+
+class _Postponed(Background):
+    """Work that has no thread until a Starter gives it one."""
+
+    def _begin(self) -> None:
+        """Not yet."""
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether it still needs a thread."""
+        return not (self._ended.is_set() or self.gone or self._thread)
+
+    def start(self) -> None:
+        """Give it a thread. If none can start, it stays wanted."""
+        try:
+            super()._begin()
+        except RuntimeError as error:
+            self._thread = None
+            _log.warning("%s has to wait for a thread: %s", self._name, error)
+
+
+class Starter:
+    """Starts work that begins with a long pause, and is mostly ended within it. Such work gets its thread only shortly
+    before the pause is over. Until then, one thread looks after all of it."""
+
+    def __init__(self) -> None:
+        self._state = Monitor()
+        self._due_s: dict[_Postponed, float] = {}
+        self._looking: Background | None = None
+
+    def start(self, work: Callable[[Background], None], name: str, due_s: float) -> Background:
+        """Start `work`, which has nothing to do before `due_s`."""
+        if due_s < now() + LOOK_S:
+            return Background(work, name)
+        postponed = _Postponed(work, name)
+        with self._state.lock:
+            if self._looking is None or self._looking.gone:
+                self._looking = Background(self._look, "ddb-starter")
+            self._due_s[postponed] = due_s
+        return postponed
+
+    def _look(self, looking: Background) -> None:
+        """Start the work that is due before the next look. Ends when no work is left."""
+        while True:
+            looking.sleep(LOOK_S)
+            with self._state.lock:
+                self._due_s = {one: due_s for one, due_s in self._due_s.items() if one.is_wanted}
+                if not self._due_s:
+                    self._looking = None
+                    return
+                for postponed, due_s in list(self._due_s.items()):
+                    if due_s < now() + LOOK_S:
+                        postponed.start()
+
+    def close(self) -> None:
+        """Start no more work."""
+        looking = self._looking
+        if looking is not None:
+            looking.stop()
 
 
 class Ending:

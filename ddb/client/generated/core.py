@@ -174,13 +174,19 @@ class Core(LeaseOwner):
         ...     [(event.kind, event.key) for event in (next(watch), next(watch))]
         [('put', 'city/no'), ('delete', 'city/no')]
         """
+        return self._watch(key, prefix, from_rev, timeout_s)
+
+    def _watch(
+        self, key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None, urgent: bool = False
+    ) -> Watch:
+        """Like `watch`. An `urgent` one prefers the leader, because the other nodes learn of a change later."""
         if key is not None and prefix is not None:
             raise BadRequest("Watch a key or a prefix, not both.")
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         if key is None:
             prefix = prefix or ""
         request = given(op="watch", key=key, prefix=prefix)
-        watch = Watch(Feed(self._connections, request, from_rev, timeout_s))
+        watch = Watch(Feed(self._connections, request, from_rev, timeout_s, urgent))
         self.enter(watch)
         return watch.start(timeout_s)
 
@@ -258,12 +264,13 @@ class Core(LeaseOwner):
         """
         closables = self._begin_closing()
         try:
-            end_all(self, list(self._kept), CLOSE_S)
+            end_all(self, self._all_leases(), CLOSE_S)
             self._pool.close(CLOSE_S)
         finally:
             self._known.closed = True
             for closable in closables:
                 closable.close()
+            self._starter.close()
             self._connections.close()
 
 

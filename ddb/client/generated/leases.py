@@ -14,12 +14,13 @@ import logging
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from ddb.client.connections import Connections
 from ddb.client.generated.operations import Operations
-from ddb.client.runtime import Background, Closing, Ending, Monitor, close_with, surely, tell
-from ddb.client.retry import CLOSED
+from ddb.client.runtime import Background, Closing, Ending, Monitor, Starter, close_with, surely, tell
+from ddb.client.retry import CLOSED, Outcome
+from ddb.client.spares import Spare, Spares
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError
 
@@ -46,6 +47,8 @@ class LeaseOwner(Operations):
         self._kept: set[Lease] = set()  # the leases that are being kept alive
         self._closables: weakref.WeakSet[Closable] = weakref.WeakSet()
         self._closing = False
+        self._spares = Spares()
+        self._starter = Starter()
 
     def lease(
         self, ttl_s: float, *, on_lost: Callable[[], object] | None = None, timeout_s: float | None = None
@@ -65,6 +68,31 @@ class LeaseOwner(Operations):
         request = {"op": "lease_grant", "ttl": ttl_s}
         lease = self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
         return Lease(self, lease, ttl_s, asked_s, on_lost)
+
+    def _take_spare(self, ttl_s: float) -> Spare | None:
+        """Return a lease for a lock, if one was granted ahead."""
+        with self._state.lock:
+            return self._spares.take(ttl_s, now())
+
+    def _end_and_prepare(self, lease: Lease) -> None:
+        """End the `lease` of a lock. In the same round trip, revoke old spares, and get a new one if another lock is
+        likely to follow."""
+        asked_s = now()
+        with self._state.lock:
+            along = [_revoke(spare.id) for spare in self._spares.remove(asked_s)]
+            is_wanted = self._spares.release(lease.ttl_s, asked_s)
+        if is_wanted:
+            along.append({"op": "lease_grant", "ttl": lease.ttl_s})
+        outcomes = end_all(self, [lease], None, along)
+        if is_wanted and outcomes and isinstance(outcomes[-1], dict) and "lease" in outcomes[-1]:
+            with self._state.lock:
+                self._spares.add(outcomes[-1]["lease"], lease.ttl_s, asked_s)
+
+    def _all_leases(self) -> list[Lease]:
+        """The leases that must end with the client: those that are kept alive, and the spares."""
+        with self._state.lock:
+            spares = self._spares.remove(now(), young_too=True)
+        return [*self._kept, *(Lease(self, spare.id, spare.ttl_s, spare.asked_s, None) for spare in spares)]
 
     def enter(self, closable: Closable) -> None:
         """Close `closable` together with the client. Raises BadRequest if the client is closed."""
@@ -157,13 +185,22 @@ class Lease:
     def keep(self) -> Lease:
         """Keep the lease alive, until `close`, `revoke` or the end of a `with` block. Raises BadRequest if
         called again after that."""
+        return self._keep_alive(is_brief=False)
+
+    def _keep_alive(self, is_brief: bool) -> Lease:
+        """Like `keep`. A lease that `is_brief` will probably end before it needs a keep-alive, and a thread for that."""
         if self._is_parents:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
             if self._background is None:
                 self._db.enter(self)
                 self._db._kept.add(self)
-                self._background = Background(functools.partial(_keep, weakref.ref(self)), f"ddb-lease-{self.id}")
+                work = functools.partial(_keep, weakref.ref(self))
+                name = f"ddb-lease-{self.id}"
+                if is_brief:
+                    self._background = self._db._starter.start(work, name, self._due_s)
+                else:
+                    self._background = Background(work, name)
             elif self._background.gone or self not in self._db._kept:
                 raise BadRequest("This lease has been closed or lost; get a new one.")
         return self
@@ -178,9 +215,17 @@ class Lease:
 
     def _give_back(self, timeout_s: float | None = None) -> Background:
         """End the lease in a background thread, which continues if the caller is interrupted."""
+
+        def end(_: Background) -> None:
+            end_all(self._db, [self], timeout_s)
+
+        self._let_go()  # first, because perhaps no other thread can start
+        return Background(end, "ddb-lease-ends", cleans_up=True)
+
+    def _let_go(self) -> None:
+        """Stop the keep-alives, so that the lease expires even if it can't be revoked."""
         if self._background is not None and not self.lost:
-            self._background.end()  # first, because perhaps no other thread can start
-        return Background(lambda background: end_all(self._db, [self], timeout_s), "ddb-lease-ends", cleans_up=True)
+            self._background.end()
 
     def __enter__(self) -> Lease:
         return self.keep()
@@ -227,24 +272,30 @@ def _keep(forgettable: weakref.ref[Lease], background: Background) -> None:
         del lease
 
 
-def end_all(db: LeaseOwner, leases: Sequence[Lease], timeout_s: float | None) -> None:
+def _revoke(lease: int) -> dict[str, Any]:
+    return {"op": "lease_revoke", "lease": lease}
+
+
+def end_all(
+    db: LeaseOwner, leases: Sequence[Lease], timeout_s: float | None, along: Sequence[dict[str, Any]] = ()
+) -> list[Outcome]:
     """End `leases` together. If no node can be reached, they are left to expire. A forked process leaves them to its
-    parent."""
+    parent. The requests `along` get one attempt in the same round trip. Returns their outcomes, or none."""
     own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]
     if not own or db._known.closed:  # `close` has ended them
-        return
+        return []
     kept = [lease for lease in own if not lease.lost]  # the thread of a lost one ends by itself, and may wait for this
     for lease in kept:
-        if lease._background is not None:
-            lease._background.end()
+        lease._let_go()
+    requests = [*along, *(_revoke(lease.id) for lease in own)]
     try:
-        requests = [{"op": "lease_revoke", "lease": lease.id} for lease in own]
-        outcomes = db._connections.call_many(requests, timeout_s)
+        outcomes = db._connections.call_many(requests, timeout_s, len(along))
     except DdbError as error:
-        outcomes = [error] * len(own)
-    for lease, outcome in zip(own, outcomes, strict=True):
+        outcomes = [error] * len(requests)
+    for lease, outcome in zip(own, outcomes[len(along) :], strict=True):
         lease.until_s = 0.0
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
             _log.warning("lease %d, with its keys and locks, ends only when its time is over: %s", lease.id, outcome)
     for lease in kept:
         lease.close()
+    return outcomes[: len(along)]

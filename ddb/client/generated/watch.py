@@ -134,6 +134,10 @@ class Watch:
         """End the watch at once, and wake any thread that waits for it. Safe to call more than once."""
         return close_with(self._feed.end, self._feed.background, self._telling)
 
+    def _abandon(self) -> None:
+        """Like `close`, but its thread ends a moment later."""
+        self._feed.end()
+
     def __enter__(self) -> Watch:
         return self
 
@@ -148,7 +152,12 @@ class Feed:
     """What the background thread and the watch share. It does not refer to the watch, so that a forgotten one ends."""
 
     def __init__(
-        self, connections: Connections, request: dict[str, Any], from_rev: int | None, timeout_s: float
+        self,
+        connections: Connections,
+        request: dict[str, Any],
+        from_rev: int | None,
+        timeout_s: float,
+        prefers_leader: bool = False,
     ) -> None:
         self.known = connections.known
         self.state = Monitor()
@@ -160,6 +169,7 @@ class Feed:
         self.background: Background | None = None
         self._connections = connections
         self._request = request
+        self._prefers_leader = prefers_leader
         self._timeout_s = timeout_s  # for a node that may still have compacted changes
         self._failures: dict[str, DdbError] = {}  # the last one of each server
         self._unlearnt: DdbError | None = None  # why nobody told where the nodes are
@@ -242,12 +252,15 @@ class Feed:
                 background.sleep(random.uniform(0, pause_s))
                 pause_s = min(2 * pause_s, BACKOFF_MAX_S)
                 head_s = min(2 * head_s, HEAD_MAX_S)
-            self.known.learn_due = self.known.discover
+            if not self.closed:  # a node has failed
+                self.known.learn_due = self.known.discover
 
     def _order(self, last: str | None) -> list[str]:
         """All servers in random order, but the doubtful ones after the others, and the last one used at the end."""
         servers = list(self.known.servers)
         random.shuffle(servers)
+        if self._prefers_leader:
+            servers.sort(key=lambda address: not self.known.is_leader(address))
         return sorted(servers, key=lambda address: (address == last, self.known.is_doubtful(address)))
 
     def _learn(self, head_s: float, again: bool) -> None:
