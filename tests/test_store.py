@@ -535,6 +535,35 @@ def test_scans_and_counts_see_every_layer_in_order(path: Path, seed: int, small_
             check()
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_scans_and_counts_are_right_while_keys_come_and_go(
+    path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.storage.memtable.REMOVALS_MIN", 1)
+    monkeypatch.setattr("ddb.storage.memtable.INSERTED_MAX", 2)
+    chance = random.Random(seed)
+    rows: dict[str, Row] = {}
+    with Store.open(path) as target:
+        for rev in range(1, 100):
+            change_some(target, rows, chance, rev)
+            if rev % 25 == 0:
+                begun = target.begin_checkpoint(rev, 1, None)
+                begun.write()
+                target.finish_checkpoint(begun)
+            if chance.random() < 0.5:
+                assert list(target.rows()) == sorted(rows.items())
+                assert target.count("d", "m") == sum("d" <= key < "m" for key in rows)
+
+
+def test_a_scan_does_not_walk_over_all_keys_that_came_and_went(path: Path) -> None:
+    with Store.open(path) as target:
+        for rev in range(1, 2000):
+            put(target, f"lock/{rev}", b"1", rev)
+            assert len(list(target.rows("lock/"))) == 1
+            remove(target, f"lock/{rev}")
+        assert len(target.changed._order) < 300
+
+
 @pytest.mark.proof
 @settings(max_examples=size(15, 60), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(test_kv.REQUESTS, max_size=40), st.integers(1, 5))

@@ -92,10 +92,6 @@ class Knowledge:
         """Whether an open connection to `address` is still useful."""
         return address in (self.leader, self.home) or address in self.servers
 
-    def is_leader(self, address: str) -> bool:
-        """Whether writes go to the node at `address`."""
-        return self.leader is not None and self.leader in (address, self.own_addresses.get(address))
-
     def is_learnt(self, address: str) -> bool:
         """Whether the user did not give `address`, so that another cluster may answer there."""
         return address not in self.given and address != self.registry

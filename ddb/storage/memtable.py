@@ -10,7 +10,7 @@ import math
 import threading
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from typing import Any, Final
 
 from ddb.state.table import Row, Rows
@@ -18,6 +18,8 @@ from ddb.storage.disk import pause
 
 ROW_OVERHEAD_BYTES: Final = 420  # of a row in a dict, beside its key's and its value's bytes, as measured in a node
 INSERTED_MAX: Final = 64  # more new keys than this are sorted in, not inserted one by one
+REMOVALS_MIN: Final = 200  # after so many, and a part of the sorted keys more, it pays to drop removed keys from those
+REMOVALS_PART: Final = 16
 MOVED_MAX: Final = 10_000  # rows that one call may move between dicts: about a millisecond
 GENERATIONS_MAX: Final = 4
 KEPT_PART: Final = 16  # the cache keeps a sixteenth of its memory, however much has changed
@@ -38,9 +40,12 @@ class Memtable:
 
     `created` has the keys that did not exist at that moment, so that keys can be counted without reading the file.
     `removed` has those that don't exist now. Keys are only ever added to `rows`.
+
+    Locks and queues create and remove key after key. Those mean nothing to a scan, so they are dropped from the sorted
+    keys from time to time.
     """
 
-    __slots__ = ("_order", "bytes", "created", "removed", "rows")
+    __slots__ = ("_dropped", "_order", "_removals", "_returned", "bytes", "created", "removed", "rows")
 
     def __init__(self) -> None:
         self.rows: Rows = {}
@@ -48,6 +53,9 @@ class Memtable:
         self.removed: set[str] = set()
         self.bytes = 0
         self._order: list[str] = []
+        self._dropped: set[str] = set()  # from `_order`
+        self._returned: list[str] = []  # dropped, and then created again
+        self._removals = 0  # since keys were last dropped
 
     def put(self, key: str, row: Row | None, old: Row | None) -> None:
         """Set `key` to `row` (None: removed). `old` is the present row."""
@@ -55,12 +63,16 @@ class Memtable:
             self.bytes += (0 if row is None else len(row[0])) - (0 if old is None else len(old[0]))
             if old is None:
                 self.removed.discard(key)
+                if key in self._dropped:
+                    self._dropped.remove(key)
+                    self._returned.append(key)
         else:
             self.bytes += row_bytes(key, row)
             if old is None:
                 self.created.add(key)
         if row is None:
             self.removed.add(key)
+            self._removals += 1
         self.rows[key] = row
 
     def under(self, newer: Memtable) -> Memtable:
@@ -93,16 +105,21 @@ class Memtable:
     def _bounds(self, start: str, end: str | None) -> tuple[int, int]:
         order = self._order
         rows = self.rows
-        missing = len(rows) - len(order)
+        missing = len(rows) - len(order) - len(self._dropped)
         if missing:
             # A dict keeps the order of insertion, and this one loses no key: the last ones are those not yet sorted.
-            new = islice(reversed(rows), missing)
+            new = chain(islice(reversed(rows), missing - len(self._returned)), self._returned)
+            self._returned = []
             if missing <= INSERTED_MAX:
                 for key in new:
                     insort(order, key)
             else:
                 order.extend(new)
                 order.sort()
+        if self._removals > REMOVALS_MIN + len(order) // REMOVALS_PART:
+            self._removals = 0
+            self._dropped = self.created & self.removed
+            self._order = order = list(filterfalse(self._dropped.__contains__, order))  # a scan may read the old list
         return bisect_left(order, start), len(order) if end is None else bisect_left(order, end)
 
 
