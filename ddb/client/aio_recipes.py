@@ -27,7 +27,7 @@ from ddb.client import requests, results
 from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease, end_all
 from ddb.client.aio_runtime import INTERRUPTS, Monitor, has_ended, share_thread, surely, tell, this_task
-from ddb.client.aio_watch import Watch
+from ddb.client.aio_watch import DirectWatch, Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
 from ddb.client.recipe_keys import (
     Leader,
@@ -44,11 +44,12 @@ from ddb.client.requests import Condition
 from ddb.client.results import Event, Item, PutResult
 from ddb.client.spares import Spare
 from ddb.clock import now
-from ddb.errors import BadRequest, Compacted, LockLost, NotInTime
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
 
 T = TypeVar("T")
 LOOK_AGAIN_S: Final = 15.0
 CLEAN_UP_S: Final = 1.0
+GLANCE_S: Final = 1.0
 SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
 
 
@@ -95,6 +96,7 @@ class Recipe:
         deadline: Deadline,
         lease: Lease | None = None,
         key: str | None = None,
+        kind: type[Watch] = Watch,
     ) -> bool:
         """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or the deadline passes, or
         the `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut
@@ -102,8 +104,7 @@ class Recipe:
         end_s = now() + LOOK_AGAIN_S
         try:
             prefix = self.prefix if key is None else None
-            watch = await self._db._watch(key, prefix, rev + 1, deadline.timeout_s, urgent=True)
-            try:
+            async with await self._db._watch(kind, key, prefix, rev + 1, deadline.timeout_s) as watch:
                 if deadline in self._waiting:
                     self._waiting[deadline] = watch
                 while not watch.closed:
@@ -113,16 +114,15 @@ class Recipe:
                         break
                     if event is not None and wanted(event):
                         break
-            finally:
-                watch._abandon()
             return True
         except Compacted:
             return False
 
     async def _until_left(
         self, keys: Iterable[str], rev: int, deadline: Deadline, count: int = 0, lease: Lease | None = None
-    ) -> None:
-        """Wait until at most `count` of the `keys` that existed at `rev` are left. Like `_until`, it may end early."""
+    ) -> bool:
+        """Wait until at most `count` of the `keys` that existed at `rev` are left. Returns whether that is so. Like
+        `_until`, it may end early."""
         left = set(keys)
 
         def enough(event: Event) -> bool:
@@ -130,7 +130,8 @@ class Recipe:
                 left.discard(event.key)
             return len(left) <= count
 
-        await self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None)
+        await self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None, DirectWatch)
+        return len(left) <= count
 
 
 @dataclass(slots=True, eq=False)
@@ -369,16 +370,18 @@ class Semaphore(Shared):
                 return mine.created
             if not deadline.wait_s or lost not in (None, *self._holds):  # another call got it anew meanwhile
                 return None
-            await self._until_left(before[-1:] if self.limit == 1 else before, rev, deadline, self.limit - 1, lease)
-            items, rev = await self._look(deadline)
+            awaited = before[-1:] if self.limit == 1 else before
+            has_moved = await self._until_left(awaited, rev, deadline, self.limit - 1, lease)
+            glance = await self._glance(rev, deadline) if has_moved else None
+            items, rev = glance or await self._look(deadline)
 
     async def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> tuple[list[Item], int] | None:
         """Put `key`. Returns what `_look` would, unless the line is long, or an earlier attempt has put the key."""
         puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
-        scans = [{"op": "scan", "prefix": self.prefix, "limit": SHORT_LINE, "keys_only": True}]
+        scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
         if self.kind == Semaphore.kind:  # it writes its limit, so that others notice a different one
             puts.append(requests.put(limit_key(key), self.limit, lease=lease))
-            scans.insert(0, {"op": "scan", "prefix": limit_key(self.prefix), "limit": SHORT_LINE})
+            scans.insert(0, requests.ranged("scan", limit_key(self.prefix), limit=SHORT_LINE))
         request = {"op": "txn", "if": [{"key": key, "exists": False}], "then": puts + scans}
 
         def read(reply: dict[str, Any]) -> tuple[list[Item], int] | None:
@@ -394,6 +397,19 @@ class Semaphore(Shared):
     async def _look(self, deadline: Deadline) -> tuple[list[Item], int]:
         """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
         return await self._db._read(self.prefix, deadline.timeout_s, keys_only=self.kind != Semaphore.kind)
+
+    async def _glance(self, after: int, deadline: Deadline) -> tuple[list[Item], int] | None:
+        """Like `_look`, but the leader answers without asking the others. Returns None if it has no state that is newer
+        than the revision `after`. Any such state will do, because nobody can get ahead of a key that is in line."""
+        leader = self._db._known.leader
+        if leader not in self._db.servers:  # a call to another address would not check whose node answers there
+            return None
+        request = requests.ranged("scan", self.prefix, read="stale", keys_only=self.kind != Semaphore.kind)
+        try:
+            page = await self._db._ask(request, results.scan_result, min(deadline.timeout_s, GLANCE_S), leader)
+        except DdbError:
+            return None
+        return None if page.more or page.rev <= after else (list(page.items), page.rev)
 
     async def _end(self, lease: Lease) -> None:
         await self._db._end_and_prepare(lease)

@@ -1,5 +1,7 @@
 """Watches: a task follows the changes at one node after another, and keeps them until the program takes them.
 
+A program that waits for a lock needs that task only if the leader fails (`DirectWatch`).
+
 Invariants:
 - The program gets each change once and in order, whichever nodes send it, even after an interrupt.
 - `Compacted` is raised only if no node that answers has the changes, and the others had time to answer.
@@ -12,11 +14,12 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import random
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
 from ddb import wire
@@ -131,10 +134,6 @@ class Watch:
         """End the watch at once, and wake any task that waits for it. Safe to call more than once."""
         return close_with(self._feed.end, self._feed.background, self._telling)
 
-    def _abandon(self) -> None:
-        """Like `close`, but its task ends a moment later."""
-        self._feed.end()
-
     async def __aenter__(self) -> Watch:
         return self
 
@@ -145,16 +144,87 @@ class Watch:
         self._feed.end()  # the program has forgotten to close it
 
 
+class DirectWatch(Watch):
+    """A watch for one task that waits for its turn. That task reads the changes itself, and from the leader, because
+    the others learn of a change later. If anything goes wrong there, a background task takes over, as in any watch.
+
+    Use it in an `async with` statement.
+    """
+
+    def __init__(self, feed: Feed) -> None:
+        super().__init__(feed)
+        self._address = ""
+        self._stream: Stream | None = None
+        self._heard_s = 0.0
+        self._incomplete: list[tuple[Event, int]] = []
+
+    async def start(self, timeout_s: float) -> Watch:
+        """Wait until a node serves the watch. Raises a DdbError if none does."""
+        feed = self._feed
+        leader = feed.known.leader
+        if leader is None:
+            return await super().start(timeout_s)
+        step_s = min(HEAD_FIRST_S, timeout_s / 4)  # to connect, and again to answer; other nodes may need the rest
+        began_s = time.monotonic()
+        self._address = leader
+        try:
+            with self._trying():
+                stream = await Stream.open(feed.known, leader, feed._payload(HEAD_FIRST_S), began_s + step_s)
+                self._stream = feed._stream = stream
+                head, *payloads = await stream.receive(step_s)
+                feed._begin(leader, decoded(head))
+                self._tell_feed(payloads)
+        except BaseException:
+            self._hang_up()
+            raise
+        return self if feed.begun else await super().start(began_s + timeout_s - time.monotonic())
+
+    async def wait(self, timeout_s: float) -> Event | None:
+        """Return the next change, or None if there is none within `timeout_s` or the watch is closed."""
+        feed = self._feed
+        end_s = time.monotonic() + timeout_s
+        while self._stream is not None and not (feed.told or feed.closed):
+            silent_s = self._heard_s + feed._silence_s(self._stream)
+            with self._trying():
+                try:
+                    self._tell_feed(await self._stream.receive(min(end_s, silent_s) - time.monotonic()))
+                except Failed as failure:
+                    if failure.late and end_s < silent_s:
+                        return None
+                    raise
+        return await super().wait(max(end_s - time.monotonic(), 0.0))
+
+    def _tell_feed(self, payloads: list[bytes]) -> None:
+        self._heard_s = time.monotonic()
+        self._feed._tell(self._address, payloads, self._incomplete)
+
+    @contextlib.contextmanager
+    def _trying(self) -> Iterator[None]:
+        """Hang up if the leader fails or refuses. The background task meets a lasting error again, and reports it."""
+        try:
+            yield
+        except (Failed, DdbError, KeyError, TypeError, ValueError) as error:
+            if isinstance(error, Failed) and error.late:
+                self._feed.known.missed(self._address, time.monotonic(), late=True)
+            self._hang_up()
+
+    def _hang_up(self) -> None:
+        stream = self._stream
+        if stream is not None:
+            with self._feed.state.lock:
+                self._stream = self._feed._stream = None
+            stream.close()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._hang_up()
+        await self.close()
+
+
 class Feed:
     """What the background task and the watch share. It does not refer to the watch, so that a forgotten one ends."""
 
     def __init__(
-        self,
-        connections: Connections,
-        request: dict[str, Any],
-        from_rev: int | None,
-        timeout_s: float,
-        prefers_leader: bool = False,
+        self, connections: Connections, request: dict[str, Any], from_rev: int | None, timeout_s: float
     ) -> None:
         self.known = connections.known
         self.state = Monitor()
@@ -166,7 +236,6 @@ class Feed:
         self.background: Background | None = None
         self._connections = connections
         self._request = request
-        self._prefers_leader = prefers_leader
         self._timeout_s = timeout_s  # for a node that may still have compacted changes
         self._failures: dict[str, DdbError] = {}  # the last one of each server
         self._unlearnt: DdbError | None = None  # why nobody told where the nodes are
@@ -183,7 +252,7 @@ class Feed:
         with self.state.lock:
             self.closed = True
             self.state.notify()
-            if self._stream is not None and self.background is not None and not self.background.gone:
+            if self._stream is not None and not (self.background is not None and self.background.gone):
                 self._stream.interrupt()
         if self.background is not None:
             self.background.end()
@@ -256,8 +325,6 @@ class Feed:
         """All servers in random order, but the doubtful ones after the others, and the last one used at the end."""
         servers = list(self.known.servers)
         random.shuffle(servers)
-        if self._prefers_leader:
-            servers.sort(key=lambda address: not self.known.is_leader(address))
         return sorted(servers, key=lambda address: (address == last, self.known.is_doubtful(address)))
 
     async def _learn(self, head_s: float, again: bool) -> None:
@@ -277,14 +344,11 @@ class Feed:
 
     async def _follow(self, address: str, head_s: float, waited_s: float) -> bool:
         """Follow at one node until it fails. Returns whether it served the watch at all."""
-        request = {**self._request, "timeout": round(0.9 * head_s, 3)}
-        if self.next_rev is not None:
-            request["from"] = self.next_rev
         served = False
         incomplete: list[tuple[Event, int]] = []  # changes of a revision that has more of them
         connect_s = doubtful_s(waited_s) if self.known.is_doubtful(address) else CONNECT_S
         try:
-            stream = await Stream.open(self.known, address, wire.encode(request), time.monotonic() + connect_s)
+            stream = await Stream.open(self.known, address, self._payload(head_s), time.monotonic() + connect_s)
             try:
                 with self.state.lock:
                     self._stream = None if self.closed else stream
@@ -298,8 +362,7 @@ class Feed:
                         await self.state.wait_for(
                             lambda: self._waiting_bytes < BUFFER_BYTES_MAX or self.closed, SECONDS_MAX
                         )
-                    is_quick = stream.heartbeats.expected and self.known.has_choice
-                    payloads = await stream.receive(self.known.silence_s if is_quick else SILENCE_S)
+                    payloads = await stream.receive(self._silence_s(stream))
             finally:
                 if self._stream is stream:  # after a fork, it may be a new one
                     self._stream = None
@@ -315,6 +378,17 @@ class Feed:
                 raise
             self._failures[address] = error
         return served
+
+    def _payload(self, head_s: float) -> bytes:
+        """The request for the changes that are missing, to a node that has `head_s` to answer."""
+        request = {**self._request, "timeout": round(0.9 * head_s, 3)}
+        if self.next_rev is not None:
+            request["from"] = self.next_rev
+        return wire.encode(request)
+
+    def _silence_s(self, stream: Stream) -> float:
+        """How long the node at `stream` may be silent."""
+        return self.known.silence_s if stream.heartbeats.expected and self.known.has_choice else SILENCE_S
 
     def _begin(self, address: str, head: dict[str, Any]) -> None:
         """Read the first message. The revision in it counts only if the watch had none yet."""

@@ -210,8 +210,9 @@ class Stream(Link):
         return payloads
 
     def interrupt(self) -> None:
-        """Let the thread that receives fail."""
+        """Let the thread that receives fail. A forked process leaves the connection to its parent."""
         with contextlib.suppress(OSError):  # it was over by itself
+            self._check_process()
             self._socket.shutdown(socket.SHUT_RDWR)
 
 

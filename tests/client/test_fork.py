@@ -13,6 +13,7 @@ import pytest
 
 import ddb
 from ddb import aio, errors, wire
+from ddb.client import spares
 from ddb.client.generated.client import Client
 from tests.client.timing import HANG_S
 from tests.support.fake_server import FakeServer
@@ -117,6 +118,20 @@ def test_a_child_holds_nothing_and_gives_nothing_back_of_its_parents_blocks(clie
         assert client.incr("n").value == 1
         assert lock.held and lease.keepalive() > 0 and client.put("guarded", 1, if_=lock.guard).applied
         assert not client.barrier("b").wait(0) and "there" in client
+
+
+def test_a_child_leaves_the_spare_lease_to_its_parent(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lease_of_a_lock() -> int:
+        with client.lock("l", 6000) as lock:
+            return lock.lease.id
+
+    monkeypatch.setattr(spares, "YOUNG_MAX_S", 600)
+    for _ in range(spares.SERIES_MIN + 1):
+        lease_of_a_lock()
+    spare = client.leases()[-1].id
+    assert in_child(lease_of_a_lock) > spare
+    assert in_child(client.close) is None
+    assert lease_of_a_lock() == spare
 
 
 def test_a_child_that_closes_its_client_leaves_the_parents_watch_alone() -> None:

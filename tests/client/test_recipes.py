@@ -15,9 +15,7 @@ from ddb import errors
 from ddb.cli import console
 from ddb.client import aio_client, recipe_keys
 from ddb.client.generated.client import Client
-from ddb.client.generated.leases import Lease
 from ddb.client.generated.recipes import Hold
-from ddb.client.runtime import Background
 from ddb.client.servers import Knowledge
 from ddb.state.commands import KEY_BYTES_MAX
 from tests.support.harness import wait
@@ -168,12 +166,13 @@ def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: 
     (hold,) = lock._holds
     again = threading.Thread(target=lambda: taken.append(lock._take(Hold(hold.owner, "k", 1, None), hold)))
 
-    def give_back() -> Background:
+    def let_go() -> None:
+        del hold.lease._let_go
         again.start()
         again.join(0.05)
-        return Lease._give_back(hold.lease)
+        hold.lease._let_go()
 
-    hold.lease._give_back = give_back
+    hold.lease._let_go = let_go
     lock.release()
     again.join(5)
     assert taken == [False] and not lock.held
@@ -227,6 +226,7 @@ OWN = (
     "generated/barriers.py",
     "generated/queues.py",
     "client/runtime.py",
+    "client/spares.py",
 )
 
 

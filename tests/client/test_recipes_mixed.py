@@ -15,11 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb import errors
-from ddb.client import aio_recipes, aio_watch
+from ddb.client import aio_recipes, aio_watch, spares
 from ddb.client.aio_client import Client
 from ddb.client.aio_session_pool import SessionPool
 from ddb.client.recipe_keys import is_held
-from ddb.client.retry import Failed
+from ddb.client.retry import LATE, Failed
 from ddb.client.servers import Knowledge
 from ddb.state import kv
 from ddb.verify.hostile_values import STRINGS
@@ -52,6 +52,7 @@ class Cluster:
     def client(self) -> Client:
         db = Client(Knowledge(("memory:1",), discover=False), 5.0)
         db._connections = _Connections(self, db._known)  # type: ignore[assignment]
+        db._known.leader = "memory:1" if self.rng.random() < 0.8 else None
         db._pool = _Pool(db._connections)
         return db
 
@@ -100,7 +101,7 @@ class _Connections:
             raise errors.BY_CODE[reply["error"]](reply.get("message", ""), **fields)
         return reply
 
-    async def call_many(self, wanted: Sequence[Mapping[str, Any]], timeout_s: Any) -> list[Any]:
+    async def call_many(self, wanted: Sequence[Mapping[str, Any]], timeout_s: Any, optional: int = 0) -> list[Any]:
         calls = [self.call(request, None, timeout_s) for request in wanted]
         return await asyncio.gather(*calls, return_exceptions=True)
 
@@ -114,6 +115,7 @@ class _Stream:
     def __init__(self, request: dict[str, Any]) -> None:
         self.request = request
         self.next = 0
+        self.interrupted = False
         self.head = [{"ok": True, "rev": self.of.database.machine.applied}]
         if "from" not in request:
             self.next = len(self.of.changes)
@@ -123,8 +125,19 @@ class _Stream:
         await asyncio.sleep(cls.of.rng.uniform(0.001, 0.01))
         return cls(json.loads(payload))
 
-    async def receive(self, deadline_s: float) -> list[bytes]:
+    async def receive(self, timeout_s: float) -> list[bytes]:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._receive()
+        except TimeoutError:
+            if timeout_s > 5:  # a node says something every 5 s
+                return [b'{"event":"progress","rev":0}']
+            raise Failed(LATE, sent=True) from None
+
+    async def _receive(self) -> list[bytes]:
         while not self.head:
+            if self.interrupted:
+                raise Failed("it closed the connection", sent=True)
             if self.next == len(self.of.changes):
                 await self.of.changed.wait()
             elif self.of.rng.random() < self.of.trouble / 3:
@@ -145,7 +158,10 @@ class _Stream:
         return bool(change["key"].startswith(self.request["prefix"]))
 
     def interrupt(self) -> None:
-        """Nothing to do."""
+        """Let `receive` fail."""
+        self.interrupted = True
+        self.of.changed.set()
+        self.of.changed.clear()
 
     def close(self) -> None:
         """Nothing to do."""
@@ -239,11 +255,121 @@ def test_when_a_holder_leaves_only_the_next_one_wakes_up() -> None:
     play(lambda: Cluster(1), game)
 
 
-def test_a_lock_takes_three_writes() -> None:
+def test_a_single_lock_takes_three_requests_and_leaves_no_lease() -> None:
     async def game(cluster: Cluster) -> None:
         async with cluster.client().lock("l"):
             pass
-        assert [request["op"] for request in cluster.asked] == ["lease_grant", "put", "scan", "lease_revoke"]
+        assert [request["op"] for request in cluster.asked] == ["lease_grant", "txn", "lease_revoke"]
+        assert not cluster.database.machine.leases
+
+    play(lambda: Cluster(1), game)
+
+
+async def series(db: Client, ttl_s: float = 10.0) -> None:
+    """Take so many locks that the client has a spare lease."""
+    for _ in range(spares.SERIES_MIN):
+        async with db.lock("series", ttl_s):
+            pass
+
+
+@pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "election", "party", "semaphore"])
+def test_in_a_series_each_hold_gets_its_own_lease_with_the_release_before(kind: str) -> None:
+    async def game(cluster: Cluster) -> None:
+        db = cluster.client()
+        lock = db.semaphore("l", 2) if kind == "semaphore" else getattr(db, kind)("l")
+        await series(db)
+        held = []
+        for _ in range(5):
+            cluster.asked.clear()
+            async with lock:
+                assert [request["op"] for request in cluster.asked] == ["txn"]
+                held.append((lock.token, lock.key, lock.lease, lock.guard))
+            assert [request["op"] for request in cluster.asked] == ["txn", "lease_grant", "lease_revoke"]
+        tokens, keys, leases, guards = zip(*held)
+        assert list(tokens) == sorted(set(tokens)) and len(set(keys)) == 5
+        async with lock:
+            assert all(lease.lost for lease in leases) and not await db.put("k", 1, if_=guards[-1])
+            await leases[-1].revoke()
+            await asyncio.sleep(60)
+            assert lock.held and await db.put("k", 1, if_=lock.guard)
+
+    play(lambda: Cluster(1), game)
+
+
+def test_a_spare_is_used_only_while_it_is_young_and_counts_from_before_it_was_asked_for() -> None:
+    async def game(cluster: Cluster) -> None:
+        db, leases = cluster.client(), cluster.database.machine.leases.ttl_ms
+        await series(db)
+        released_s = asyncio.get_running_loop().time()
+        await asyncio.sleep(0.5)
+        async with db.lock("l") as lock:
+            assert lock.lease.until_s < released_s + 10
+        (spare,) = leases
+        await asyncio.sleep(spares.YOUNG_MAX_S)
+        async with db.lock("l") as lock:
+            assert lock.lease.id > spare
+        assert not leases, "the series is over, and its spare was revoked"
+        await series(db)
+        async with db.lock("l", 20) as lock:
+            assert leases[lock.lease.id] == 20_000
+
+    play(lambda: Cluster(1), game)
+
+
+def test_a_free_lock_is_got_at_once_though_the_spare_was_revoked() -> None:
+    async def game(cluster: Cluster) -> None:
+        db = cluster.client()
+        await series(db)
+        cluster.end(*cluster.database.machine.leases.ttl_ms)
+        assert await db.lock("l").acquire(wait_s=0)
+
+    play(lambda: Cluster(1), game)
+
+
+def test_a_client_that_releases_many_locks_keeps_few_spares() -> None:
+    async def game(cluster: Cluster) -> None:
+        db = cluster.client()
+        await series(db)
+        locks = [db.lock(f"l{n}") for n in range(2 * spares.SPARES_MAX)]
+        assert all(await asyncio.gather(*(lock.acquire() for lock in locks)))
+        for lock in locks:
+            await lock.release()
+        assert len(cluster.database.machine.leases) == spares.SPARES_MAX
+
+    play(lambda: Cluster(1), game)
+
+
+@pytest.mark.parametrize("trouble", [0, 0.7])
+@pytest.mark.parametrize("limit", [1, 2])
+def test_a_line_that_is_too_long_for_the_transaction_keeps_its_order(limit: int, trouble: float) -> None:
+    async def game(cluster: Cluster) -> None:
+        db, tokens = cluster.client(), []
+
+        async def work(value: Any) -> None:
+            async with db.lock("l", 600, value=value) if limit == 1 else db.semaphore("l", 2, 600, value=value) as lock:
+                holders = await lock.holders()
+                assert (value, lock.token) in [(holder.value, holder.token) for holder in holders]
+                tokens.append(lock.token)
+
+        await asyncio.gather(*map(work, [*STRINGS[:8], b"\xff", 10**30, "x" * 100_000]))
+        assert limit > 1 or tokens == sorted(tokens)
+
+    with mock.patch.object(aio_recipes, "SHORT_LINE", 3):
+        play(lambda: Cluster(1, trouble), game)
+
+
+def test_a_waiter_asks_again_if_the_state_of_its_leader_is_old() -> None:
+    async def game(cluster: Cluster) -> None:
+        db, answer = cluster.client(), cluster._answer
+        db._known.leader = "memory:1"
+        old = {"ok": True, "items": [], "more": False, "rev": 1}
+        async with db.lock("l"):
+            cluster._answer = lambda request: old if request.get("read") == "stale" else answer(request)
+            waiting = asyncio.create_task(db.lock("l").acquire())
+            await asyncio.sleep(1)
+            cluster.asked.clear()
+        assert await waiting
+        assert [request.get("read", request["op"]) for request in cluster.asked] == ["lease_revoke", "stale", "scan"]
 
     play(lambda: Cluster(1), game)
 
@@ -439,7 +565,7 @@ def test_a_semaphore_takes_as_few_writes_as_a_lock_and_no_export_keeps_its_keys(
     async def game(cluster: Cluster) -> None:
         db = cluster.client()
         async with db.semaphore("s", 2):
-            assert [request["op"] for request in cluster.asked] == ["lease_grant", "txn", "scan"]
+            assert [request["op"] for request in cluster.asked] == ["lease_grant", "txn"]
             assert [is_held(key) async for key in db] == [True, True]
 
     play(lambda: Cluster(1), game)

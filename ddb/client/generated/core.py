@@ -174,19 +174,19 @@ class Core(LeaseOwner):
         ...     [(event.kind, event.key) for event in (next(watch), next(watch))]
         [('put', 'city/no'), ('delete', 'city/no')]
         """
-        return self._watch(key, prefix, from_rev, timeout_s)
+        return self._watch(Watch, key, prefix, from_rev, timeout_s)
 
     def _watch(
-        self, key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None, urgent: bool = False
+        self, kind: type[Watch], key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None
     ) -> Watch:
-        """Like `watch`. An `urgent` one prefers the leader, because the other nodes learn of a change later."""
+        """Like `watch`, but the watch is of this `kind`."""
         if key is not None and prefix is not None:
             raise BadRequest("Watch a key or a prefix, not both.")
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         if key is None:
             prefix = prefix or ""
         request = given(op="watch", key=key, prefix=prefix)
-        watch = Watch(Feed(self._connections, request, from_rev, timeout_s, urgent))
+        watch = kind(Feed(self._connections, request, from_rev, timeout_s))
         self.enter(watch)
         return watch.start(timeout_s)
 

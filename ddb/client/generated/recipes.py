@@ -30,7 +30,7 @@ from ddb.client import requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease, end_all
 from ddb.client.runtime import INTERRUPTS, Monitor, has_ended, share_thread, surely, tell, this_task
-from ddb.client.generated.watch import Watch
+from ddb.client.generated.watch import DirectWatch, Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
 from ddb.client.recipe_keys import (
     Leader,
@@ -47,11 +47,12 @@ from ddb.client.requests import Condition
 from ddb.client.results import Event, Item, PutResult
 from ddb.client.spares import Spare
 from ddb.clock import now
-from ddb.errors import BadRequest, Compacted, LockLost, NotInTime
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
 
 T = TypeVar("T")
 LOOK_AGAIN_S: Final = 15.0
 CLEAN_UP_S: Final = 1.0
+GLANCE_S: Final = 1.0
 SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
 
 
@@ -98,6 +99,7 @@ class Recipe:
         deadline: Deadline,
         lease: Lease | None = None,
         key: str | None = None,
+        kind: type[Watch] = Watch,
     ) -> bool:
         """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or the deadline passes, or
         the `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut
@@ -105,8 +107,7 @@ class Recipe:
         end_s = now() + LOOK_AGAIN_S
         try:
             prefix = self.prefix if key is None else None
-            watch = self._db._watch(key, prefix, rev + 1, deadline.timeout_s, urgent=True)
-            try:
+            with self._db._watch(kind, key, prefix, rev + 1, deadline.timeout_s) as watch:
                 if deadline in self._waiting:
                     self._waiting[deadline] = watch
                 while not watch.closed:
@@ -116,16 +117,15 @@ class Recipe:
                         break
                     if event is not None and wanted(event):
                         break
-            finally:
-                watch._abandon()
             return True
         except Compacted:
             return False
 
     def _until_left(
         self, keys: Iterable[str], rev: int, deadline: Deadline, count: int = 0, lease: Lease | None = None
-    ) -> None:
-        """Wait until at most `count` of the `keys` that existed at `rev` are left. Like `_until`, it may end early."""
+    ) -> bool:
+        """Wait until at most `count` of the `keys` that existed at `rev` are left. Returns whether that is so. Like
+        `_until`, it may end early."""
         left = set(keys)
 
         def enough(event: Event) -> bool:
@@ -133,7 +133,8 @@ class Recipe:
                 left.discard(event.key)
             return len(left) <= count
 
-        self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None)
+        self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None, DirectWatch)
+        return len(left) <= count
 
 
 @dataclass(slots=True, eq=False)
@@ -372,16 +373,18 @@ class Semaphore(Shared):
                 return mine.created
             if not deadline.wait_s or lost not in (None, *self._holds):  # another call got it anew meanwhile
                 return None
-            self._until_left(before[-1:] if self.limit == 1 else before, rev, deadline, self.limit - 1, lease)
-            items, rev = self._look(deadline)
+            awaited = before[-1:] if self.limit == 1 else before
+            has_moved = self._until_left(awaited, rev, deadline, self.limit - 1, lease)
+            glance = self._glance(rev, deadline) if has_moved else None
+            items, rev = glance or self._look(deadline)
 
     def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> tuple[list[Item], int] | None:
         """Put `key`. Returns what `_look` would, unless the line is long, or an earlier attempt has put the key."""
         puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
-        scans = [{"op": "scan", "prefix": self.prefix, "limit": SHORT_LINE, "keys_only": True}]
+        scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
         if self.kind == Semaphore.kind:  # it writes its limit, so that others notice a different one
             puts.append(requests.put(limit_key(key), self.limit, lease=lease))
-            scans.insert(0, {"op": "scan", "prefix": limit_key(self.prefix), "limit": SHORT_LINE})
+            scans.insert(0, requests.ranged("scan", limit_key(self.prefix), limit=SHORT_LINE))
         request = {"op": "txn", "if": [{"key": key, "exists": False}], "then": puts + scans}
 
         def read(reply: dict[str, Any]) -> tuple[list[Item], int] | None:
@@ -397,6 +400,19 @@ class Semaphore(Shared):
     def _look(self, deadline: Deadline) -> tuple[list[Item], int]:
         """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
         return self._db._read(self.prefix, deadline.timeout_s, keys_only=self.kind != Semaphore.kind)
+
+    def _glance(self, after: int, deadline: Deadline) -> tuple[list[Item], int] | None:
+        """Like `_look`, but the leader answers without asking the others. Returns None if it has no state that is newer
+        than the revision `after`. Any such state will do, because nobody can get ahead of a key that is in line."""
+        leader = self._db._known.leader
+        if leader not in self._db.servers:  # a call to another address would not check whose node answers there
+            return None
+        request = requests.ranged("scan", self.prefix, read="stale", keys_only=self.kind != Semaphore.kind)
+        try:
+            page = self._db._ask(request, results.scan_result, min(deadline.timeout_s, GLANCE_S), leader)
+        except DdbError:
+            return None
+        return None if page.more or page.rev <= after else (list(page.items), page.rev)
 
     def _end(self, lease: Lease) -> None:
         self._db._end_and_prepare(lease)

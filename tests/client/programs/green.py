@@ -72,6 +72,16 @@ with db.lease(600) as lease:
     until_s = lease.until_s
     until(lambda: lease.until_s > until_s)
 
+# So is a lock in a series, whose lease gets its thread later.
+ddb.client.generated.leases.KEEPALIVES_PER_TTL = 2000
+ddb.client.runtime.LOOK_S = 0.02
+for _ in range(3):
+    with lock:
+        pass
+with lock:
+    until_s = lock.lease.until_s
+    until(lambda: lock.lease.until_s > until_s)
+
 # Green threads survive a fork. Those of the child must not take the parent's changes, nor call its functions.
 told, lost = [], []
 with (

@@ -1,0 +1,160 @@
+"""One lock after another, and from hand to hand: what that costs, and what it leaves behind."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import ddb
+from ddb.client import runtime, spares
+from ddb.client.generated import leases, recipes
+from ddb.client.generated.client import Client
+from tests.client.test_recipes import interrupted_at
+from tests.client.timing import HANG_S, HOUR_S
+from tests.support.fake_server import FakeServer
+from tests.support.harness import Cluster, wait
+
+
+@pytest.fixture(autouse=True)
+def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No pause of the machine ends a series, and no waiter looks again by itself."""
+    monkeypatch.setattr(spares, "YOUNG_MAX_S", HOUR_S)
+    monkeypatch.setattr(recipes, "LOOK_AGAIN_S", HOUR_S)
+
+
+@pytest.fixture
+def db(alone: Cluster, client: Client) -> Iterator[Client]:
+    """A client that has a spare lease."""
+    with ddb.connect(alone.addresses) as db:
+        series(db)
+        yield db
+
+
+@pytest.fixture
+def server() -> Iterator[FakeServer]:
+    with FakeServer() as server:
+        yield server
+
+
+def series(db: Client, count: int = spares.SERIES_MIN) -> None:
+    for _ in range(count):
+        with db.lock("series", HOUR_S):
+            pass
+
+
+def threads(name: str = "ddb") -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name.startswith(name)}
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
+    alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runtime, "LOOK_S", HANG_S)
+    leases_before, threads_before = {lease.id for lease in client.leases()}, threads()
+    with ddb.connect(alone.addresses, exactly_once=exactly_once) as db:
+        series(db, spares.SERIES_MIN + 1)
+        with (
+            mock.patch.object(db._connections, "_exchange", wraps=db._connections._exchange) as exchange,
+            mock.patch.object(threading.Thread, "start") as start,
+        ):
+            series(db, 10)
+        assert (exchange.call_count, start.call_count) == (20, 0)
+        assert [lease.keys for lease in client.leases() if lease.id not in leases_before] == [0]
+    assert {lease.id for lease in client.leases()} <= leases_before and threads() <= threads_before
+
+
+def test_locks_in_a_series_are_kept_alive_though_the_on_lost_of_another_hangs(
+    db: Client, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runtime, "LOOK_S", 0.02)
+    monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 5 * HOUR_S)
+    told, may_return = threading.Event(), threading.Event()
+    lost = db.lock("lost", HOUR_S, on_lost=lambda: (told.set(), may_return.wait(HANG_S)))
+    assert lost.acquire()
+    client.lease_revoke(lost.lease.id)
+    assert told.wait(HANG_S)
+    series(db)
+    with db.lock("kept", HOUR_S) as kept:
+        until_s = kept.lease.until_s
+        wait(lambda: kept.lease.until_s > until_s)
+    may_return.set()
+    wait(lambda: not threads("ddb-starter"), what="a client without locks needs no thread")
+
+
+def test_postponed_work_waits_until_a_thread_can_start(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock = mock.Mock(return_value=0.0)
+    monkeypatch.setattr(runtime, "now", clock)
+    monkeypatch.setattr(runtime, "LOOK_S", 0.01)
+    done, starter = threading.Event(), runtime.Starter()
+    starter.start(lambda _: done.set(), "ddb-work", 10.0)
+    with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("no more threads")):
+        clock.return_value = 10.0
+        wait(lambda: "no more threads" in caplog.text)
+    assert done.wait(HANG_S)
+    starter.close()
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_an_interrupt_at_any_moment_of_a_series_releases_the_lock_at_once(db: Client) -> None:
+    for moment in itertools.count():
+        if not interrupted_at(moment, lambda: series(db, 1)):
+            break
+        wait(lambda: not db.count("ddb/"), what=f"the lock is free after an interrupt at moment {moment}")
+        series(db, 1)
+    assert moment > 10
+
+
+@pytest.mark.parametrize("refused_releases", [0, 1])
+def test_a_release_does_not_wait_for_a_spare_that_is_refused(server: FakeServer, refused_releases: int) -> None:
+    refusals: dict[str, float] = {}
+
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        if refusals.get(request["op"]):
+            refusals[request["op"]] -= 1
+            return {"ok": False, "error": "overloaded", "message": "Not now."}
+        puts = request.get("then", [])[:1]
+        items = [{"key": put["key"], "rev": 8, "created": 8, "version": 1} for put in puts]
+        return {"ok": True, "lease": 5, "rev": 8, "results": [{}, {"items": items, "more": False, "rev": 8}]}
+
+    server.answer = answer
+    with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db:
+        series(db)
+        with db.lock("l", HOUR_S):
+            refusals.update(lease_grant=float("inf"), lease_revoke=refused_releases)
+            before = len(server.ops)
+        assert server.ops[before:] == ["lease_grant", "lease_revoke"] + ["lease_revoke"] * refused_releases
+
+
+def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client, client: Client) -> None:
+    lock, before = db.lock("l", HOUR_S), threads("ddb-watch")
+    with client.lock("l", HOUR_S), ThreadPoolExecutor() as pool:
+        waiting = pool.submit(lock.acquire)
+        wait(lambda: any(lock._waiting.values()))
+        assert threads("ddb-watch") <= before
+        lock.cancel()
+        assert waiting.result(HANG_S) is False
+
+
+@pytest.mark.parametrize("fault", ["kill", "stop_signal"])
+def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fails(
+    cluster: Callable[..., Cluster], fault: str
+) -> None:
+    three = cluster(3)
+    with ThreadPoolExecutor() as pool, ddb.connect(three.addresses, timeout_s=HANG_S) as db:
+        leader = three.leader()
+        with db.lock("l", HOUR_S):
+            lock = db.lock("l", HOUR_S)
+            waiting = pool.submit(lock.acquire)
+            wait(lambda: any(lock._waiting.values()))
+            assert db.status(at=leader.address)["watchers"] == 1
+            getattr(leader, fault)()
+        assert waiting.result(HANG_S)
