@@ -5,13 +5,18 @@ That saves a round trip, and each hold still has a lease of its own. Nothing her
 Invariants:
 - A spare is used once, and only by the process that asked for it.
 - Nobody renews a spare. It is used only long before its first keep-alive is due.
+- A program does not find its spares in `leases()`, with any of its clients, because it has not asked for them.
 """
 
 from __future__ import annotations
 
 import math
 import os
-from typing import Final, NamedTuple
+import weakref
+from dataclasses import dataclass
+from typing import Final
+
+from ddb.client.results import LeaseInfo
 
 SERIES_MIN: Final = 3  # locks in quick succession, from which on another is expected
 SPARES_MAX: Final = 16
@@ -19,13 +24,23 @@ YOUNG_SHARE: Final = 0.1  # of its ttl, for which a spare may be used
 YOUNG_MAX_S: Final = 1.0
 
 
-class Spare(NamedTuple):
+@dataclass(eq=False)
+class Spare:
     """The lease `id`, which has no keys. The `process` asked for it just after `asked_s`."""
 
     id: int
     ttl_s: float
     asked_s: float
     process: int
+
+
+_of_program: Final[weakref.WeakValueDictionary[int, Spare]] = weakref.WeakValueDictionary()
+
+
+def is_spare(lease: LeaseInfo) -> bool:
+    """Whether a client of this program keeps `lease` as a spare. The cluster rounds a ttl up to a millisecond."""
+    spare = _of_program.get(lease.id)
+    return spare is not None and not lease.keys and math.isclose(lease.ttl_s, spare.ttl_s, abs_tol=0.001)
 
 
 class Spares:
@@ -55,7 +70,9 @@ class Spares:
 
     def add(self, lease: int, ttl_s: float, asked_s: float) -> None:
         """Keep a lease that was granted."""
-        self._spares.append(Spare(lease, ttl_s, asked_s, os.getpid()))
+        spare = Spare(lease, ttl_s, asked_s, os.getpid())
+        self._spares.append(spare)
+        _of_program[lease] = spare
 
     def remove(self, now_s: float, young_too: bool = False) -> list[Spare]:
         """Forget the spares that are too old to be used. Returns those that have not expired, to be revoked."""

@@ -368,8 +368,8 @@ def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
     keys: list[dict[str, Any]] = []
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
-        if request["op"] == "put":
-            keys.append({"key": request["key"], "value": 1, "rev": 8, "created": 8, "version": 1})
+        if request["op"] == "txn":
+            keys.append({"key": request["then"][0]["key"], "value": 1, "rev": 8, "created": 8, "version": 1})
         members = [{"address": server.address} for server in (first, second)]
         return {
             "ok": True,
@@ -378,7 +378,7 @@ def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
             "rev": 8,
             "items": keys,
             "more": False,
-            "version": 1,
+            "results": [],
             "members": members,
         }
 

@@ -128,7 +128,7 @@ def test_a_child_leaves_the_spare_lease_to_its_parent(client: Client, monkeypatc
     monkeypatch.setattr(spares, "YOUNG_MAX_S", 600)
     for _ in range(spares.SERIES_MIN + 1):
         lease_of_a_lock()
-    spare = client.leases()[-1].id
+    spare = client.call({"op": "lease_list"})["leases"][-1]["lease"]
     assert in_child(lease_of_a_lock) > spare
     assert in_child(client.close) is None
     assert lease_of_a_lock() == spare

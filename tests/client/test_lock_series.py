@@ -17,6 +17,7 @@ from ddb.client.generated import leases, recipes
 from ddb.client.generated.client import Client
 from tests.client.test_recipes import interrupted_at
 from tests.client.timing import HANG_S, HOUR_S
+from tests.support import releases
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster, wait
 
@@ -48,6 +49,10 @@ def series(db: Client, count: int = spares.SERIES_MIN) -> None:
             pass
 
 
+def all_leases(db: Client) -> set[int]:
+    return {lease["lease"] for lease in db.call({"op": "lease_list"})["leases"]}
+
+
 def threads(name: str = "ddb") -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name.startswith(name)}
 
@@ -57,7 +62,7 @@ def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime, "LOOK_S", HANG_S)
-    leases_before, threads_before = {lease.id for lease in client.leases()}, threads()
+    leases_before, threads_before = all_leases(client), threads()
     with ddb.connect(alone.addresses, exactly_once=exactly_once) as db:
         series(db, spares.SERIES_MIN + 1)
         with (
@@ -66,8 +71,9 @@ def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
         ):
             series(db, 10)
         assert (exchange.call_count, start.call_count) == (20, 0)
-        assert [lease.keys for lease in client.leases() if lease.id not in leases_before] == [0]
-    assert {lease.id for lease in client.leases()} <= leases_before and threads() <= threads_before
+        (spare,) = all_leases(client) - leases_before
+        assert spare not in [lease.id for lease in (*db.leases(), *client.leases())]
+    assert all_leases(client) <= leases_before and threads() <= threads_before
 
 
 def test_locks_in_a_series_are_kept_alive_though_the_on_lost_of_another_hangs(
@@ -132,6 +138,23 @@ def test_a_release_does_not_wait_for_a_spare_that_is_refused(server: FakeServer,
             refusals.update(lease_grant=float("inf"), lease_revoke=refused_releases)
             before = len(server.ops)
         assert server.ops[before:] == ["lease_grant", "lease_revoke"] + ["lease_revoke"] * refused_releases
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+def test_locks_change_hands_at_a_node_of_5_0_0(cluster: Callable[..., Cluster], exactly_once: bool) -> None:
+    def count(db: Client, lock: Any) -> None:
+        for _ in range(2 * spares.SERIES_MIN):
+            with lock:
+                assert db.put("n", db.get("n", 0) + 1, if_=lock.guard)
+
+    old = cluster(1, registry=False, start=False)
+    releases.install("5.0.0", *old.nodes)
+    large = '"\\😀' * 10_000  # a session of 5.0.0 would refuse a reply with this
+    with ddb.connect(old.start().addresses, timeout_s=HANG_S, exactly_once=exactly_once) as db:
+        for lock in (db.lock("l", HOUR_S, value=large), db.semaphore("s", 1, HOUR_S, value=large)):
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(count, [db] * 3, [lock] * 3))
+        assert db["n"] == 12 * spares.SERIES_MIN
 
 
 def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client, client: Client) -> None:

@@ -195,8 +195,7 @@ def test_threads_that_share_a_lock_or_semaphore_exclude_one_another(client: Clie
         worker.start()
     for worker in workers:
         worker.join()
-    assert len(most) == 12 and max(most) <= limit and not shared.held
-    assert not any(lease.keys for lease in client.leases()), "only spares are left"
+    assert len(most) == 12 and max(most) <= limit and not client.leases() and not shared.held
 
 
 HOLDS: dict[str, tuple[Callable[[Any], Any], str, str]] = {

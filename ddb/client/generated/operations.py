@@ -25,6 +25,7 @@ from ddb.client.results import (
     ScanResult,
     TxnResult,
 )
+from ddb.client.spares import is_spare
 from ddb.errors import BadRequest
 from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
 
@@ -380,7 +381,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------------ leases
 
     def leases(self, *, timeout_s: float | None = None) -> tuple[LeaseInfo, ...]:
-        """List all leases of the cluster.
+        """List all leases of the cluster, except the spare ones that this program keeps for its next locks.
 
         >>> with db.lease(10) as lease:
         ...     lease.id in [info.id for info in db.leases()]
@@ -393,7 +394,7 @@ class Operations(Dictionary):
             request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
             page, more = self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
             found += page
-        return tuple(found)
+        return tuple(lease for lease in found if not is_spare(lease))
 
     def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
         """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such
