@@ -375,7 +375,7 @@ class Semaphore(Shared):
                 return None
             awaited = before[-1:] if self.limit == 1 else before
             has_moved = self._until_left(awaited, rev, deadline, self.limit - 1, lease)
-            glance = self._glance(rev, deadline) if has_moved else None
+            glance = self._glance(max(key, *before), rev, deadline) if has_moved else None
             items, rev = glance or self._look(deadline)
 
     def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> tuple[list[Item], int] | None:
@@ -401,13 +401,16 @@ class Semaphore(Shared):
         """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
         return self._db._read(self.prefix, deadline.timeout_s, keys_only=self.kind != Semaphore.kind)
 
-    def _glance(self, after: int, deadline: Deadline) -> tuple[list[Item], int] | None:
+    def _glance(self, last: str, after: int, deadline: Deadline) -> tuple[list[Item], int] | None:
         """Like `_look`, but the leader answers without asking the others. Returns None if it has no state that is newer
-        than the revision `after`. Any such state will do, because nobody can get ahead of a key that is in line."""
+        than the revision `after`. Nobody can get ahead of a key that is in line. So any such state will do, and the
+        keys after `last` don't matter."""
         leader = self._db._known.leader
         if leader not in self._db.servers:  # a call to another address would not check whose node answers there
             return None
-        request = requests.ranged("scan", self.prefix, read="stale", keys_only=self.kind != Semaphore.kind)
+        request = requests.ranged("scan", self.prefix, read="stale")
+        if self.kind != Semaphore.kind:  # that one needs the limits, too
+            request |= {"end": last + "\0", "keys_only": True}
         try:
             page = self._db._ask(request, results.scan_result, min(deadline.timeout_s, GLANCE_S), leader)
         except DdbError:
