@@ -158,6 +158,25 @@ def command(cluster: Cluster, *words: str) -> str:
     return done.stdout
 
 
+def test_the_right_to_one_lock_is_enough_to_pass_it_from_hand_to_hand(cluster: Cluster, tmp_path: Path) -> None:
+    path = user(cluster, tmp_path, "turns", "ddb/lock/turns/:rw", "ddb/semaphore/turns/:rw")
+    tokens: list[int] = []
+
+    async def take_turns(lock: aio.Semaphore) -> None:
+        for _ in range(5):
+            async with lock:
+                tokens.append(lock.token)
+
+    async def work() -> None:
+        async with aio.connect(cluster.addresses, credentials=path, timeout_s=60) as db:
+            for lock in (db.lock("turns", 600), db.semaphore("turns", 1, 600)):
+                await asyncio.gather(*(take_turns(lock) for _ in range(3)))
+
+    asyncio.run(work())
+    assert len(tokens) == 30 and tokens == sorted(set(tokens))
+    assert not cluster.client(credentials=path).leases()
+
+
 def test_a_right_that_is_taken_away_ends_at_every_node_also_for_watches(cluster: Cluster, tmp_path: Path) -> None:
     path = user(cluster, tmp_path, "app", "jobs/:rw", 'con"fig/:r', "ddb/lock/backup/:rw")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
