@@ -94,6 +94,17 @@ def groups_of(version: str, extension: bool = False) -> Groups:
     return groups
 
 
+def speaks_raft(program: str) -> bool:
+    """Whether the nodes of a program have terms. Then they don't know the messages of version 3.0."""
+    statuses = []
+
+    def ask(cluster: Cluster) -> None:
+        statuses.append(cluster.call("n1", {"op": "status"}) or {})
+
+    Runner(program, "3.0").run(ask)  # if the program fails, the check itself will tell how
+    return any("term" in status for status in statuses)
+
+
 def check(program: str, version: str, groups: Groups) -> str | None:
     """Print each rule that `program` keeps, up to the first that it breaks. Return the heading of that one."""
     if program == DDB:  # its nodes speak another language with each other, so only clients can talk to it
@@ -139,7 +150,11 @@ def main(arguments: list[str]) -> int:
     if version == "raft":
         holds = check_stages(program, rest[0] if rest else "saving")
     else:
-        holds = check(program, version, groups_of(version, extension=bool(rest))) is None
+        groups = groups_of(version, extension=bool(rest))
+        if version == "3.0" and program != DDB and speaks_raft(program):
+            print("The nodes have terms, so this checks only the promises to clients. Version 3.1 has Raft's rules.\n")
+            del groups["Majorities"]
+        holds = check(program, version, groups) is None
     if holds:
         print("\nAll of this holds.")
     return 0 if holds else 1

@@ -39,6 +39,13 @@ def test_raft_passes(version: str, _: int) -> None:
     assert check.main([version, str(program(version))]) == 0
 
 
+@pytest.mark.slow
+def test_raft_keeps_the_promises_of_version_3_0(capsys: pytest.CaptureFixture[str]) -> None:
+    assert check.main(["3.0", str(program("3.3"))]) == 0
+    assert "The nodes have terms" in capsys.readouterr().out
+    assert not check.speaks_raft(str(program("3.0")))
+
+
 @pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.parametrize("_", times(5))
