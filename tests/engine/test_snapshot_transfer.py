@@ -20,6 +20,7 @@ from ddb.engine.snapshot_transfer import SEND_TIMEOUT_S, IncomingFile, SnapshotT
 from ddb.errors import CorruptStore
 from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply
 from ddb.raft_state import Ready
+from ddb.replication import Progress, Sending
 from ddb.sim.disk import SimDisk
 from ddb.state.history import History
 from ddb.state.table import checksum
@@ -405,3 +406,26 @@ def test_a_deposed_leader_sends_no_more_of_its_snapshot() -> None:
         pair.snapshots.tick(0.3)
         pair.snapshots.work(Ready(), 0.3)
         assert not any(type(message) is InstallSnapshot for message in pair.said(pair.replica))
+
+
+@pytest.mark.parametrize(("sending", "index"), [(Sending.SNAPSHOT, 10), (Sending.REPLICATE, 15)])
+def test_a_member_that_lags_gets_the_checkpoint_under_way_and_a_corrupt_one_the_next(
+    sending: Sending, index: int
+) -> None:
+    disk = SimDisk()
+    disk.make_directory(HOME)
+    waiting: list[Any] = []
+    leader = StoringMember(disk, lambda work, done: waiting.append((work, done)))
+    leader.replica.raft.progress = {"id2": Progress(1, sending=sending)}
+    snapshots = SnapshotTransfer(leader.replica, leader.store, leader.checkpoints, HOME, at_once)
+    leader.put(10)
+    leader.checkpoints.checkpoint(None, 0.0)
+    leader.put(5)
+    snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
+    for _ in range(5):
+        while waiting:
+            at_once(*waiting.pop())
+        snapshots.work(Ready(), 0.0)
+    assert {call.args[0].index for call in leader.replica.state.send.call_args_list} == {index}
+    snapshots.close()
+    leader.close()
