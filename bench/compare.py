@@ -123,17 +123,20 @@ def locking(options: Options) -> Iterator[str]:
 
 
 def joining(options: Options) -> Iterator[str]:
-    """A node joins a cluster of ddb that has many keys, under load."""
+    """A node joins a cluster of ddb that has many keys, under load. Then the followers restart."""
     workload = replace(load.workload_of(options), keys=options.many_keys, clients=max(options.clients))
     joins: dict[str, list[join.Join]] = {}
+    restarts_s: dict[str, list[float]] = {}
     with running(clusters_of(options, ("ddb",))) as clusters:
         warm_up(clusters, workload, 0)
         for number in range(options.rounds):
             for cluster in in_turn(clusters, number):
                 joins.setdefault(cluster.title, []).append(one := join.measure(cluster, workload))
                 progress(f"round {number + 1}: a node joins: {cluster.title} {one}")
+        for cluster in in_turn(clusters, 0):
+            restarts_s[cluster.title] = join.restarts_s(cluster)
     yield f"A node joins, with {workload.keys:,} keys and puts from {_clients(workload.clients)}"
-    yield table(["", *join.COLUMNS], [[title, *join.cells(found)] for title, found in joins.items()])
+    yield table(["", *join.COLUMNS], [[title, *join.cells(found, restarts_s[title])] for title, found in joins.items()])
 
 
 def failing_over(options: Options) -> Iterator[str]:

@@ -1,4 +1,5 @@
-"""How long a new node of ddb needs until it has all data, and how much the cluster serves meanwhile.
+"""How long a new node of ddb needs until it has all data, how much the cluster serves meanwhile, and how long a killed
+node needs to restart.
 
 The time runs from the start of the node's process until it has applied what the leader had committed a moment before.
 """
@@ -24,7 +25,7 @@ LOOK_EVERY_S = 0.1
 GIVE_UP_S = 600.0
 BEFORE = 4
 """The throughput before the join is measured for so many times the `seconds` of the workload."""
-COLUMNS = ("MB", "seconds", "MB a second", "throughput meanwhile")
+COLUMNS = ("MB", "seconds", "MB a second", "throughput meanwhile", "restart, seconds")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,13 +50,7 @@ def measure(cluster: Cluster, workload: Workload) -> Join:
     with cluster.extra_node() as node, ThreadPoolExecutor(1) as pool:
         try:
             loading = pool.submit(load.run_until, replace(workload, seconds=GIVE_UP_S), joined)
-            began = time.monotonic()
-            while not _has_caught_up(node, leader):
-                node.check()
-                if time.monotonic() > began + GIVE_UP_S:
-                    raise RuntimeError(f"{node.name} has not joined within {GIVE_UP_S:.0f} s")
-                time.sleep(LOOK_EVERY_S)
-            seconds = time.monotonic() - began
+            seconds = _catch_up_s(node, leader)
         finally:
             joined.set()
         during = loading.result().figures()
@@ -65,18 +60,42 @@ def measure(cluster: Cluster, workload: Workload) -> Join:
     return Join(size_bytes / 1e6, seconds, during["ops_per_s"] / before["ops_per_s"])
 
 
+def restarts_s(cluster: Cluster) -> list[float]:
+    """Kill and restart each follower, without load. The time depends on how old its last checkpoint is."""
+    leader = cluster.await_leader()
+    times_s = []
+    for node in cluster.nodes:
+        if node is not leader:
+            node.kill()
+            node.start()
+            times_s.append(_catch_up_s(node, leader))
+    return times_s
+
+
+def _catch_up_s(node: Server, leader: Server) -> float:
+    """How long it takes from now until `node` has caught up. Raises RuntimeError."""
+    began = time.monotonic()
+    while not _has_caught_up(node, leader):
+        node.check()
+        if time.monotonic() > began + GIVE_UP_S:
+            raise RuntimeError(f"{node.name} has not caught up within {GIVE_UP_S:.0f} s")
+    return time.monotonic() - began
+
+
 def _has_caught_up(node: Server, leader: Server) -> bool:
+    time.sleep(LOOK_EVERY_S)
     of_leader = cluster_status.ask(leader.address, credentials="").status
     time.sleep(LOOK_EVERY_S)
     own = cluster_status.ask(node.address, credentials="").status
     return own is not None and of_leader is not None and own["log"]["applied"] >= of_leader["log"]["commit"]
 
 
-def cells(joins: Sequence[Join]) -> list[str]:
-    """The medians of `joins`, for `COLUMNS`."""
+def cells(joins: Sequence[Join], restarts: Sequence[float]) -> list[str]:
+    """The medians of `joins` and the range of the `restarts`, for `COLUMNS`."""
     return [
         f"{median(join.megabytes for join in joins):,.0f}",
         f"{median(join.seconds for join in joins):.1f}",
         f"{median(join.megabytes / join.seconds for join in joins):.0f}",
         f"{100 * median(join.share for join in joins):.0f} %",
+        f"{min(restarts):.1f} to {max(restarts):.1f}",
     ]
