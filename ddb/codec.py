@@ -13,6 +13,7 @@ long each is.
 from __future__ import annotations
 
 import binascii
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import Any, Final
@@ -53,6 +54,18 @@ LARGE_BYTES: Final = 64 << 10
 _BOOLS: Final = {False: b"false", True: b"true"}
 _APPEND_REPLY: Final = (
     b'{"m":"append_reply","term":%d,"ok":%b,"match":%d,"round":%d,"rejected":%d,"hint_index":%d,"hint_term":%d%b}'
+)
+
+# Nearly all messages are of two forms: an append with at most one batch, and its acknowledgement. A pattern reads and
+# checks their fields in one step. All other forms are decoded as JSON.
+_WHOLE: Final = b"(0|[1-9][0-9]{0,17})"  # below WHOLE_MAX
+_PLAIN_APPEND: Final = re.compile(
+    rb'\{"m":"append","term":%b,"prev":\[%b,%b\],"commit":%b,"round":%b,"sizes":\[([1-9][0-9]{0,17})?\],"batches":\['
+    % (5 * (_WHOLE,))
+)
+_PLAIN_REPLY: Final = re.compile(
+    rb'\{"m":"append_reply","term":%b,"ok":true,"match":%b,"round":%b,"rejected":0,"hint_index":0,"hint_term":0\}'
+    % (3 * (_WHOLE,))
 )
 
 
@@ -164,6 +177,8 @@ def encode_message(message: Message) -> bytes:
 
 def decode_message(payload: bytes, src: str, dst: str) -> Message:
     """The message that member `src` sent to `dst` as `payload`. Raises BadRequest if it is malformed."""
+    if plain := _PLAIN_REPLY.fullmatch(payload):
+        return AppendReply(src, dst, int(plain[1]), True, int(plain[2]), int(plain[3]))
     try:
         if payload.startswith(b'{"m":"append",'):
             return _decode_append(payload, src, dst)
@@ -193,8 +208,11 @@ def _encode_append(m: Append) -> bytes:
         extra += b'"acknowledged":%d,"spare":%b,' % (m.acknowledged, _BOOLS[m.spare])
     if m.prev_at_ms is not None:
         extra += b'"prev_at":%d,' % m.prev_at_ms
-    texts = [batch.data for batch in m.batches]
-    sizes = b",".join([b"%d" % len(text) for text in texts])
+    texts = []
+    sizes = []
+    for batch in m.batches:
+        texts.append(batch.data)
+        sizes.append(b"%d" % len(batch.data))
     # `_sized` would copy the batches once more, and they may be large.
     return b'{"m":"append","term":%d,"prev":[%d,%d],"commit":%d,"round":%d,%b"sizes":[%b],"batches":[%b]}' % (
         m.term,
@@ -203,14 +221,20 @@ def _encode_append(m: Append) -> bytes:
         m.commit,
         m.round,
         extra,
-        sizes,
+        b",".join(sizes),
         b",".join(texts),
     )
 
 
 def _decode_append(payload: bytes, src: str, dst: str) -> Append:
-    if b"\n" in payload:
+    if wire.LF in payload:
         raise ValueError("it is not in one line")  # as the log's records must be
+    if plain := _PLAIN_APPEND.match(payload):
+        term, prev_index, prev_term, commit, round_, size = map(int, plain.groups(b"0"))
+        begin = plain.end()
+        if payload[begin + size :] == b"]}":
+            batch = (decode_batch(payload[begin:-2]),) if size else ()
+            return Append(src, dst, term, prev_index, prev_term, commit, round_, batch)
     value, texts = _cut(payload, b"batches")
     prev_index, prev_term = value["prev"]
     prev = (_whole(prev_index), _whole(prev_term))

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar, dataclass_transform
 
 Command = list[Any]
 """One entry, decoded from JSON: `["put", key, value]`, for example."""
@@ -22,6 +22,15 @@ NOOP: Final[Command] = ["noop"]
 
 Digest = tuple[int, int, bool]
 """An index, the digest of the state there, and whether a majority is known to have the same one (digests.py)."""
+
+
+_T = TypeVar("_T")
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+def _immutable(cls: type[_T]) -> type[_T]:
+    """A dataclass that only the type checker keeps frozen. With `frozen=True`, it takes four times as long to make."""
+    return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
 class Role(enum.Enum):
@@ -101,7 +110,7 @@ class Configuration:
         return config
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class HardState:
     """The term and the vote in it. They are on disk before a message leaves that depends on them (Raft, figure 2).
 
@@ -114,7 +123,7 @@ class HardState:
     commit: int = field(default=0, compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class Batch:
     """The entries `first` to `last`, which one leader appended at once.
 
@@ -139,20 +148,20 @@ class Batch:
 # --- what members say to each other ---------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class _Sent:
     src: str  # the id of the sender
     dst: str  # and that of the receiver
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class RaftMessage(_Sent):
     """A message of consensus. Each carries its sender's term."""
 
     term: int
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class Append(RaftMessage):
     """AppendEntries (Raft §5.3). Without batches it is a heartbeat. A term's first is the bully's victory message."""
 
@@ -167,7 +176,7 @@ class Append(RaftMessage):
     prev_at_ms: int | None = None  # of the batch that ends at `prev_index`; sent until the logs have met
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class AppendReply(RaftMessage):
     """The answer to an Append. If it is `ok`, the log up to `match` is equal to the leader's and on disk. Otherwise the
     logs differ at `rejected`, and the term of the entry there, `hint_term`, begins at `hint_index` (Raft §5.3)."""
@@ -181,7 +190,7 @@ class AppendReply(RaftMessage):
     digest: Digest | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class VoteRequest(RaftMessage):
     """RequestVote (Raft §5.2). `transfer`: the leader itself has asked for this election."""
 
@@ -190,14 +199,14 @@ class VoteRequest(RaftMessage):
     transfer: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class VoteReply(RaftMessage):
     """The answer to a VoteRequest. The vote is on disk before it is sent."""
 
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class ElectionRequest(RaftMessage):
     """May I campaign? This is the bully's ping and Raft's PreVote. It changes no term and no vote."""
 
@@ -207,7 +216,7 @@ class ElectionRequest(RaftMessage):
     ask: int
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class ElectionReply(RaftMessage):
     """The answer to the ElectionRequest with the number `ask`: "leader", "alive" or "yield" (election.Answer)."""
 
@@ -215,19 +224,19 @@ class ElectionReply(RaftMessage):
     ask: int
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class TimeoutNow(RaftMessage):
     """The leader hands over: campaign at once (dissertation §3.10)."""
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class ReadRequest(RaftMessage):
     """A follower asks the leader for a read index, for the reads that it keeps under `ticket` (reads.py)."""
 
     ticket: int
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class ReadReply(RaftMessage):
     """The reads under `ticket` may be answered from any state that has applied `index`. The leader was asked at
     `steady_ms` of its monotonic clock."""
@@ -237,7 +246,7 @@ class ReadReply(RaftMessage):
     steady_ms: int
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class InstallSnapshot(RaftMessage):
     """One chunk of the leader's snapshot, a SQLite file of `size` bytes (Raft §7). `sha256` is that of the whole file,
     in each chunk."""
@@ -250,7 +259,7 @@ class InstallSnapshot(RaftMessage):
     data: bytes = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class SnapshotReply(RaftMessage):
     """The chunks up to `offset` have arrived. `installed`: the whole snapshot is verified and in use."""
 
@@ -259,12 +268,12 @@ class SnapshotReply(RaftMessage):
     installed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class SnapshotRequest(RaftMessage):
     """A follower whose data is wrong, though its log is right, asks the leader for a snapshot."""
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class Forward(_Sent):
     """A follower passes its clients' writes on to the leader of `term`. Each is already encoded as a log entry. The
     deadlines are by the leader's monotonic clock, and it appends no entry later."""
@@ -276,7 +285,7 @@ class Forward(_Sent):
     commands: tuple[Command, ...] = field(default=(), compare=False, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class ForwardReply(_Sent):
     """The replies to a Forward, in its order. `null` says that this write was not done and may be sent again."""
 
@@ -284,7 +293,7 @@ class ForwardReply(_Sent):
     replies: tuple[bytes, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class Call(_Sent):
     """A member passes on a request that only the leader can serve, other than a write. Its deadline is by the leader's
     monotonic clock, or 0 if the member does not know that clock yet. `user` is the id of who asks, or 0."""
@@ -295,7 +304,7 @@ class Call(_Sent):
     user: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class CallReply(_Sent):
     """The leader's reply to a Call."""
 
@@ -303,7 +312,7 @@ class CallReply(_Sent):
     reply: dict[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class Newcomer(_Sent):
     """A follower tells the leader that the node `id`, which is no member, has introduced itself."""
 
@@ -312,14 +321,14 @@ class Newcomer(_Sent):
     address: str
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class Leaving(_Sent):
     """A member tells the others that it is about to stop. It repeats this until the leader answers: it `may_go`."""
 
     may_go: bool
 
 
-@dataclass(frozen=True, slots=True)
+@_immutable
 class DiskFull(_Sent):
     """A member whose disk is full tells the others what it still has space for: `room` is a FreeSpace. It repeats this
     while it is so. A disk that has `stalled` has space for nothing, too: it does not finish a save."""

@@ -123,7 +123,7 @@ class RaftLog:
             return self.base_term
         if not self.base_index < index <= self.last_index:
             return None
-        return self._batches[self._position(index)].term
+        return self._batches[bisect_right(self._firsts, index) - 1].term
 
     def batch_at(self, index: int) -> Batch:
         """The batch that holds `index`, which must be here. Its bytes may be on disk only."""

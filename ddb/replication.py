@@ -153,8 +153,10 @@ class Leadership:
     def is_majority(self, agrees: Callable[[str, Progress], bool]) -> bool:
         """Whether a majority of the voters agrees. The leader itself does."""
         voters = self._raft.config.voters
-        own_id = self._raft.id
-        agreed = sum(1 for voter in voters if voter == own_id or agrees(voter, self.progress[voter]))
+        agreed = 0
+        for voter in voters:
+            if voter == self._raft.id or agrees(voter, self.progress[voter]):
+                agreed += 1
         return 2 * agreed > len(voters)
 
     def is_followed(self, since: float, without: str | None = None) -> bool:
@@ -168,14 +170,23 @@ class Leadership:
     def advance_commit(self) -> None:
         """Commit what a majority has on disk. An older term's entry is not safe even then, because a later leader may
         still overwrite it (§5.4.2, figure 8)."""
-        voters = self._raft.config.voters
-        matches = sorted(self._match(voter) for voter in voters)
+        raft = self._raft
+        voters = raft.config.voters
+        matches = []
+        for voter in voters:
+            matches.append(raft.durable if voter == raft.id else self.progress[voter].match)
+        matches.sort()
         index = matches[(len(voters) - 1) // 2]  # a majority has at least this much
-        if index > self._raft.commit and index >= self.term_begin:
-            self._raft.commit = index
+        if index > raft.commit and index >= self.term_begin:
+            raft.commit = index
 
-    def _match(self, voter: str) -> int:
-        return self._raft.durable if voter == self._raft.id else self.progress[voter].match
+    @property
+    def needs_own_save(self) -> bool:
+        """Whether a save here might commit something before another follower answers."""
+        for progress in self.progress.values():
+            if progress.match > self._raft.commit:
+                return True
+        return len(self._raft.config.voters) == 1
 
     # --- sending ------------------------------------------------------------------------------------------------
 

@@ -34,6 +34,9 @@ it decodes and encodes them, which takes up to a third of a second on a busy mac
 LENGTH_DIGITS_MAX: Final = 20
 """A frame length of more digits is no length at all, but garbage."""
 
+LF: Final = 10
+"""A line feed. To look for a number in bytes is several times as quick as to look for bytes."""
+
 _WHITESPACE: Final = " \t\n\r"
 _LONE_HALF = re.compile(rb"\\u[dD](?:[89abAB]..(?!\\u[dD][c-fC-F])|(?<!\\u[dD][89abAB]..\\u[dD])[c-fC-F])", re.DOTALL)
 _STRING = re.compile(rb'"[^"]*"')  # where no quote is escaped
@@ -137,7 +140,7 @@ def check_own(payload: bytes, flat: bool = False) -> None:
     """Raise BadRequest if no ddb would have made `payload`, though `decode_trusted` can read it. A line feed would
     break the log, which has a record a line. Half a surrogate pair or a great depth could not be encoded again. `flat`
     says that it is known not to be deep."""
-    if b"\n" in payload:
+    if LF in payload:
         raise BadRequest("A text from another node is not in one line.")
     if 92 in payload:
         _check_surrogates(payload)
@@ -275,6 +278,11 @@ class FrameBuffer:
                 return []
             data = bytes(rest)
             rest.clear()
+        else:
+            head, _, tail = data.partition(b"\n")
+            length = len(tail) - 1
+            if head == b"%d" % length and 0 < length <= self.payload_bytes_max and tail[length] == LF:
+                return [tail[:length]]  # exactly one frame, as most of the time
         payloads: list[bytes] = []
         start, end = 0, len(data)
         self._need = 0
@@ -295,7 +303,7 @@ class FrameBuffer:
             if stop >= end:
                 self._need = stop + 1 - start
                 break
-            if data[stop] != 10:
+            if data[stop] != LF:
                 self.error = _no_line_feed(length)
                 return payloads
             payloads.append(data[lf + 1 : stop])

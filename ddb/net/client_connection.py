@@ -401,7 +401,7 @@ class ClientConnection(Connection):
         if self._finishing and not self.pending and self.stream is None:
             self.closed = True
         before = self.output_bytes
-        super().flush()
+        Connection.flush(self)  # `super()` would take as long as all other lines together
         if self.output_bytes < before or not before:
             self.idle_sweeps = 0
         if (self._paused and not self._finishing and self._can_resume()) or (self.stream and self.stream.is_ready):

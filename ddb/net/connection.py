@@ -181,7 +181,7 @@ class Connection:
         if self._blocked or self.sock is None:
             return
         while self._out:
-            data = self._next_piece()
+            data = self._out.pop() if len(self._out) == 1 else self._next_piece()
             try:
                 sent = self.sock.send(data)
             except BlockingIOError:
@@ -201,7 +201,7 @@ class Connection:
     def _next_piece(self) -> bytes | memoryview:
         """Take the output for one system call."""
         out = self._out
-        if len(out) > 1 and self.output_bytes <= LARGE_BYTES:
+        if self.output_bytes <= LARGE_BYTES:
             joined = b"".join(out)
             out.clear()
             return joined

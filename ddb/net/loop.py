@@ -17,10 +17,8 @@ from __future__ import annotations
 
 import contextlib
 import sched
-import selectors
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -31,6 +29,7 @@ from ddb.clock import now
 from ddb.errors import Fatal, InvariantError
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
+from ddb.net.poller import Poller
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
@@ -123,7 +122,7 @@ class Loop:
         self.dirty: list[Connection] = []  # to be flushed at the end of this turn
         self.longest_turn_s = 0.0  # in the last TURN_KEPT_S
         self._longest_until_s = 0.0
-        self._selector = selectors.DefaultSelector()
+        self._poller = Poller()
         self._timers = TimerThread(self.post)
         self._posted: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._deferred: dict[Connection, Callable[[], None]] = {}  # work for clients, oldest first
@@ -135,7 +134,7 @@ class Loop:
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
-        self._selector.register(self._wake_in, EVENT_READ, self)
+        self.watch(self._wake_in, 0, EVENT_READ, self)
 
     # -- for any thread
 
@@ -144,6 +143,10 @@ class Loop:
         self._posted.append((fn, args))
         if not self._awake:
             self._wake()
+
+    def post_quietly(self, fn: Callable[..., None], *args: Any) -> None:
+        """Call `fn(*args)` in the next turn, and don't wake the loop for that."""
+        self._posted.append((fn, args))
 
     def stop(self) -> None:
         """Make `run` return after this turn. A signal handler may call it, too."""
@@ -168,12 +171,7 @@ class Loop:
 
     def watch(self, sock: socket.socket, before: int, after: int, who: Watched) -> None:
         """Change the events of `sock` that are reported to `who` from the mask `before` to `after`. 0 means none."""
-        if not before:
-            self._selector.register(sock, after, who)
-        elif not after:
-            self._selector.unregister(sock)
-        else:
-            self._selector.modify(sock, after, who)
+        self._poller.watch(sock, before, after, who)
 
     def connect(
         self,
@@ -202,7 +200,7 @@ class Loop:
         posted = self._posted
         if posted or self._deferred or self.dirty or self._stopped:
             timeout_s = 0
-        events = self._selector.select(timeout_s)
+        events = self._poller.wait(timeout_s)
         self._awake = True
         began_s = now()
         before_s = self.turned_at
@@ -214,9 +212,10 @@ class Loop:
             self.arrived_at = began_s
         if events:
             self._dispatch(events)
-        for _ in range(len(posted)):
-            fn, args = posted.popleft()
-            fn(*args)
+        if posted:
+            for _ in range(len(posted)):
+                fn, args = posted.popleft()
+                fn(*args)
         if self._deferred:
             self._run_deferred()
         for fn in self.on_turn:
@@ -228,22 +227,20 @@ class Loop:
             self.longest_turn_s = turn_s
             self._longest_until_s = began_s + TURN_KEPT_S
 
-    def _dispatch(self, events: list[tuple[selectors.SelectorKey, int]]) -> None:
+    def _dispatch(self, events: list[tuple[Watched, int]]) -> None:
         """Handle the events of all members, and of as many clients as the slice has time for."""
-        now_s = time.monotonic()
-        ends_s = now_s + SLICE_S
+        ends_s = self.turned_at + SLICE_S
         share_s = SLICE_S if len(events) == 1 else SHARE_S
-        for key, mask in events:
-            who: Watched = key.data
+        for who, mask in events:
+            now_s = now()
             if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:  # not a member
-                self._deferred.setdefault(who, partial(who.on_events, mask))  # the selector reports it again, too
+                self._deferred.setdefault(who, partial(who.on_events, mask))  # the poller reports it again, too
                 continue
             self._slice_ends_s = now_s + share_s
             try:
                 who.on_events(mask)
             except Exception as error:
                 self._failed(who, error)
-            now_s = time.monotonic()
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
         """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""
@@ -256,11 +253,11 @@ class Loop:
     @property
     def slice_is_over(self) -> bool:
         """Whether the current client has used up its time in this turn."""
-        return time.monotonic() > self._slice_ends_s
+        return now() > self._slice_ends_s
 
     def _run_deferred(self) -> None:
         """Do deferred work, oldest first, for one more time slice."""
-        now_s = time.monotonic()
+        now_s = now()
         ends_s = now_s + SLICE_S
         share_s = SLICE_S if len(self._deferred) == 1 else SHARE_S
         for connection in list(self._deferred):
@@ -269,7 +266,7 @@ class Loop:
                 self._deferred.pop(connection)()
             except Exception as error:
                 self._failed(connection, error)
-            now_s = time.monotonic()
+            now_s = now()
             if now_s > ends_s:
                 return
 
@@ -277,9 +274,9 @@ class Loop:
         """Send the output of all connections now, not at the end of the turn. If time runs out, streams wait."""
         connections = self.dirty
         self.dirty = []
-        slice_ends_s = time.monotonic() + SLICE_S
+        slice_ends_s = now() + SLICE_S
         for connection in connections:
-            if connection.stream is not None and time.monotonic() > slice_ends_s:
+            if connection.stream is not None and now() > slice_ends_s:
                 self.dirty.append(connection)
                 continue
             try:
@@ -307,10 +304,10 @@ class Loop:
         self._closed = True
         self._stopped = True
         self._timers.close()
-        for key in list(self._selector.get_map().values()):
-            if key.data is not self:
-                key.data.close()
-        self._selector.close()
+        for who in self._poller.watched():
+            if who is not self:
+                who.close()
+        self._poller.close()
         self._wake_in.close()
         self._wake_out.close()
         self._posted.clear()

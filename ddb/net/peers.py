@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the last one is repeated
 SETTLED_S: Final = 1.0  # a connection that has been open for so long was not refused
 OUTPUT_BYTES_MAX: Final = 128 << 20
+COPIED_BYTES_MAX: Final = 256 << 10  # to copy more takes longer than two more system calls
 
 
 class PeerEvents(Protocol):
@@ -76,7 +77,7 @@ class Peers:
         self._last_error = ""
         self._outbound: dict[str, _Outbound] = {}
         self._inbound: dict[str, _Inbound] = {}
-        self._encoded: tuple[Any, bytes] = (None, b"")
+        self._encoded: tuple[Any, tuple[bytes, ...]] = (None, ())
         self._partial_bytes: dict[str, int] = {}
         self._closed = False
 
@@ -130,20 +131,16 @@ class Peers:
             return
         if self.isolated and not _passes_isolation(message):
             return
-        payload = self._encode(message)
-        if len(payload) <= codec.LARGE_BYTES:
-            outbound.channel.send(wire.frame(payload))
-        else:  # the same frame in three pieces, because to copy 16 MB takes 10 ms
-            for piece in (b"%d\n" % len(payload), payload, b"\n"):
-                outbound.channel.send(piece)
+        for piece in self._encode(message):
+            outbound.channel.send(piece)
 
-    def _encode(self, m: Message) -> bytes:
+    def _encode(self, m: Message) -> tuple[bytes, ...]:
         """Followers at the same index get the same bytes, which are encoded once."""
         if type(m) is not Append:
-            return codec.encode_message(m)
+            return _frame(codec.encode_message(m))
         same = (m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.spare, m.prev_at_ms)
         if self._encoded[0] != same:
-            self._encoded = (same, codec.encode_message(m))
+            self._encoded = (same, _frame(codec.encode_message(m)))
         return self._encoded[1]
 
     # --- receive ------------------------------------------------------------------------------------------------
@@ -315,6 +312,13 @@ class _Outbound:
         if self._retry is not None:
             self._retry.cancel()
         self.channel.close()
+
+
+def _frame(payload: bytes) -> tuple[bytes, ...]:
+    """`payload` as a frame: in one piece, or in three if it is long."""
+    if len(payload) <= COPIED_BYTES_MAX:
+        return (wire.frame(payload),)
+    return b"%d\n" % len(payload), payload, b"\n"
 
 
 def _passes_isolation(message: Message) -> bool:

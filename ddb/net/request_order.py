@@ -40,6 +40,8 @@ class RequestOrder:
 
     def resume(self) -> bool:
         """The work of a turn is done: begin what waited for it. Returns whether there was anything."""
+        if not self._waiting:
+            return False
         has_begun = False
         for connection, (ordering, begin, request, responder) in list(self._waiting.items()):
             if _is_next(responder):

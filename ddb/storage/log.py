@@ -31,6 +31,7 @@ from ddb.storage import log_segment
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory
 from ddb.storage.log_record import Cut, Header, Record, encode, encode_group
 from ddb.storage.log_segment import RESERVE_BYTES, Segment, corrupt, disk_full
+from ddb.wire import LF
 
 
 class Log:
@@ -122,7 +123,7 @@ class Log:
                 self._cut(self._ending_at(first - 1))
             invariant(first == self._end[0] + 1, "a batch begins right after the log's last entry")
             invariant(term >= self._end[1], "terms never go back along the log")
-            invariant(b"\n" not in data and data[:1] == b"{", "a batch's data is one JSON object without a line feed")
+            invariant(LF not in data and data[:1] == b"{", "a batch's data is one JSON object without a line feed")
             self._end = (batch.last, term)
             self._waiting.append((batch, data))
 
@@ -154,7 +155,8 @@ class Log:
         waiting = self._waiting
         if not waiting:
             return
-        invariant(self._unusable is None, f"a log whose disk failed is not written again: {self._unusable}")
+        if self._unusable is not None:
+            invariant(False, f"a log whose disk failed is not written again: {self._unusable}")
         try:
             active = self._active_segment()
             offset = active.end
@@ -164,40 +166,45 @@ class Log:
             self._unusable = str(error)
             raise
         with self._lock:  # let readers see it, now that it is durable
-            for (record, _), line in zip(waiting, lines, strict=True):
-                self._take(record, offset, len(line))
+            for position, line in enumerate(lines):
+                self._take(waiting[position][0], offset, len(line))
                 offset += len(line)
         self._waiting = []
 
     def _take(self, record: Record, offset: int, line_bytes: int) -> None:
         """Account for the next durable record of the last segment. Raises ValueError if it is out of place."""
-        match record:
-            case Batch(first, last, term):
-                if first != self.last[0] + 1 or last < first:
-                    raise ValueError(f"batch {first}..{last} after entry {self.last[0]}")
-                if term < self.last[1]:
-                    raise ValueError(f"batch of term {term} after term {self.last[1]}")
-                self.segments[-1].places[first] = (last, term, offset, line_bytes)
-                self.last = (last, term)
-            case HardState():
-                self.hard_state = record
-            case Cut(index, term):
-                self.last = (index, term)
-                for segment in reversed(self.segments):
-                    while segment.places:
-                        if segment.last == self.last:
-                            return
-                        segment.places.popitem()
-                self.base = self.last
-            case Header(number, hard_state, after):
-                if number != self.segments[-1].number:
-                    raise ValueError(f"this is segment {number} under another's name")
-                if len(self.segments) == 1:
-                    self.hard_state = hard_state
-                    self.base = after
-                    self.last = after
-                if (hard_state, after) != (self.hard_state, self.last):
-                    raise ValueError(f"it follows {after}, the segment before ends with {self.last}")
+        if type(record) is Batch:
+            if record.first != self.last[0] + 1 or record.last < record.first:
+                raise ValueError(f"batch {record.first}..{record.last} after entry {self.last[0]}")
+            if record.term < self.last[1]:
+                raise ValueError(f"batch of term {record.term} after term {self.last[1]}")
+            self.segments[-1].places[record.first] = (record.last, record.term, offset, line_bytes)
+            self.last = (record.last, record.term)
+        elif type(record) is HardState:
+            self.hard_state = record
+        elif type(record) is Cut:
+            self._take_cut(record)
+        elif type(record) is Header:
+            self._take_header(record)
+
+    def _take_cut(self, cut: Cut) -> None:
+        self.last = (cut.index, cut.term)
+        for segment in reversed(self.segments):
+            while segment.places:
+                if segment.last == self.last:
+                    return
+                segment.places.popitem()
+        self.base = self.last
+
+    def _take_header(self, header: Header) -> None:
+        if header.segment != self.segments[-1].number:
+            raise ValueError(f"this is segment {header.segment} under another's name")
+        if len(self.segments) == 1:
+            self.hard_state = header.hard_state
+            self.base = header.after
+            self.last = header.after
+        if (header.hard_state, header.after) != (self.hard_state, self.last):
+            raise ValueError(f"it follows {header.after}, the segment before ends with {self.last}")
 
     def _active_segment(self) -> Segment:
         """The segment to write to: the last one, or a new one if that is full."""

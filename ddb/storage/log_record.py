@@ -27,6 +27,7 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 from zlib import crc32
 
@@ -126,14 +127,18 @@ def search(buffer: bytes, start: int) -> Iterator[Line]:
 
 def encode(record: Header | HardState | Cut) -> bytes:
     """The JSON of `record`. A batch needs no encoding: it is its `data`."""
-    match record:
-        case Header(segment, state, after):
-            fields = {"term": state.term, "vote": state.vote, "after": list(after)}
-            return wire.encode({"ddb": FORMAT, "segment": segment, **fields})
-        case HardState(term, vote, commit):
-            return wire.encode({"term": term, "vote": vote, "commit": commit})
-        case Cut(index, term):
-            return wire.encode({"cut": {"index": index, "term": term}})
+    if isinstance(record, HardState):  # nearly every group has one
+        return b'%b,"commit":%d}' % (_term_and_vote(record.term, record.vote), record.commit)
+    if isinstance(record, Cut):
+        return wire.encode({"cut": {"index": record.index, "term": record.term}})
+    fields = {"term": record.hard_state.term, "vote": record.hard_state.vote, "after": list(record.after)}
+    return wire.encode({"ddb": FORMAT, "segment": record.segment, **fields})
+
+
+@lru_cache(1)
+def _term_and_vote(term: int, vote: str | None) -> bytes:
+    """The JSON of a HardState up to its commit index, which alone changes often."""
+    return wire.encode({"term": term, "vote": vote})[:-1]
 
 
 def decode(payload: bytes) -> Record:

@@ -1,7 +1,7 @@
 """The files of the log: how they are written, and how they are read again after a crash.
 
 An fdatasync takes half the time if the file does not grow. So a write that needs more space appends a *reserve* of line
-feeds, which the following writes overwrite.
+feeds, which the following writes overwrite. A large write gets none, because writing everything twice would cost more.
 
 A group is written only after the fdatasync of the previous group has returned. So a crash can tear the last group, and
 nothing else. That group was never acknowledged, and recovery cuts it off. If a valid record of a later group or segment
@@ -32,6 +32,8 @@ from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, replace_durably, write_
 from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
 RESERVE_BYTES: Final = 1 << 20
+RESERVE_PIECE_BYTES: Final = 64 << 10  # Linux caches what one call writes as a unit, and each fdatasync walks all of it
+LARGE_WRITE_BYTES: Final = 48 << 10
 
 _log = logging.getLogger(__name__)
 
@@ -66,24 +68,32 @@ class Segment:
         OSError leaves the file in an unknown state: it must not be written again.
         """
         end = self.end + len(data)
-        reserve = FILL * reserve_bytes if end > self.reserved and self.may_reserve else b""
+        reserves = end > self.reserved and self.may_reserve and len(data) < LARGE_WRITE_BYTES
+        written = end + reserve_bytes if reserves else end
+        if written > self.reserved:
+            self.reserved = written
         try:
-            write_all(disk, self.handle, data + reserve, self.end)
+            write_all(disk, self.handle, data, self.end)
+            if reserves:
+                self._reserve(disk, end)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
             self.may_reserve = False
-            self.reserved = max(self.reserved, end + len(reserve))
             with contextlib.suppress(OSError):  # some file systems need space to truncate; the next try overwrites it
                 disk.truncate(self.handle, self.end)  # a part of a group that was never acknowledged: not a torn tail
                 self.reserved = self.end
-            if reserve:
+            if reserves:
                 self.append(disk, data, 0)
                 return
             raise disk_full(self.path) from error
-        self.reserved = max(self.reserved, end + len(reserve))
         disk.fdatasync(self.handle)
         self.end = end
+
+    def _reserve(self, disk: Disk, start: int) -> None:
+        """Fill the file from `start` up to `reserved`."""
+        for offset in range(start, self.reserved, RESERVE_PIECE_BYTES):
+            write_all(disk, self.handle, FILL * min(RESERVE_PIECE_BYTES, self.reserved - offset), offset)
 
     def payload_at(self, disk: Disk, offset: int, line_bytes: int) -> bytes:
         """The JSON of the record at `offset`. Raises CorruptLog if it has changed."""

@@ -162,17 +162,22 @@ class LogWriter:
 
     def take(self) -> int:
         """Wait for a save, and hand all that are queued to the log. Returns how many they are."""
-        items: list[_Save | None] = []
-        while not items:
+        save = self._next()
+        taken = 0
+        while True:
+            if save is not None:
+                self._log.write(*save)
+                taken += 1
+            if self._queue.empty():
+                return taken
+            save = self._queue.get()
+
+    def _next(self) -> _Save | None:
+        while True:
             try:
-                items.append(self._queue.get(timeout=WATCH_EVERY_S))
+                return self._queue.get(timeout=WATCH_EVERY_S)
             except Empty:
                 self._watch()
-        items += [self._queue.get() for _ in range(self._queue.qsize())]
-        saves = [item for item in items if item is not None]
-        for save in saves:
-            self._log.write(*save)
-        return len(saves)
 
     def sync(self) -> bool:
         """Sync the log. Returns False if the disk is full; then call it again later."""

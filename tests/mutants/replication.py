@@ -29,9 +29,9 @@ REPLICATION: list[Mutant] = [
     mutant(
         "leader counts itself before its own fsync",
         "the leader's own acknowledgement counts before its disk has the entry",
-        LEAD + "_match",
-        "self._raft.durable",
-        "self._raft.log.last_index",
+        LEAD + "advance_commit",
+        "raft.durable",
+        "raft.log.last_index",
         claim="test_raft_paper.py::test_a_leader_counts_itself_when_its_own_disk_has_the_entry",
     ),
     mutant(
