@@ -12,6 +12,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +54,9 @@ class OperatingSystem:
         on_space: Callable[[bool], None],
     ) -> LogWriter:
         """The writer of `log`."""
-        return LogWriter(log, self.loop.post, on_saved, on_failure, on_space)
+        writer = LogWriter(log, self.loop.post, on_saved, on_failure, on_space)
+        writer.post_saved = partial(self.loop.post_lazily, lambda: writer.is_awaited)
+        return writer
 
     def background(self) -> Worker:
         """A new thread for long work."""

@@ -145,6 +145,11 @@ class Raft(RaftState):
         return sum([1 + (len(batch.data) >> 17) for batch in self.log.batches(self.durable)])
 
     @property
+    def awaits_save(self) -> bool:
+        """Whether the end of a save would be news. A leader's is none until a follower has answered, too."""
+        return self._leadership is None or self._leadership.needs_own_save
+
+    @property
     def known_commit(self) -> int:
         """Up to here, the log is known to be committed. After a start, this is ahead of `commit`."""
         return max(self.commit, self._committed_before)

@@ -279,6 +279,8 @@ class Replica:
         ready = raft.ready(now)
         if ready is not NOTHING:
             self._process(ready, now)
+        if self._saving:
+            self._log_writer.is_awaited = raft.awaits_save
         self.reads.answer()
         self._callbacks.on_ready(ready, now)
 

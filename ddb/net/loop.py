@@ -144,9 +144,11 @@ class Loop:
         if not self._awake:
             self._wake()
 
-    def post_quietly(self, fn: Callable[..., None], *args: Any) -> None:
-        """Call `fn(*args)` in the next turn, and don't wake the loop for that."""
-        self._posted.append((fn, args))
+    def post_lazily(self, is_urgent: Callable[[], bool], fn: Callable[..., None], *args: Any) -> None:
+        """Call `fn(*args)` in the next turn, but wake the loop for that only if it `is_urgent()`."""
+        self._posted.append((fn, args))  # first: a turn that makes it urgent later then finds it
+        if not self._awake and is_urgent():
+            self._wake()
 
     def stop(self) -> None:
         """Make `run` return after this turn. A signal handler may call it, too."""

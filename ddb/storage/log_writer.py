@@ -54,6 +54,8 @@ class LogWriter:
         # Called on the writer's thread, again and again while a save in place has stalled. The loop's thread can't go
         # on before this returns, so this may touch what belongs to the loop.
         self.on_loop_stalled: Callable[[], None] = lambda: None
+        self.is_awaited = True  # whether the loop has work that waits for the saves under way
+        self.post_saved: Callable[[Callable[[int], None], int], None] = post
         self._log = log
         self._post = post
         self._on_saved = on_saved
@@ -201,7 +203,7 @@ class LogWriter:
         """Report that `taken` more saves are durable."""
         if taken:
             self.saved += taken
-            self._post(self._on_saved, self.saved)
+            self.post_saved(self._on_saved, self.saved)
 
     def fail(self, error: BaseException) -> None:
         """The disk has failed: report that, and nothing more."""
