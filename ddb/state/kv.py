@@ -104,7 +104,9 @@ class StateMachine:
         """Raise BadRequest if this version can't apply `batch`. A follower must not append such a batch, because it
         would then stop at every start."""
         try:
-            names = {command[0] for command in with_parts(batch.commands or [])}
+            names = {command[0] for command in batch.commands or []}
+            if names != {"put"}:  # which has no parts
+                names = {command[0] for command in with_parts(batch.commands or [])}
         except (LookupError, TypeError, AttributeError):
             names = {"?"}
         if not names <= self._known:
