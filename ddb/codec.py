@@ -50,6 +50,7 @@ from ddb.messages import (
 WHOLE_MAX: Final = 1 << 62
 """No term, index or time of a member reaches this. SQLite could not store a much larger one."""
 LARGE_BYTES: Final = 64 << 10
+LONG_ENTRY_BYTES: Final = 1 << 10
 
 _BOOLS: Final = {False: b"false", True: b"true"}
 _APPEND_REPLY: Final = (
@@ -116,6 +117,8 @@ def decode_batch(data: bytes) -> Batch:
             count = len(value["entries"])
             if count == 1 and len(data) > LARGE_BYTES:
                 commands = [with_text(commands[0], data[data.index(b'"entries":[') + 11 : -2])]
+            if len(data) > count * LONG_ENTRY_BYTES and wire.BACKSLASH not in data:
+                _quote_strings(commands)
         if not (type(first) is type(last) is type(term) is type(at_ms) is int and count and last - first + 1 == count):
             raise ValueError("its numbers don't fit together")
         if not (first > 0 and last < WHOLE_MAX and 0 <= term < WHOLE_MAX and 0 <= at_ms < WHOLE_MAX):
@@ -139,6 +142,17 @@ def with_text(command: Command, entry: bytes) -> Command:
         if entry.startswith(head):
             return ["put", command[1], entry[len(head) : -1]]
     return command
+
+
+def _quote_strings(commands: list[Command]) -> None:
+    """Encode the strings that `commands` put. Their text has no backslash, so quotes are all that they need, and the
+    state machine does not have to search them for characters to escape."""
+    for command in commands:
+        match command:
+            case ["put", _, str(value), *_]:
+                command[2] = b'"%b"' % value.encode()
+            case ["as" | "once", *_, inner]:
+                _quote_strings([inner])
 
 
 # --- messages -----------------------------------------------------------------------------------------------------

@@ -132,13 +132,7 @@ class Replica:
 
     def step(self, m: RaftMessage | Forward | ForwardReply | DiskFull, now: float) -> None:
         """Take in a message of another member."""
-        if isinstance(m, Forward):
-            self.writes.on_forward(m)
-        elif isinstance(m, ForwardReply):
-            self.writes.on_forward_reply(m)
-        elif isinstance(m, DiskFull):
-            self.state.on_disk_report(m, now)
-        elif type(m) is Append:
+        if type(m) is Append:
             for batch in m.batches:
                 self.machine.check(batch)
             asked = m.digest
@@ -146,12 +140,18 @@ class Replica:
             self.raft.step(m, now)
             if asked is not None and not self.state.is_leader and self.digests.is_wrong(asked):
                 self.mark_corrupt(f"at revision {asked[0]} most members have the digest {asked[1]:016x}")
-        else:
+        elif isinstance(m, RaftMessage):
             self.raft.step(m, now)
             if type(m) is AppendReply and m.digest is not None:
                 self.digests.answered(m.src, m.digest)
             elif type(m) is ReadReply and m.term == self.raft.term:
                 self.state.leader_ahead_s = m.steady_ms / 1000 - now
+        elif isinstance(m, Forward):
+            self.writes.on_forward(m)
+        elif isinstance(m, ForwardReply):
+            self.writes.on_forward_reply(m)
+        else:
+            self.state.on_disk_report(m, now)
 
     def tick(self, now: float) -> None:
         """Let time pass."""

@@ -31,11 +31,14 @@ VALUES_MAX: Final = 250_000
 """How many separators a message may have outside of strings, so about as many values. A node can do nothing else while
 it decodes and encodes them, which takes up to a third of a second on a busy machine."""
 
+SHORT_INPUT_BYTES: Final = 4096  # so much is probably a single frame
+
 LENGTH_DIGITS_MAX: Final = 20
 """A frame length of more digits is no length at all, but garbage."""
 
-LF: Final = 10
-"""A line feed. To look for a number in bytes is several times as quick as to look for bytes."""
+# To look for a number in bytes is several times as quick as to look for bytes.
+LF: Final = ord("\n")
+BACKSLASH: Final = ord("\\")
 
 _WHITESPACE: Final = " \t\n\r"
 _LONE_HALF = re.compile(rb"\\u[dD](?:[89abAB]..(?!\\u[dD][c-fC-F])|(?<!\\u[dD][89abAB]..\\u[dD])[c-fC-F])", re.DOTALL)
@@ -87,7 +90,7 @@ def decode_value(payload: bytes) -> Any:
     if size > VALUES_MAX:
         _check_count(payload)
     value = decode_trusted(payload)
-    if 92 in payload:  # a backslash; to look for b"\\u" would cost ten times as much
+    if BACKSLASH in payload:  # to look for b"\\u" would cost ten times as much
         _check_surrogates(payload)
     if size > 2 * DEPTH_MAX and (91 in payload or payload.find(b"{", 1) > 0):  # more than one flat object
         _check_depth(payload)
@@ -142,7 +145,7 @@ def check_own(payload: bytes, flat: bool = False) -> None:
     says that it is known not to be deep."""
     if LF in payload:
         raise BadRequest("A text from another node is not in one line.")
-    if 92 in payload:
+    if BACKSLASH in payload:
         _check_surrogates(payload)
     if not flat and len(payload) > 2 * DEPTH_MAX:
         _check_depth(payload, DEPTH_MAX + WRAPPING_LEVELS)
@@ -278,7 +281,7 @@ class FrameBuffer:
                 return []
             data = bytes(rest)
             rest.clear()
-        else:
+        elif len(data) <= SHORT_INPUT_BYTES:
             head, _, tail = data.partition(b"\n")
             length = len(tail) - 1
             if head == b"%d" % length and 0 < length <= self.payload_bytes_max and tail[length] == LF:

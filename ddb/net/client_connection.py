@@ -250,7 +250,8 @@ class ClientConnection(Connection):
             if parser is None:
                 return
         self.arrived_at = self.loop.arrived_at
-        self._handle(_messages(parser, data))
+        piece_bytes = HTTP_PIECE_BYTES if type(parser) is HttpParser else PIECE_BYTES
+        self._handle(iter(parser.feed(data)) if len(data) <= piece_bytes else _piecewise(parser, data, piece_bytes))
         if self.has_heartbeats:
             self._is_arriving = len(parser) > 0
             # After a pause of this process, the next turn would be too late to notice that the client has left.
@@ -401,7 +402,7 @@ class ClientConnection(Connection):
         if self._finishing and not self.pending and self.stream is None:
             self.closed = True
         before = self.output_bytes
-        Connection.flush(self)  # `super()` would take as long as all other lines together
+        Connection.flush(self)  # quicker than `super()`
         if self.output_bytes < before or not before:
             self.idle_sweeps = 0
         if (self._paused and not self._finishing and self._can_resume()) or (self.stream and self.stream.is_ready):
@@ -570,15 +571,12 @@ class ClientConnection(Connection):
         super().end(reason)
 
 
-def _messages(parser: Parser, data: bytes) -> Iterator[Any]:
-    """The messages that `data` completes.
+def _piecewise(parser: Parser, data: bytes, size: int) -> Iterator[Any]:
+    """The messages that the long input `data` completes.
 
-    Long input is parsed lazily, piece by piece, so that the connection can pause between pieces. A piece that completes
+    It is parsed lazily, `size` bytes at a time, so that the connection can pause between pieces. A piece that completes
     no message yields None.
     """
-    size = HTTP_PIECE_BYTES if type(parser) is HttpParser else PIECE_BYTES
-    if len(data) <= size:
-        return iter(parser.feed(data))
     pieces = (data[start : start + size] for start in range(0, len(data), size))
     return chain.from_iterable(parser.feed(piece) or [None] for piece in pieces)
 

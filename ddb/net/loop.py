@@ -19,6 +19,7 @@ import contextlib
 import sched
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -231,10 +232,10 @@ class Loop:
 
     def _dispatch(self, events: list[tuple[Watched, int]]) -> None:
         """Handle the events of all members, and of as many clients as the slice has time for."""
-        ends_s = self.turned_at + SLICE_S
+        now_s = time.monotonic()
+        ends_s = now_s + SLICE_S
         share_s = SLICE_S if len(events) == 1 else SHARE_S
         for who, mask in events:
-            now_s = now()
             if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:  # not a member
                 self._deferred.setdefault(who, partial(who.on_events, mask))  # the poller reports it again, too
                 continue
@@ -243,6 +244,7 @@ class Loop:
                 who.on_events(mask)
             except Exception as error:
                 self._failed(who, error)
+            now_s = time.monotonic()
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
         """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""
@@ -255,11 +257,11 @@ class Loop:
     @property
     def slice_is_over(self) -> bool:
         """Whether the current client has used up its time in this turn."""
-        return now() > self._slice_ends_s
+        return time.monotonic() > self._slice_ends_s
 
     def _run_deferred(self) -> None:
         """Do deferred work, oldest first, for one more time slice."""
-        now_s = now()
+        now_s = time.monotonic()
         ends_s = now_s + SLICE_S
         share_s = SLICE_S if len(self._deferred) == 1 else SHARE_S
         for connection in list(self._deferred):
@@ -268,7 +270,7 @@ class Loop:
                 self._deferred.pop(connection)()
             except Exception as error:
                 self._failed(connection, error)
-            now_s = now()
+            now_s = time.monotonic()
             if now_s > ends_s:
                 return
 
@@ -276,9 +278,9 @@ class Loop:
         """Send the output of all connections now, not at the end of the turn. If time runs out, streams wait."""
         connections = self.dirty
         self.dirty = []
-        slice_ends_s = now() + SLICE_S
+        slice_ends_s = time.monotonic() + SLICE_S
         for connection in connections:
-            if connection.stream is not None and now() > slice_ends_s:
+            if connection.stream is not None and time.monotonic() > slice_ends_s:
                 self.dirty.append(connection)
                 continue
             try:
