@@ -146,7 +146,7 @@ class Raft(RaftState):
 
     @property
     def awaits_save(self) -> bool:
-        """Whether the end of a save would be news. A leader's is none until a follower has answered, too."""
+        """Whether anything may wait only for the disk here. A leader's new entries also wait for a follower."""
         return self._leadership is None or self._leadership.needs_own_save
 
     @property

@@ -182,7 +182,7 @@ class Leadership:
 
     @property
     def needs_own_save(self) -> bool:
-        """Whether a save here might commit something before another follower answers."""
+        """Whether the leader's own save might be all that an entry lacks to be committed."""
         for progress in self.progress.values():
             if progress.match > self._raft.commit:
                 return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -12,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import given as _given
 from hypothesis import strategies as st
 
-from ddb import codec
+from ddb import codec, wire
 from ddb.errors import BadRequest
 from ddb.messages import (
     NOOP,
@@ -319,3 +320,65 @@ def test_a_peers_nonsense_is_refused(payload: bytes) -> None:
 def test_anything_but_a_batch_is_refused(data: bytes) -> None:
     with pytest.raises(BadRequest):
         codec.decode_batch(data)
+
+
+# --- the quick ways -------------------------------------------------------------------------------------------------
+
+
+def outcome_of(payload: bytes) -> Any:
+    """The message in `payload` with the commands of its batches, or None if it is refused."""
+    try:
+        message = codec.decode_message(payload, "a", "b")
+    except BadRequest:
+        return None
+    return message, [batch.commands for batch in getattr(message, "batches", ())]
+
+
+NUMBERS = [b"0", b"00", b"07", b"-1", b"1.0", b"1e2", b"true", b'"1"', b"", b"9" * 18, b"1" + b"0" * 18, b"9" * 19]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        AppendReply("a", "b", 3, True, 12, 7),
+        Append("a", "b", 3, 11, 2, 10, 7),
+        Append("a", "b", 3, 11, 2, 10, 7, (codec.encode_batch(12, 3, 5, [text_of(["put", '"]}', "\\ \N{GOAT}"])]),)),
+    ],
+    ids=["acknowledgement", "heartbeat", "append"],
+)
+def test_a_pattern_reads_and_refuses_what_json_does(message: Message, monkeypatch: pytest.MonkeyPatch) -> None:
+    good = codec.encode_message(message)
+    assert codec._PLAIN_REPLY.fullmatch(good) or codec._PLAIN_APPEND.match(good)
+    payloads = [good, good + b" ", good + b"\n", good + b"]}", good.replace(b"true", b"false")]
+    payloads += [good[:at] + good[at + 1 :] for at in range(len(good))]
+    for found in re.finditer(rb"[0-9]+|(?<=\[)(?=\])", good):
+        payloads += [good[: found.start()] + number + good[found.end() :] for number in NUMBERS]
+    quickly = [outcome_of(payload) for payload in payloads]
+    for pattern in ("_PLAIN_APPEND", "_PLAIN_REPLY"):
+        monkeypatch.setattr(codec, pattern, re.compile(b"never"))
+    assert quickly == [outcome_of(payload) for payload in payloads]
+
+
+@pytest.mark.parametrize(
+    "value", ["", "plain", "é \N{GOAT} \u2028\x7f", 'a "quote"', "back\\slash", "\n\0", 10**30, ["put", "k", "v"], None]
+)
+def test_a_long_batch_has_its_values_decoded_or_as_they_would_be_encoded(value: Any) -> None:
+    def commands(value: Any, long: Any) -> list[Any]:
+        put = ["put", "k", value]
+        return [
+            put,
+            [*put, {"lease": 1}],
+            ["as", 1, ["once", 2, 3, put]],
+            ["put", "long", long],
+            ["delete", "k"],
+            [],
+            7,
+        ]
+
+    long = "é" * 8 * codec.LONG_ENTRY_BYTES
+    data = codec.encode_batch(1, 1, 0, [wire.encode(command) for command in commands(value, long)]).data
+    if b"\\" in data:
+        expected = commands(value, long)
+    else:
+        expected = commands(wire.encode(value) if type(value) is str else value, wire.encode(long))
+    assert codec.decode_batch(data).commands == expected

@@ -69,6 +69,23 @@ def test_a_write_at_any_member_is_done_once_and_seen_at_every_member(cluster: Re
         assert cluster.answer(cluster.read(at, "n"))["value"] == 3
 
 
+@pytest.mark.parametrize("names", ["a", "ab", "abc", "abcde"])
+def test_a_leader_awaits_its_disk_as_soon_as_that_may_be_all_that_a_write_lacks(names: str) -> None:
+    cluster = ReplicaCluster(names)
+    leader = cluster.leader()
+    assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"]
+    log = cluster.logs[leader]
+    log.stuck = True
+    for name in followers(cluster)[1:]:
+        cluster.logs[name].stuck = True
+    asked = cluster.write(leader, key="k", value=2)
+    cluster.replicas[leader].flush(cluster.now)
+    assert log.is_awaited is (names == "a")
+    cluster.until(lambda: log.is_awaited)
+    assert not asked.done
+    assert all(cluster.logs[name].is_awaited for name in followers(cluster))
+
+
 def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
     """A follower that forwarded, died and forwards again must not take the late answer for the new question's."""
     leader = cluster.leader()

@@ -249,6 +249,15 @@ def test_frames_survive_any_chunking(payloads: list[bytes], cuts: list[int]) -> 
     assert parser.error is None and len(parser) == 0
 
 
+@pytest.mark.parametrize(
+    "stream", [b"2\n{}\n", b"3\n\n\n\n\n", b"2\n{}x", b"02\n{}\n", b"0\n\n", b"-1\n", b"4\nlong\n", b""]
+)
+def test_a_frame_that_comes_alone_is_read_as_one_that_comes_in_pieces(stream: bytes) -> None:
+    whole, parts = wire.FrameBuffer(3), wire.FrameBuffer(3)
+    assert feed_all(whole, [stream]) == feed_all(parts, [stream[:1], stream[1:]])
+    assert type(whole.error) is type(parts.error)
+
+
 @given(st.lists(st.text("ab{}é", max_size=9)), st.booleans(), st.lists(st.integers(0)), st.booleans())
 def test_lines_survive_any_chunking(texts: list[str], crlf: bool, cuts: list[int], unended: bool) -> None:
     stream = "".join(text + ("\r\n" if crlf else "\n") for text in texts).encode()

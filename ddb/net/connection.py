@@ -4,7 +4,7 @@ Output is buffered during a turn of the loop and sent at its end. If the kernel 
 sent when the socket is writable again.
 
 Invariants:
-- A turn reads a limited number of bytes from each socket, so no connection starves the others.
+- Each event reads a limited number of bytes from its socket, so no connection starves the others.
 - `on_close` is posted to the loop, so it never runs in the middle of the call that closed the connection.
 """
 
@@ -26,7 +26,7 @@ from ddb.wire import FrameBuffer
 
 log = logging.getLogger(__name__)
 
-RECV_BYTES: Final = 1 << 16  # read from a client's connection in one turn
+RECV_BYTES: Final = 1 << 16  # read from a client's connection at once
 RECV_BULK_BYTES: Final = 1 << 18  # the same for a member's connection
 SEND_BYTES: Final = 1 << 20  # small pieces of output are joined up to about this size
 LARGE_BYTES: Final = 1 << 16  # a longer piece is sent alone: copying it would cost more than another system call

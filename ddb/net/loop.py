@@ -3,10 +3,11 @@
 The simulator replaces it with a loop that runs on virtual time (sim/host.py).
 
 A *turn* handles the input from the sockets, then posted calls and due timers, then `on_turn`. Finally, it flushes each
-connection that has output. So all work of one turn shares one fsync, one message and one system call.
+connection that has output. So all work of one turn shares one fsync, one message and one system call. A busy turn
+also takes the input that arrives while it runs.
 
 Invariants:
-- One thread owns all state. Other threads may only call `post` and `stop`.
+- One thread owns all state. Other threads may only post calls, and `stop`.
 - Clients get a limited time slice in each turn, and their remaining work is deferred. Members and timers never wait,
   so heartbeats continue whatever clients send.
 - An exception in the handler of a connection is logged and ends that connection. One in a timer, a posted call or
@@ -42,6 +43,8 @@ write must not begin after its deadline. In this time a node reads several megab
 
 SLICE_S: Final = 0.005  # the time in each turn for new input from clients, and again for deferred work
 SHARE_S: Final = 0.001  # one client's share of a slice, so that a new client doesn't wait long for busy ones
+BUSY_EVENTS: Final = 3  # with input from so many sockets, a turn looks for more
+GATHER_S: Final = 0.002  # but not after it has taken so long
 TURN_KEPT_S: Final = 3600.0  # how long the longest turn is remembered
 
 
@@ -113,7 +116,7 @@ class TimerThread:
 
 
 class Loop:
-    """The event loop. Other threads may only call `post` and `stop`."""
+    """The event loop. Other threads may only call `post`, `post_lazily` and `stop`."""
 
     def __init__(self) -> None:
         self.now = now
@@ -146,8 +149,8 @@ class Loop:
             self._wake()
 
     def post_lazily(self, is_urgent: Callable[[], bool], fn: Callable[..., None], *args: Any) -> None:
-        """Call `fn(*args)` in the next turn, but wake the loop for that only if it `is_urgent()`."""
-        self._posted.append((fn, args))  # first: a turn that makes it urgent later then finds it
+        """Call `fn(*args)` in the next turn, but wake the loop for that only if `is_urgent()`."""
+        self._posted.append((fn, args))  # first: if a turn makes it urgent after this, the loop finds it and goes on
         if not self._awake and is_urgent():
             self._wake()
 
@@ -215,6 +218,8 @@ class Loop:
             self.arrived_at = began_s
         if events:
             self._dispatch(events)
+            if len(events) >= BUSY_EVENTS:
+                self._gather(began_s + GATHER_S)
         if posted:
             for _ in range(len(posted)):
                 fn, args = posted.popleft()
@@ -245,6 +250,13 @@ class Loop:
             except Exception as error:
                 self._failed(who, error)
             now_s = time.monotonic()
+
+    def _gather(self, until_s: float) -> None:
+        """Take along the input that has come in the meantime, so that it needs no batch of its own. Never waits."""
+        while (events := self._poller.wait(0)) and now() < until_s:  # events that are left are reported again
+            self._dispatch(events)
+            if len(events) == 1:
+                return
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
         """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""

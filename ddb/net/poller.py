@@ -47,7 +47,7 @@ if sys.platform == "linux":
     _BOTH = EVENT_READ | EVENT_WRITE  # also after an error, which the next call of either kind then raises
 
     class Epoll:
-        """The same as `Selector`. A socket must be open for as long as it is watched."""
+        """The same as `Selector`. A socket must stay open while it is watched."""
 
         def __init__(self) -> None:
             self._epoll = select.epoll()

@@ -4,6 +4,9 @@ A thread takes all that was saved during one fdatasync and makes it durable with
 less a save costs. A follower that has nothing else to do may save in place, on the loop's thread: that is quicker than
 to hand the work over and to be woken. If the disk stalls just then, it holds up the loop, and the writer's thread tells
 the other members in its place.
+
+A leader's save mostly ends before the first follower answers, and commits nothing by itself. Then the loop is not
+woken, and hears of the save together with that answer.
 """
 
 from __future__ import annotations
@@ -54,8 +57,8 @@ class LogWriter:
         # Called on the writer's thread, again and again while a save in place has stalled. The loop's thread can't go
         # on before this returns, so this may touch what belongs to the loop.
         self.on_loop_stalled: Callable[[], None] = lambda: None
-        self.is_awaited = True  # whether the loop has work that waits for the saves under way
-        self.post_saved: Callable[[Callable[[int], None], int], None] = post
+        self.is_awaited = True  # the loop sets this: whether it must be woken when a save ends
+        self.post_saved: Callable[..., None] = post  # for `on_saved` alone, so that it can heed `is_awaited`
         self._log = log
         self._post = post
         self._on_saved = on_saved

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import socket
+import sys
 import threading
 import time
+from collections.abc import Sequence
+from contextlib import closing
+from selectors import EVENT_READ, EVENT_WRITE
+from typing import Any
 
 import pytest
 
 from ddb.errors import InvariantError, invariant
-from ddb.net.loop import SLICE_S, TURN_KEPT_S, Loop
+from ddb.net.loop import BUSY_EVENTS, GATHER_S, SLICE_S, TURN_KEPT_S, Loop
+from ddb.net.poller import Poller, Selector
 from tests.support.harness import wait
 from tests.support.serving import TIMEOUT_S, turn_until
 
@@ -43,6 +50,81 @@ def test_a_sleeping_loop_is_woken_by_a_post() -> None:
         loop.stop()
         thread.join(TIMEOUT_S)
         assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_a_lazy_post_wakes_the_loop_only_if_it_is_urgent(is_urgent: bool) -> None:
+    seen: list[str] = []
+    with Loop() as loop:
+        thread = threading.Thread(target=loop.turn, args=(TIMEOUT_S,))
+        thread.start()
+        wait(lambda: not loop._awake and sys._current_frames()[thread.ident or 0].f_code.co_name in ("wait", "select"))
+        loop.post_lazily(lambda: is_urgent, seen.append, "lazy")
+        if not is_urgent:
+            assert not loop._awake
+            loop.post(lambda: None)
+        wait(lambda: seen == ["lazy"])
+        thread.join()
+
+
+class Echo:
+    """Reads its socket, and then makes the sockets of `others` readable."""
+
+    def __init__(self, loop: Loop, seen: list[object], others: Sequence[Echo] = ()) -> None:
+        self.sock, self.far = socket.socketpair()
+        self.seen = seen
+        self.others = others
+        loop.watch(self.sock, 0, EVENT_READ, self)
+
+    def on_events(self, mask: int) -> None:
+        self.sock.recv(100)
+        self.seen.append(self)
+        for other in self.others:
+            other.far.send(b"x")
+
+    def close(self) -> None:
+        self.sock.close()
+        self.far.close()
+
+
+@pytest.mark.parametrize(
+    ("ready", "took_s", "is_taken"), [(BUSY_EVENTS, 0.0, True), (BUSY_EVENTS, GATHER_S, False), (1, 0.0, False)]
+)
+def test_a_busy_turn_takes_along_what_arrives_meanwhile_until_its_time_is_up(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, ready: int, took_s: float, is_taken: bool
+) -> None:
+    seen: list[object] = []
+    with Loop() as loop:
+        late = Echo(loop, seen)
+        for _ in range(ready):
+            early = Echo(loop, seen, [late])
+            early.far.send(b"x")
+        on_events = early.on_events
+        monkeypatch.setattr(early, "on_events", lambda mask: (on_events(mask), clock.advance(2 * took_s)))
+        loop.turn(0)
+        assert (late in seen) is is_taken
+        loop.turn(0)
+        assert seen.count(late) == 1
+
+
+@pytest.mark.parametrize("make", [Selector, Poller], ids=["portable", "native"])
+def test_a_poller_reports_the_events_that_are_asked_for(make: type[Selector]) -> None:
+    who: Any = object()
+    near, far = socket.socketpair()
+    with near, far, closing(make()) as poller:
+        poller.watch(near, 0, EVENT_READ, who)
+        assert poller.wait(0.001) == [] and poller.watched() == [who]
+        far.send(b"x")
+        before = EVENT_READ
+        for mask in (EVENT_WRITE, EVENT_READ | EVENT_WRITE, EVENT_READ):
+            poller.watch(near, before, mask, who)
+            assert poller.wait(None) == [(who, mask)]
+            before = mask
+        near.recv(1)
+        far.close()
+        assert poller.wait(None)[0][1] & EVENT_READ
+        poller.watch(near, before, 0, who)
+        assert poller.watched() == []
 
 
 def test_on_turn_comes_after_all_that_was_posted() -> None:

@@ -36,7 +36,7 @@ def test_each_follower_gets_its_own_message_though_bytes_are_shared(first: str, 
     peers = Peers(nothing, nothing, "a", None)
     one, two = replace(APPEND, **{first: OTHERS[first]}), replace(APPEND, **{second: OTHERS[second]})
     for m in (APPEND, one, APPEND, two, one, two):
-        assert decode_message(peers._encode(m), m.src, m.dst) == m
+        assert decode_message(b"".join(peers._encode(m)).split(b"\n")[1], m.src, m.dst) == m
 
 
 def test_a_member_that_answers_keeps_its_address_whatever_the_registry_says() -> None:

@@ -19,6 +19,7 @@ from ddb.messages import Batch, Configuration, HardState, Member
 from ddb.sim.disk import SimDisk
 from ddb.storage.log import Log
 from ddb.storage.log_record import Header, decode, lines
+from ddb.storage.log_segment import LARGE_WRITE_BYTES
 from ddb.store import Store
 
 SIMULATED = Path("/data/log")
@@ -336,6 +337,17 @@ def test_space_is_reserved_ahead_with_blank_lines_and_cut_off_at_the_end(tmp_pat
             synced(log, batch(i, i))
         assert path.stat().st_size == size, "what follows is put into the reserve"
     assert not path.read_bytes().endswith(b"\n\n")
+
+
+def test_a_large_write_gets_no_reserve(tmp_path: Path) -> None:
+    path = tmp_path / "log" / "00000001.log"
+    large = encode_batch(1, 1, 0, [b'["put","k","%b"]' % (b"x" * LARGE_WRITE_BYTES)])
+    with Log(tmp_path / "log") as log:
+        synced(log, large)
+        assert path.read_bytes().endswith(large.data + b"\n")
+        synced(log, batch(2, 2))
+        assert path.stat().st_size > 1 << 20
+        assert log.read(1) == large.data
 
 
 def test_a_log_that_was_not_closed_goes_on_where_it_ended(tmp_path: Path) -> None:

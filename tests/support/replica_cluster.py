@@ -54,6 +54,7 @@ class SlowLog:
         self.cluster = cluster
         self.save_s = save_s
         self.stuck = False
+        self.is_awaited = True
         self.saved = 0
         self.tickets = 0
         self.queue: deque[tuple[float, int]] = deque()
