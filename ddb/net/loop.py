@@ -44,7 +44,7 @@ write must not begin after its deadline. In this time a node reads several megab
 SLICE_S: Final = 0.005  # the time in each turn for new input from clients, and again for deferred work
 SHARE_S: Final = 0.001  # one client's share of a slice, so that a new client doesn't wait long for busy ones
 BUSY_EVENTS: Final = 3  # with input from so many sockets, a turn looks for more
-GATHER_S: Final = 0.002  # but not after it has taken so long
+GATHER_S: Final = 0.004  # but not after it has taken so long
 TURN_KEPT_S: Final = 3600.0  # how long the longest turn is remembered
 
 
@@ -255,8 +255,6 @@ class Loop:
         """Take along the input that has come in the meantime, so that it needs no batch of its own. Never waits."""
         while (events := self._poller.wait(0)) and now() < until_s:  # events that are left are reported again
             self._dispatch(events)
-            if len(events) == 1:
-                return
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
         """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""
