@@ -129,7 +129,7 @@ CLUSTER: list[Mutant] = [
         "voters = self.config.voters",
         "voters = [v for v in self.config.voters if v in getattr(self, '_registered', self.config.voters)]",
         "ddb.replication:Leadership.advance_commit",
-        "voters = self._raft.config.voters",
+        "voters = raft.config.voters",
         "voters = self._raft.config.voters\n    voters = [v for v in voters if v in getattr(self._raft, '_registered', voters)]",
     ),
     mutant(
