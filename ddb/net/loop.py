@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import sched
+import selectors
 import socket
 import threading
 import time
@@ -31,7 +32,6 @@ from ddb.clock import now
 from ddb.errors import Fatal, InvariantError
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
-from ddb.net.poller import Poller
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
@@ -126,7 +126,7 @@ class Loop:
         self.dirty: list[Connection] = []  # to be flushed at the end of this turn
         self.longest_turn_s = 0.0  # in the last TURN_KEPT_S
         self._longest_until_s = 0.0
-        self._poller = Poller()
+        self._selector = selectors.DefaultSelector()
         self._timers = TimerThread(self.post)
         self._posted: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._deferred: dict[Connection, Callable[[], None]] = {}  # work for clients, oldest first
@@ -177,7 +177,12 @@ class Loop:
 
     def watch(self, sock: socket.socket, before: int, after: int, who: Watched) -> None:
         """Change the events of `sock` that are reported to `who` from the mask `before` to `after`. 0 means none."""
-        self._poller.watch(sock, before, after, who)
+        if not before:
+            self._selector.register(sock, after, who)
+        elif not after:
+            self._selector.unregister(sock)
+        else:
+            self._selector.modify(sock, after, who)
 
     def connect(
         self,
@@ -206,7 +211,7 @@ class Loop:
         posted = self._posted
         if posted or self._deferred or self.dirty or self._stopped:
             timeout_s = 0
-        events = self._poller.wait(timeout_s)
+        events = self._selector.select(timeout_s)
         self._awake = True
         began_s = now()
         before_s = self.turned_at
@@ -235,14 +240,15 @@ class Loop:
             self.longest_turn_s = turn_s
             self._longest_until_s = began_s + TURN_KEPT_S
 
-    def _dispatch(self, events: list[tuple[Watched, int]]) -> None:
+    def _dispatch(self, events: list[tuple[selectors.SelectorKey, int]]) -> None:
         """Handle the events of all members, and of as many clients as the slice has time for."""
         now_s = time.monotonic()
         ends_s = now_s + SLICE_S
         share_s = SLICE_S if len(events) == 1 else SHARE_S
-        for who, mask in events:
+        for key, mask in events:
+            who: Watched = key.data
             if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:  # not a member
-                self._deferred.setdefault(who, partial(who.on_events, mask))  # the poller reports it again, too
+                self._deferred.setdefault(who, partial(who.on_events, mask))  # the selector reports it again, too
                 continue
             self._slice_ends_s = now_s + share_s
             try:
@@ -253,7 +259,7 @@ class Loop:
 
     def _gather(self, until_s: float) -> None:
         """Take along the input that has come in the meantime, so that it needs no batch of its own. Never waits."""
-        while (events := self._poller.wait(0)) and now() < until_s:  # events that are left are reported again
+        while (events := self._selector.select(0)) and now() < until_s:  # events that are left are reported again
             self._dispatch(events)
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
@@ -318,10 +324,10 @@ class Loop:
         self._closed = True
         self._stopped = True
         self._timers.close()
-        for who in self._poller.watched():
-            if who is not self:
-                who.close()
-        self._poller.close()
+        for key in list(self._selector.get_map().values()):
+            if key.data is not self:
+                key.data.close()
+        self._selector.close()
         self._wake_in.close()
         self._wake_out.close()
         self._posted.clear()

@@ -7,15 +7,12 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import closing
-from selectors import EVENT_READ, EVENT_WRITE
-from typing import Any
+from selectors import EVENT_READ
 
 import pytest
 
 from ddb.errors import InvariantError, invariant
 from ddb.net.loop import BUSY_EVENTS, GATHER_S, SLICE_S, TURN_KEPT_S, Loop
-from ddb.net.poller import Poller, Selector
 from tests.support.harness import wait
 from tests.support.serving import TIMEOUT_S, turn_until
 
@@ -105,26 +102,6 @@ def test_a_busy_turn_takes_along_what_arrives_meanwhile_until_its_time_is_up(
         assert (late in seen) is is_taken
         loop.turn(0)
         assert seen.count(late) == 1
-
-
-@pytest.mark.parametrize("make", [Selector, Poller], ids=["portable", "native"])
-def test_a_poller_reports_the_events_that_are_asked_for(make: type[Selector]) -> None:
-    who: Any = object()
-    near, far = socket.socketpair()
-    with near, far, closing(make()) as poller:
-        poller.watch(near, 0, EVENT_READ, who)
-        assert poller.wait(0.001) == [] and poller.watched() == [who]
-        far.send(b"x")
-        before = EVENT_READ
-        for mask in (EVENT_WRITE, EVENT_READ | EVENT_WRITE, EVENT_READ):
-            poller.watch(near, before, mask, who)
-            assert poller.wait(None) == [(who, mask)]
-            before = mask
-        near.recv(1)
-        far.close()
-        assert poller.wait(None)[0][1] & EVENT_READ
-        poller.watch(near, before, 0, who)
-        assert poller.watched() == []
 
 
 def test_on_turn_comes_after_all_that_was_posted() -> None:
