@@ -1,4 +1,4 @@
-"""Compares ddb with etcd and ZooKeeper, and prints all tables of docs/performance.md.
+"""Compares ddb with etcd and ZooKeeper, and prints the tables of docs/performance.md.
 
     python -m bench.compare                                  # 25 minutes
     python -m bench.compare --only small --clients 64        # one part

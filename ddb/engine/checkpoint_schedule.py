@@ -5,7 +5,7 @@ file, however few they are. So the larger the file, the more log a checkpoint wa
 the policy's limits. The price is a longer replay at the next start, and more memory and disk until the checkpoint.
 
 A long checkpoint slows its member down, and writes wait only for a majority. So the members take turns: each begins its
-first stretched checkpoint after another share of the interval, and from then on they stay apart.
+first fully stretched checkpoint after another share of the interval, and from then on they stay apart.
 """
 
 from __future__ import annotations
@@ -77,13 +77,16 @@ class CheckpointSchedule:
             store.changed.bytes / (CHANGED_SHARE * store.memory_bytes), self._batches / policy.entries
         )
         progress = max(growth / self._stretch, memory)
-        return progress >= 1 or (not self._has_its_turn and progress >= self._first_share)
+        return progress >= self._share
 
     @property
-    def _first_share(self) -> float:
-        """1/3 for the first of three voters, 2/3 for the second, and 1 for the third and for a learner."""
+    def _share(self) -> float:
+        """The part of the interval to wait for. At the first fully stretched checkpoint, the first of three voters
+        waits for a third, and the second for two thirds."""
         voters = self._raft.config.voters
-        return (voters.index(self._raft.id) + 1) / len(voters) if self._raft.id in voters else 1.0
+        if self._has_its_turn or self._stretch < self._policy.stretch_max or self._raft.id not in voters:
+            return 1.0
+        return (voters.index(self._raft.id) + 1) / len(voters)
 
     @property
     def has_much_to_remove(self) -> bool:

@@ -77,6 +77,10 @@ def test_the_voters_begin_at_different_times_and_stay_apart():
     ]
 
 
+def test_the_short_checkpoints_of_a_smaller_file_need_no_turns():
+    assert intervals(32, member="a") == [200_000] * 3
+
+
 def test_the_option_checkpoint_every_holds_for_a_file_of_any_size():
     assert intervals(500, policy=node_settings(["--checkpoint-every", "5000"]).policy, member="a") == [5000] * 3
     assert intervals(500, policy=node_settings(["--retain", "5"]).policy) == [400_000] * 3
