@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ddb.client.aio_connections import Connections
-from ddb.client.aio_leases import CLOSE_S, LeaseOwner, end_all
+from ddb.client.aio_leases import CLOSE_S, LeaseOwner
 from ddb.client.aio_numbering import OF_LEASES, Numbering, Request, end, is_write
 from ddb.client.aio_runtime import opening
 from ddb.client.aio_session_pool import SessionPool
@@ -264,7 +264,7 @@ class Core(LeaseOwner):
         """
         closables = self._begin_closing()
         try:
-            await end_all(self, self._all_leases(), CLOSE_S)
+            await self._end_leases()
             await self._pool.close(CLOSE_S)
         finally:
             self._known.closed = True

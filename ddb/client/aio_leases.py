@@ -6,6 +6,7 @@ the moment before it sent a keep-alive, and the cluster from a moment after it a
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -26,6 +27,7 @@ KEEPALIVES_PER_TTL: Final = 3
 TRIES_PER_TTL: Final = 20
 KEEPALIVE_S: Final = 2.0  # for one keep-alive; then another node is asked
 CLOSE_S: Final = 2.0  # for ending the leases of a client that is closed
+CLOSE_SPARES_S: Final = 0.5  # if it has only spares
 
 
 class Closable(Protocol):
@@ -84,13 +86,17 @@ class LeaseOwner(Operations):
         outcomes = await end_all(self, [lease], None, along)
         if is_wanted and outcomes and isinstance(outcomes[-1], dict) and "lease" in outcomes[-1]:
             with self._state.lock:
-                self._spares.add(outcomes[-1]["lease"], lease.ttl_s, asked_s)
+                self._spares.add(outcomes[-1]["lease"], self._known.cluster, lease.ttl_s, asked_s)
 
-    def _all_leases(self) -> list[Lease]:
-        """The leases that must end with the client: those that are kept alive, and the spares."""
+    async def _end_leases(self) -> None:
+        """End the leases that are kept alive, and the spares. A spare has no keys, so it gets only one attempt."""
         with self._state.lock:
-            spares = self._spares.remove(now(), young_too=True)
-        return [*self._kept, *(Lease(self, spare.id, spare.ttl_s, spare.asked_s, None) for spare in spares)]
+            along = [_revoke(spare.id) for spare in self._spares.remove(now(), young_too=True)]
+        if self._kept:
+            await end_all(self, list(self._kept), CLOSE_S, along)
+        elif along:
+            with contextlib.suppress(DdbError):
+                await self._connections.call_many(along, CLOSE_SPARES_S, len(along))
 
     def enter(self, closable: Closable) -> None:
         """Close `closable` together with the client. Raises BadRequest if the client is closed."""

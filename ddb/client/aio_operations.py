@@ -22,7 +22,7 @@ from ddb.client.results import (
     ScanResult,
     TxnResult,
 )
-from ddb.client.spares import is_spare
+from ddb.client.spares import spares_in
 from ddb.errors import BadRequest
 from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
 
@@ -391,7 +391,8 @@ class Operations(Dictionary):
             request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
             page, more = await self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
             found += page
-        return tuple(lease for lease in found if not is_spare(lease))
+        spares = spares_in(self._known.cluster)
+        return tuple(lease for lease in found if lease.keys or lease.id not in spares)
 
     async def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
         """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such

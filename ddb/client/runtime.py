@@ -261,7 +261,8 @@ class Starter:
 
     def __init__(self) -> None:
         self._state = Monitor()
-        self._due_s: dict[_Postponed, float] = {}
+        # Weak, because an interrupt may keep the caller from storing the work, and then nobody would end it.
+        self._due_s: weakref.WeakKeyDictionary[_Postponed, float] = weakref.WeakKeyDictionary()
         self._looking: Background | None = None
 
     def start(self, work: Callable[[Background], None], name: str, due_s: float) -> Background:
@@ -280,13 +281,17 @@ class Starter:
         while True:
             looking.sleep(LOOK_S)
             with self._state.lock:
-                self._due_s = {one: due_s for one, due_s in self._due_s.items() if one.is_wanted}
+                self._start_due()
                 if not self._due_s:
                     self._looking = None
                     return
-                for postponed, due_s in list(self._due_s.items()):
-                    if due_s < now() + LOOK_S:
-                        postponed.start()
+
+    def _start_due(self) -> None:
+        for postponed, due_s in list(self._due_s.items()):
+            if postponed.is_wanted and due_s < now() + LOOK_S:
+                postponed.start()
+            if not postponed.is_wanted:
+                del self._due_s[postponed]
 
     def close(self) -> None:
         """Start no more work."""

@@ -92,6 +92,11 @@ class Knowledge:
         """Whether an open connection to `address` is still useful."""
         return address in (self.leader, self.home) or address in self.servers
 
+    @property
+    def cluster(self) -> object:
+        """The id of the cluster, or the given addresses if no node has told it."""
+        return self.ids[0] if self.ids else tuple(self.given)
+
     def is_learnt(self, address: str) -> bool:
         """Whether the user did not give `address`, so that another cluster may answer there."""
         return address not in self.given and address != self.registry

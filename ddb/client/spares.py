@@ -16,7 +16,7 @@ import weakref
 from dataclasses import dataclass
 from typing import Final
 
-from ddb.client.results import LeaseInfo
+from ddb.client.runtime import Monitor
 
 SERIES_MIN: Final = 3  # locks in quick succession, from which on another is expected
 SPARES_MAX: Final = 16
@@ -26,21 +26,23 @@ YOUNG_MAX_S: Final = 1.0
 
 @dataclass(eq=False)
 class Spare:
-    """The lease `id`, which has no keys. The `process` asked for it just after `asked_s`."""
+    """The lease `id` in the `cluster`, which has no keys. The `process` asked for it just after `asked_s`."""
 
     id: int
+    cluster: object
     ttl_s: float
     asked_s: float
     process: int
 
 
-_of_program: Final[weakref.WeakValueDictionary[int, Spare]] = weakref.WeakValueDictionary()
+_of_program: Final[weakref.WeakSet[Spare]] = weakref.WeakSet()
+_of_program_lock: Final = Monitor()
 
 
-def is_spare(lease: LeaseInfo) -> bool:
-    """Whether a client of this program keeps `lease` as a spare. The cluster rounds a ttl up to a millisecond."""
-    spare = _of_program.get(lease.id)
-    return spare is not None and not lease.keys and math.isclose(lease.ttl_s, spare.ttl_s, abs_tol=0.001)
+def spares_in(cluster: object) -> set[int]:
+    """The ids of the spares that the clients of this program keep in `cluster`."""
+    with _of_program_lock.lock:
+        return {spare.id for spare in _of_program if spare.cluster == cluster}
 
 
 class Spares:
@@ -68,11 +70,12 @@ class Spares:
         self._released_s = now_s
         return self._series >= SERIES_MIN and len(self._spares) < SPARES_MAX
 
-    def add(self, lease: int, ttl_s: float, asked_s: float) -> None:
+    def add(self, lease: int, cluster: object, ttl_s: float, asked_s: float) -> None:
         """Keep a lease that was granted."""
-        spare = Spare(lease, ttl_s, asked_s, os.getpid())
+        spare = Spare(lease, cluster, ttl_s, asked_s, os.getpid())
         self._spares.append(spare)
-        _of_program[lease] = spare
+        with _of_program_lock.lock:
+            _of_program.add(spare)
 
     def remove(self, now_s: float, young_too: bool = False) -> list[Spare]:
         """Forget the spares that are too old to be used. Returns those that have not expired, to be revoked."""

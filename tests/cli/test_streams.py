@@ -150,11 +150,9 @@ def test_a_script_is_utf_8_whatever_the_locale_says(server: FakeServer, encoding
 
 
 def test_a_command_that_the_locale_can_t_name_is_a_sentence(server: FakeServer) -> None:
-    server.answer = lambda request: (
-        {"ok": True, "lease": 5, "ttl": 10.0}
-        if request["op"] == "lease_grant"
-        else {"ok": True, "items": [{**ITEM, "key": f"ddb/lock/l/{5:016x}"}], "more": False, "rev": 9, "deleted": 1}
-    )
+    line = {"ok": True, "items": [{**ITEM, "key": f"ddb/lock/l/{5:016x}"}], "more": False, "rev": 9}
+    replies = {"lease_grant": {"lease": 5, "ttl": 10.0}, "txn": {"succeeded": True, "results": [{"ok": True}, line]}}
+    server.answer = lambda request: {**line, "deleted": 1, **replies.get(request["op"], {})}
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "shell"]
     env = environment(LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0")
     script = "lock l -- true →\n"

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 import ddb
+import ddb.testing
 from ddb.client import runtime, spares
 from ddb.client.generated import leases, recipes
 from ddb.client.generated.client import Client
@@ -101,7 +102,7 @@ def test_postponed_work_waits_until_a_thread_can_start(
     monkeypatch.setattr(runtime, "now", clock)
     monkeypatch.setattr(runtime, "LOOK_S", 0.01)
     done, starter = threading.Event(), runtime.Starter()
-    starter.start(lambda _: done.set(), "ddb-work", 10.0)
+    _work = starter.start(lambda _: done.set(), "ddb-work", 10.0)  # work that nobody keeps is forgotten
     with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("no more threads")):
         clock.return_value = 10.0
         wait(lambda: "no more threads" in caplog.text)
@@ -181,3 +182,22 @@ def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fails(
             assert db.status(at=leader.address)["watchers"] == 1
             getattr(leader, fault)()
         assert waiting.result(HANG_S)
+
+
+def test_a_spare_hides_no_lease_of_another_cluster_and_ends_quietly(caplog) -> None:
+    with ddb.testing.Cluster(1) as one, ddb.testing.Cluster(1) as other, other.connect() as elsewhere:
+        db = one.connect()
+
+        def has_spare() -> bool:
+            with db.lock("printer"):
+                pass
+            return bool(db.call({"op": "lease_list"})["leases"])
+
+        wait(has_spare)
+        (spare,) = db.call({"op": "lease_list"})["leases"]
+        granted = [elsewhere.lease(spare["ttl"]).id for _ in range(spare["lease"])]
+        assert spare["lease"] in granted and not db.leases()
+        assert [lease.id for lease in elsewhere.leases()] == granted
+        one.nodes[0].kill()
+        db.close()
+    assert "ends only when its time is over" not in caplog.text

@@ -264,7 +264,7 @@ class Core(LeaseOwner):
         """
         closables = self._begin_closing()
         try:
-            end_all(self, self._all_leases(), CLOSE_S)
+            self._end_leases()
             self._pool.close(CLOSE_S)
         finally:
             self._known.closed = True
