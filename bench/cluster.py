@@ -38,7 +38,7 @@ def measure(cluster: Cluster, workload: Workload, follower: bool = False) -> dic
         "leader_cpu_percent": shares[leader.name],
         "other_cpu_percent": [shares[node.name] for node in others],
         "memory_mib": max(node.memory_mib() for node in cluster.nodes),
-        "disk_bytes_per_op": (leader.disk_bytes() - disk_bytes_before) / max(1.0, figures["ops_per_s"] * seconds),
+        "disk_bytes_per_op": (leader.disk_bytes() - disk_bytes_before) / max(1, figures["requests"]),
     }
 
 

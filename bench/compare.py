@@ -27,8 +27,9 @@ from bench.servers import Cluster, run_command
 LARGE_VALUE_BYTES = 64 << 10
 LARGE_VALUES = 1000
 LARGE_VALUE_CLIENTS = 16
-LONG_ROUND = 8
-"""With many keys, a round of puts takes so many times longer, so that it includes checkpoints."""
+# Rounds of puts take so many times longer with many keys and with large values, so that they include checkpoints.
+MANY_KEYS_ROUND = 12
+LARGE_VALUES_ROUND = 6
 CONTENDERS = (1, 8, 32)
 
 Options = argparse.Namespace
@@ -73,11 +74,11 @@ def many(options: Options) -> Iterator[str]:
     """Many small keys."""
     workload = replace(load.workload_of(options), keys=options.many_keys, clients=max(options.clients))
     works = [
-        Work(f"put, {_clients(workload.clients)}", replace(workload, seconds=LONG_ROUND * workload.seconds)),
+        Work(f"put, {_clients(workload.clients)}", replace(workload, seconds=MANY_KEYS_ROUND * workload.seconds)),
         Work(f"get, {_clients(workload.clients)}", replace(workload, op="get")),
     ]
     with running(clusters_of(options)) as clusters:
-        warm_up(clusters, workload, options.rehearsal)
+        warm_up(clusters, workload, options.rehearsal / 3)  # putting all keys is most of the rehearsal
         rounds = Rounds.of(clusters, works, options.rounds)
     yield f"{workload.keys:,} keys of {workload.value_bytes:,} bytes"
     yield rounds.table([cluster.title for cluster in clusters], with_costs=True)
@@ -88,7 +89,10 @@ def large(options: Options) -> Iterator[str]:
     workload = load.workload_of(options)
     keys = min(workload.keys, LARGE_VALUES)
     workload = replace(workload, keys=keys, value_bytes=LARGE_VALUE_BYTES, clients=LARGE_VALUE_CLIENTS)
-    works = [Work(f"{op}, {_clients(workload.clients)}", replace(workload, op=op)) for op in ("put", "get")]
+    works = [
+        Work(f"put, {_clients(workload.clients)}", replace(workload, seconds=LARGE_VALUES_ROUND * workload.seconds)),
+        Work(f"get, {_clients(workload.clients)}", replace(workload, op="get")),
+    ]
     with running(clusters_of(options)) as clusters:
         warm_up(clusters, workload, options.rehearsal)
         rounds = Rounds.of(clusters, works, options.rounds)
@@ -171,17 +175,18 @@ def read_options() -> Options:
     add = parser.add_argument
     add("--only", default=",".join(PARTS), metavar="PART,…", help="(default %(default)s)")
     add("--databases", default=",".join(databases.NAMES), help="(default %(default)s)")
-    add("--against", type=Path, metavar="DIR", help="also measure the servers of the ddb in this checkout")
+    add("--against", type=Path, metavar="DIR", help="also measure the servers in this checkout, of 5.0.0 or later")
     add("--clients", type=numbers, default=[1, 64], metavar="N,…", help="(default 1,64)")
     add("--rounds", type=int, default=3, help="(default %(default)s)")
     add("--rehearsal", type=float, default=30.0, metavar="SECONDS", help="of load before the first round (default 30)")
     add("--many-keys", type=int, default=1_000_000, metavar="N", help="for `many` and `join` (default %(default)s)")
     add("--failovers", type=int, default=3, help="how often to kill and to freeze a leader (default %(default)s)")
     add("--dir", type=Path, help="where the data goes: on the disk to measure (default: a temporary one)")
-    load.add_options(parser, seconds=3.0)
+    load.add_options(parser, seconds=2.0)
+    parser.set_defaults(warm_up=0.5)
     options = parser.parse_args()
     options.only = options.only.split(",")
-    options.databases = options.databases.split(",")
+    options.databases = list(dict.fromkeys(options.databases.split(",")))
     if not set(options.only) <= set(PARTS):
         parser.error(f"--only takes {', '.join(PARTS)}")
     if not set(options.databases) <= set(databases.NAMES):
@@ -205,7 +210,7 @@ def main() -> None:
         "failover": not options.failovers,
     }
     for name in options.only:
-        for text in () if skipped.get(name) else PARTS[name](options):
+        for text in [f"The part `{name}` has nothing to measure."] if skipped.get(name) else PARTS[name](options):
             print(f"\n{text}", flush=True)
 
 

@@ -2,6 +2,7 @@
 node needs to restart.
 
 The time runs from the start of the node's process until it has applied what the leader had committed a moment before.
+The size is that of the leader's database file, which lacks what was written since the last checkpoint.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from bench.load import Workload
 from bench.servers import Cluster, Server
 from ddb.operations import cluster_status
 
-LOOK_EVERY_S = 0.1
+LOOK_EVERY_S = 0.05
 GIVE_UP_S = 600.0
 BEFORE = 4
 """The throughput before the join is measured for so many times the `seconds` of the workload."""

@@ -73,6 +73,7 @@ class Result:
     errors: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
     cpu_s: float = 0.0
+    warm_up_requests: int = 0
 
     def figures(self) -> dict[str, Any]:
         """Requests a second, latencies in milliseconds, errors, and the generator's share of a core."""
@@ -82,6 +83,7 @@ class Result:
             "ops_per_s": round(len(self.latencies_s) / self.seconds, 1),
             **{f"{name}_ms": round(1000 * latency, 3) for name, latency in quantiles.items()},
             "max_ms": round(1000 * ordered[-1], 3),
+            "requests": len(self.latencies_s) + self.warm_up_requests,
             "errors": dict(self.errors),
             "load_cpu_percent": round(100 * self.cpu_s / self.seconds),
         }
@@ -243,6 +245,7 @@ def run(workload: Workload) -> Result:
     for part in parts:
         total.latencies_s.extend(part.latencies_s)
         total.errors.update(part.errors)
+        total.warm_up_requests += part.warm_up_requests
     return total
 
 
@@ -257,9 +260,10 @@ def _measure(workload: Workload, clients: int, start_at: float) -> Result:
     """Measure with `clients` in this process, from `start_at` on."""
     with Clients(workload, clients) as connected:
         time.sleep(max(0.0, start_at - time.time()))
-        if workload.warm_up_s:
-            connected.run(workload.pipeline, _requests(workload, workload.warm_up_s))
-        return connected.run(workload.pipeline, _requests(workload, workload.seconds))
+        warm_up = connected.run(workload.pipeline, _requests(workload, workload.warm_up_s))
+        result = connected.run(workload.pipeline, _requests(workload, workload.seconds))
+    result.warm_up_requests = len(warm_up.latencies_s)
+    return result
 
 
 def _requests(workload: Workload, seconds: float) -> Callable[[Codec], bytes | None]:

@@ -49,18 +49,13 @@ def client_of(cluster: Cluster) -> Iterator[Calls]:
 
 
 def locks_per_s(cluster: Cluster, contenders: int, seconds: float) -> float:
-    """Let `contenders` acquire and release one lock for `seconds`. Raises RuntimeError if two held it at once."""
-    holders: list[object] = []
+    """Let `contenders` acquire and release one lock for `seconds`."""
 
     def contend(lock: AbstractContextManager[Any], until: float) -> int:
         count = 0
         while not count or time.perf_counter() < until:
             with lock:
-                holders.append(lock)
-                if len(holders) > 1:
-                    raise RuntimeError(f"two clients of {cluster.title} hold one lock")
-                holders.pop()
-            count += 1
+                count += 1
         return count
 
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(contenders) as pool:

@@ -12,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 from bench import load
@@ -115,7 +115,7 @@ class Rounds:
                 rows.append(["failed requests", *(f"{count:,}" for count in errors), ""])
             if with_costs and work.startswith("put"):
                 rows.append(
-                    ["KB to disk a put", *(f"{_median(t, 'disk_bytes_per_op') / 1000:,.1f}" for t in turns), ""]
+                    ["KB to disk a put", *(f"{mean(x['disk_bytes_per_op'] for x in t) / 1000:,.1f}" for t in turns), ""]
                 )
                 rows.append(["MiB of memory", *(f"{max(turn['memory_mib'] for turn in t):,}" for t in turns), ""])
         return table(["a second (p50 / p99 in ms)", *clusters, "ratio"], rows)

@@ -69,6 +69,7 @@ class Server:
                 stdout=output,
                 stderr=output,
                 cwd=self.checkout,
+                start_new_session=True,  # so that after Ctrl-C, the clients end before their servers
                 env={**settings, "PYTHONPATH": str(self.checkout)},
             )
         _started.append(self.process)
@@ -149,7 +150,7 @@ class Cluster(ABC):
             for server in (*self.helpers, *self.nodes):
                 server.check()
             time.sleep(0.02)
-        raise RuntimeError(f"{self.name} has had no leader for {READY_TIMEOUT_S:.0f} s")
+        raise RuntimeError(f"the nodes of {self.title} were not all ready within {READY_TIMEOUT_S:.0f} s")
 
     def start(self) -> None:
         """Start all servers, and wait until they are ready."""

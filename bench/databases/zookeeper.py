@@ -125,7 +125,7 @@ class Cluster(servers.Cluster):
             ]  # fmt: skip
             config = self.directory / f"{name}.cfg"
             config.write_text("\n".join(settings) + "\n")
-            command = [java, "-Xmx1000m", "-cp", f"{self.directory}:{JAR}", MAIN, str(config)]  # the package's heap
+            command = [java, "-cp", f"{self.directory}:{JAR}", MAIN, str(config)]
             self.nodes.append(Server(name, command, self.directory, port))
 
     def find_leader(self) -> Server | None:
