@@ -180,7 +180,7 @@ def node_parser() -> ServerParser:
         dest="cache_bytes_max",
         type=_mebibytes,
         metavar="MIB",
-        help="memory for cached and changed values; the data may be larger than this (default: 256)",
+        help="memory for caching values; the data may be larger than this (default: 256)",
     )
     add(
         "--ballast",

@@ -186,7 +186,7 @@ class Filed(MemoryTable):
         self.cold = True
         self.prefetched: list[set[str]] = []
 
-    def prefetch(self, keys: Collection[str]) -> None:
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
         self.prefetched.append(set(keys))
 
 
@@ -756,7 +756,7 @@ def test_a_change_of_the_configuration_that_another_leader_overrules_is_refused(
 
 def test_a_damaged_row_that_is_looked_up_ahead_makes_a_member_distrust_its_data() -> None:
     class Damaged(Filed):
-        def prefetch(self, keys: Collection[str]) -> None:
+        def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
             raise CorruptStore("damaged")
 
     cluster = ReplicaCluster()

@@ -5,7 +5,8 @@ file, however few they are. So the larger the file, the more log a checkpoint wa
 the policy's limits. The price is a longer replay at the next start, and more memory and disk until the checkpoint.
 
 A long checkpoint slows its member down, and writes wait only for a majority. So the members take turns: each begins its
-first fully stretched checkpoint after another share of the interval, and from then on they stay apart.
+first fully stretched checkpoint after another share of the interval, and from then on they stay apart. Many deletions,
+or an operator, make all of them write one at the same time. After that, they part again.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class CheckpointSchedule:
         self._batches = 0
         self._is_overdue = False
         self._stretch = 1.0
+        self._is_interval_over = False
         self._has_its_turn = False
         self.measure_file()
 
@@ -45,7 +47,8 @@ class CheckpointSchedule:
 
     def start_over(self) -> None:
         """A checkpoint has begun, or a snapshot has replaced the file."""
-        self._has_its_turn = self._stretch == self._policy.stretch_max
+        self._has_its_turn = self._is_interval_over and self._stretch == self._policy.stretch_max
+        self._is_interval_over = False
         self._log_bytes = 0
         self._batches = 0
         self._is_overdue = False
@@ -77,7 +80,8 @@ class CheckpointSchedule:
             store.changed.bytes / (CHANGED_SHARE * store.memory_bytes), self._batches / policy.entries
         )
         progress = max(growth / self._stretch, memory)
-        return progress >= self._share
+        self._is_interval_over = progress >= self._share
+        return self._is_interval_over
 
     @property
     def _share(self) -> float:

@@ -23,8 +23,9 @@ def intervals(
     free_mib=100_000,
     member="c",
     policy=None,
+    asked_after=None,
 ):
-    """After how many entries each of three checkpoints is due."""
+    """After how many entries each of three checkpoints is due. Somebody asks for another one after `asked_after`."""
     disk = SimpleNamespace(size=lambda handle: file_mib * MIB, free_bytes=lambda path: free_mib * MIB)
     store = SimpleNamespace(
         disk=disk, handle=0, path=SimpleNamespace(parent=None), memory_bytes=256 * MIB, meta=SimpleNamespace(applied=0)
@@ -42,6 +43,8 @@ def intervals(
             store.changed.bytes += memory_per_entry * batch_entries
         schedule.start_over()
         found.append(applied)
+        if len(found) == asked_after:
+            schedule.start_over()
     return found
 
 
@@ -75,6 +78,10 @@ def test_the_voters_begin_at_different_times_and_stay_apart():
     assert [intervals(500, member=member) for member in (*VOTERS, "learner")] == [
         [first, 400_000, 400_000] for first in (134_000, 267_000, 400_000, 400_000)
     ]
+
+
+def test_the_voters_part_again_after_a_checkpoint_that_all_were_asked_for():
+    assert intervals(500, member="a", asked_after=1) == [134_000, 134_000, 400_000]
 
 
 def test_the_short_checkpoints_of_a_smaller_file_need_no_turns():

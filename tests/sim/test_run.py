@@ -181,7 +181,7 @@ def half_is_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def advance(self: Leadership) -> None:
         voters = self._raft.config.voters
-        matches = sorted(self._match(voter) for voter in voters)
+        matches = sorted(self.progress[one].match if one in self.progress else self._raft.durable for one in voters)
         index = matches[len(voters) // 2 + (len(voters) > 2)] if len(voters) > 1 else matches[0]
         if index > self._raft.commit and index >= self.term_begin:
             self._raft.commit = index
