@@ -20,6 +20,7 @@ from bench.servers import Server, free_ports
 JAR = Path("/usr/share/java/zookeeper.jar")
 MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 VERSION = "org.apache.zookeeper.Version"
+HEAP = "-Xmx3g"  # by default each node takes a quarter of the memory, and large values fill that with garbage
 STATUS_TIMEOUT_S = 5.0
 SESSION_MS = 30_000
 CREATE, GET, SET, SYNC, CLOSE = 1, 4, 5, 9, -11
@@ -125,7 +126,7 @@ class Cluster(servers.Cluster):
             ]  # fmt: skip
             config = self.directory / f"{name}.cfg"
             config.write_text("\n".join(settings) + "\n")
-            command = [java, "-cp", f"{self.directory}:{JAR}", MAIN, str(config)]
+            command = [java, HEAP, "-cp", f"{self.directory}:{JAR}", MAIN, str(config)]
             self.nodes.append(Server(name, command, self.directory, port))
 
     def find_leader(self) -> Server | None:
