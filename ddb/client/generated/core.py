@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ddb.client.connections import Connections
-from ddb.client.generated.leases import CLOSE_S, LeaseOwner, end_all
+from ddb.client.generated.leases import CLOSE_S, LeaseOwner
 from ddb.client.generated.numbering import OF_LEASES, Numbering, Request, end, is_write
 from ddb.client.generated.session_pool import SessionPool
 from ddb.client.generated.sessions import Session, current
