@@ -159,6 +159,15 @@ class Server:
         """The module to run and its flags, without host and port."""
         raise NotImplementedError
 
+    def listening_at(self, port: int) -> list[str]:
+        """The flags that make it listen at its host and `port`."""
+        return ["--host", self.host, "--port", str(port)]
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether it comes from the fork server."""
+        return not self.inherits and self.environment == environment()
+
     @property
     def host(self) -> str:
         """The address it listens on."""
@@ -189,10 +198,10 @@ class Server:
         assert not self.alive, f"{self.name} runs already"
         port = self.port or hold_port(self, self.host)
         child = self._child
-        child.command = [sys.executable, "-m", *self.arguments(), "--host", self.host, "--port", str(port), *self.flags]
+        child.command = [sys.executable, "-m", *self.arguments(), *self.listening_at(port), *self.flags]
         child.cwd = self.directory.parent
         child.variables = self.environment
-        child.is_forked = not self.inherits and self.environment == environment()
+        child.is_forked = self.is_forked
         child.start()
         _running.add(self)
 
