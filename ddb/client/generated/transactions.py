@@ -148,6 +148,7 @@ class Attempt(Subscripts):
         self._allowed_s = self._left_s()
         self._reads: list[Condition] = []
         self._writes: dict[str, dict[str, Any]] = {}
+        self._anew: dict[str, dict[str, Any]] = {}  # the deletes that come before the writes
         self._items: dict[str, Item | None] = {}  # as they were read
         self._values: dict[str, Any] = {}  # the same after this attempt's writes
         self._ranges: list[str] = []  # prefixes of which all keys were read
@@ -200,8 +201,11 @@ class Attempt(Subscripts):
             if self._values[key] is not MISSING:
                 yield key, self._values[key]
 
-    def put(self, key: str, value: Any, *, lease: int | HasId | None = None) -> None:
+    def put(self, key: str, value: Any, *, lease: int | HasId | None = None, anew: bool = False) -> None:
         """Set `key` when the block ends.
+
+        Only the last write to a key is sent, so a `delete` and a `put` merely change it. With `anew`, the key is
+        deleted and created again. Its `created` and `version` then start over, and watchers see both changes.
 
         >>> for attempt in db.transaction():
         ...     with attempt as tx:
@@ -210,6 +214,8 @@ class Attempt(Subscripts):
         ('Oslo', None)
         """
         self._write({"op": "put", "key": key, "value": value, **requests.leased(lease)}, value)
+        if anew:
+            self._anew[key] = {"op": "delete", "key": key}
 
     def delete(self, key: str) -> None:
         """Delete `key` when the block ends."""
@@ -298,7 +304,7 @@ class Attempt(Subscripts):
             return
         committed = TxnResult(True, (), 0)
         if self._reads or self._writes:
-            writes = list(self._writes.values())
+            writes = [*self._anew.values(), *self._writes.values()]
             with self._explaining():
                 committed = self._db.txn(self._reads, writes, timeout_s=self._left_s())
         self.committed = committed
