@@ -274,7 +274,7 @@ class ServerParser(argparse.ArgumentParser):
         )
         self.setting(
             "--allow-host",
-            type=_host_names,
+            type=host_names,
             default=(),
             action=_Gather,
             dest="allow_hosts",
@@ -335,7 +335,8 @@ class _Gather(argparse.Action):
         setattr(namespace, self.dest, (getattr(namespace, self.dest) or ()) + values)
 
 
-def _host_names(text: str) -> tuple[str, ...]:
+def host_names(text: str) -> tuple[str, ...]:
+    """A `type` for host names, separated by commas."""
     names = tuple(name.strip() for name in text.split(","))
     for name in names:
         if not re.fullmatch(r"[A-Za-z0-9_.-]+", name):

@@ -26,7 +26,7 @@ LAYERS = (
     "state",
     "storage store",
     "bootstrap operating_system parent security",
-    "client",
+    "client aio",
     "cluster",
     "reads writes replica",
     "engine",
@@ -34,10 +34,10 @@ LAYERS = (
     "service",
     "node registry",
     "operations",
-    "embedded testing verify",
+    "embedded testing verify consul",
     "sim",
     "cli",
-    "__init__ __main__ aio",
+    "__init__ __main__",
 )
 """The files and packages at the top of ddb/. Each may import from its own line, and from those before it."""
 
@@ -165,6 +165,15 @@ def test_the_cluster_knows_no_keys() -> None:
     while more := set().union(*(import_graph()[path] for path in reached)) - reached:
         reached |= more
     assert not {top_of(path) for path in reached} & {"state", "store", "reads", "writes", "replica", "client"}
+
+
+def test_the_consul_front_stands_on_the_public_client_and_only_its_command_knows_it() -> None:
+    inside = {path for path in FILES if top_of(path) == "consul"}
+    used = {name_of(path) for path in set().union(*(import_graph()[path] for path in inside)) - inside}
+    of_http = {"ddb/net/http.py", "ddb/net/http_api.py", "ddb/net/addresses.py"}
+    assert used == {"ddb/aio.py", "ddb/errors.py", "ddb/wire.py", *of_http}
+    users = [name_of(path) for path in FILES if path not in inside and import_graph()[path] & inside]
+    assert users == ["ddb/cli/consul.py"]
 
 
 def test_no_statement_is_squeezed_past_the_formatter() -> None:

@@ -147,6 +147,7 @@ GROUPS: Final = (
     {"changes": ("watch", "history", "diff")},
     {"locks": ("lock", "elect", "lease")},
     {"export_data": ("export",), "import_data": ("import",), "mirror": ("mirror",)},
+    {"consul": ("consul",)},
     {"backups": ("backup", "restore", "recover")},
     {
         "cluster": ("up", "status", "members", "ping", "transfer", "promote", "remove", "upgrade", "snapshot", "log"),
@@ -159,8 +160,8 @@ GROUPS: Final = (
 """All commands as the help groups them, each under the file that has it."""
 
 COMMANDS: Final = {name: file for group in GROUPS for file, names in group.items() for name in names}
-UNIX_ONLY: Final = ("lock", "elect", "backup", "restore", "recover", "up", "invite", "verify", "sim")
-"""The commands that control other processes, or use the files of servers."""
+UNIX_ONLY: Final = ("lock", "elect", "backup", "restore", "recover", "up", "invite", "verify", "sim", "consul")
+"""The commands that control other processes, use the files of servers, or are servers."""
 _LOADED: Final[dict[str, Command]] = {}
 
 

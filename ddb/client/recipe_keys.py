@@ -27,6 +27,7 @@ ROOT: Final = "ddb/"
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # the longest that stands behind one
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
+_HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see consul/layout.py
 _CALL: Final = re.compile(f"{ROOT}object/[^/]+/log/[0-9a-f]+/[0-9a-f]+")
 _HEAD: Final = re.compile(f"({ROOT}object/[^/]+/)info/head")
 
@@ -85,7 +86,7 @@ def limit_of(key: str, items: Iterable[Item]) -> Any:
 def is_held(key: str) -> bool:
     """Whether this is the key of a program that holds or awaits something. Without its lease, it would stay for
     ever."""
-    return _HELD.fullmatch(key) is not None
+    return bool(_HELD.fullmatch(key) or _HELD_BY_CONSUL.fullmatch(key))
 
 
 def value_to_copy(item: Mapping[str, Any]) -> Any:

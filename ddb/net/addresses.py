@@ -14,7 +14,7 @@ import errno
 import logging
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from typing import Any, Final
 
@@ -79,16 +79,21 @@ def listen_at(host: str, port: int) -> list[socket.socket]:
     return listeners
 
 
+def listen_on_loopback(port: int) -> list[socket.socket]:
+    """Listening sockets at 127.0.0.1, and at ::1 if this machine has it. Raises StartupError."""
+    return _listeners("127.0.0.1", port, also=[(socket.AF_INET6, ("::1", port))])[0]
+
+
 def addresses_at(host: str, port: int) -> list[str]:
     """The addresses on which `listen_at` would listen now. Raises StartupError."""
     with contextlib.ExitStack() as stack:
         return [stack.enter_context(listener).getsockname()[0] for listener in _listeners(host, port)[0]]
 
 
-def _listeners(host: str, port: int) -> tuple[list[socket.socket], list[str]]:
-    """The sockets, and the addresses of `host` that belong to other machines. Raises StartupError."""
+def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tuple[list[socket.socket], list[str]]:
+    """The sockets at `host` and `also`, and the addresses that belong to other machines. Raises StartupError."""
     try:
-        places = sorted(_look_up(host, port), key=_is_loopback)
+        places = sorted([*_look_up(host, port), *also], key=_is_loopback)
         for _ in range(0 if port else PORTS_TRIED - 1):
             with contextlib.suppress(OSError):
                 return _bind(places, port)

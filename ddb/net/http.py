@@ -98,10 +98,14 @@ Steps = Generator[None, None, T]
 
 
 class HttpParser:
-    """Cuts a stream into HTTP requests. `host_names` are the server's names, in lower case."""
+    """Cuts a stream into HTTP requests. `host_names` are the server's names, in lower case. Without
+    `needs_length`, a PUT or POST that declares no length has no body, instead of being refused."""
 
-    def __init__(self, body_bytes_max: int, host_names: Collection[str] = ("localhost",)) -> None:
+    def __init__(
+        self, body_bytes_max: int, host_names: Collection[str] = ("localhost",), needs_length: bool = True
+    ) -> None:
         self.error: DdbError | None = None
+        self._needs_length = needs_length
         self._body_bytes_max = body_bytes_max
         self._host_names = host_names
         self._input = bytearray()
@@ -178,7 +182,7 @@ class HttpParser:
             body_bytes = int(length)
             if body_bytes > self._body_bytes_max:
                 raise too_large(body_bytes, self._body_bytes_max)
-        elif head.method in ("PUT", "POST", "PATCH"):
+        elif self._needs_length and head.method in ("PUT", "POST", "PATCH"):
             raise HttpError(411, f"A {head.method} needs Content-Length, or Transfer-Encoding: chunked.")
         if head.headers.get("expect", "").lower() == "100-continue" and head.minor > 0 and not self._input:
             self._out.append(CONTINUE)

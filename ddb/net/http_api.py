@@ -155,7 +155,7 @@ def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = (
         error = HttpError(405, f"{request.method} is not possible at {path[:200]}; use {_allowed(methods)}.")
         return Response(405, failure(error), headers=(("Allow", _allowed(methods)),))
     if method != "GET":
-        _refuse_foreign_origin(request, allow_hosts)
+        refuse_foreign_origin(request, allow_hosts)
         if _CODING.search(request.headers.get("content-encoding", "")):  # RFC 9110 §12.5.3
             error = HttpError(415, "ddb does not unpack a body; send it without Content-Encoding.")
             return Response(415, failure(error), headers=(("Accept-Encoding", "identity"),))
@@ -170,7 +170,7 @@ def _allowed(methods: Collection[str]) -> str:
     return ", ".join(sorted({*methods, *(("HEAD",) if "GET" in methods else ())}))
 
 
-def _refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> None:
+def refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> None:
     """Keep web pages from writing into a database on their reader's machine. Browsers send the `Origin` of a POST
     (RFC 6454 §7), and other programs don't. Behind a proxy, `Host` may be another than the page's."""
     origin = request.headers.get("origin")

@@ -1,0 +1,99 @@
+"""Durations, numbers, session ids and JSON objects, read by the rules of Go, in which Consul is written."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+from fractions import Fraction
+from typing import Any, Final, TypeVar
+
+from ddb.errors import DdbError
+from ddb.net.http import HttpError
+from ddb.wire import decode_value
+
+T = TypeVar("T")
+
+SECOND_NS: Final = 10**9
+UNITS_NS: Final = {
+    "ns": 1,
+    "us": 1000,
+    "µs": 1000,
+    "μs": 1000,
+    "ms": 10**6,
+    "s": SECOND_NS,
+    "m": 60 * SECOND_NS,
+    "h": 3600 * SECOND_NS,
+}
+KINDS: Final = {str: "a string", int: "a whole number", list: "a list"}
+
+_TERM: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]{{0,30}})?|\.[0-9]{{1,30}})({'|'.join(UNITS_NS)})")
+_DURATION: Final = re.compile(rf"[+-]?(?:0|(?:{_TERM.pattern}){{1,10}})")
+UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def duration_ns(text: str) -> int:
+    """Read a duration like `20.0s` or `1m30s`. Raises ValueError."""
+    if _DURATION.fullmatch(text):
+        total_ns = sum(int(Fraction(number) * UNITS_NS[unit]) for number, unit in _TERM.findall(text))
+        if total_ns < 1 << 63:
+            return -total_ns if text.startswith("-") else total_ns
+    raise ValueError(f"time: invalid duration {quoted(text)}")
+
+
+def unsigned(text: str) -> int:
+    """Read a number of 64 bits without a sign. Raises ValueError."""
+    if not (text.isascii() and text.isdigit()):
+        raise ValueError(f"strconv.ParseUint: parsing {quoted(text)}: invalid syntax")
+    number = int(text.lstrip("0")[:21] or "0")
+    if number >= 1 << 64:
+        raise ValueError(f"strconv.ParseUint: parsing {quoted(text)}: value out of range")
+    return number
+
+
+def session_id(text: str) -> str:
+    """Read the id of a session. Raises HttpError."""
+    if not UUID.fullmatch(text.lower()):
+        cause = "UUID must be 36 characters" if len(text) != 36 else "Invalid UUID"
+        raise HttpError(500, f"failed session lookup: index error: {cause}")
+    return text.lower()
+
+
+def quoted(text: str) -> str:
+    """`text` as it stands in an error message."""
+    return json.dumps(text, ensure_ascii=False)
+
+
+def json_of(body: bytes) -> Any:
+    """Read the `body` of a request. Raises ValueError."""
+    try:
+        return decode_value(body)
+    except DdbError as error:
+        raise ValueError(error.message) from None
+
+
+class Fields:
+    """The fields of a JSON object. Their names may be in any case, and null counts as missing. With `known`, other
+    names are refused. Raises ValueError."""
+
+    def __init__(self, given: Any, known: Collection[str] | None = None) -> None:
+        if not isinstance(given, dict | None):
+            raise ValueError("an object is expected")
+        self.given: dict[str, Any] = {}
+        for name, value in (given or {}).items():
+            if known is not None and name.lower() not in known:
+                raise ValueError(f"json: unknown field {quoted(name)}")
+            self.given[name.lower()] = value
+
+    def get(self, name: str, default: T) -> T:
+        """The field `name`, which must have the type of its `default`."""
+        value = self.given.get(name.lower())
+        if value is None:
+            return default
+        if not isinstance(value, type(default)) or isinstance(value, bool):
+            raise ValueError(f"{name} must be {KINDS[type(default)]}")
+        return value
+
+    def listed(self, name: str) -> list[Any]:
+        """The field `name`, which must be a list."""
+        return self.get(name, [])
