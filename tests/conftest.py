@@ -18,6 +18,8 @@ from tests.support.harness import Cluster
 
 LONGEST = {"bench", "cluster", "course", "web", "test_docs.py", "test_kills.py", "test_mutants.py", "test_run.py"}
 
+collect_ignore = ["programs"]  # pytest enters it only if it is named, as `bin/test -e programs` does
+
 
 def pytest_configure(config: pytest.Config) -> None:
     """Let signals work that the background of a script ignores. Keep the order of the files below: pytest-xdist would
