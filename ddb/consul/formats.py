@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection
 from fractions import Fraction
@@ -25,6 +24,7 @@ UNITS_NS: Final = {
     "m": 60 * SECOND_NS,
     "h": 3600 * SECOND_NS,
 }
+ESCAPES: Final = {character: "\\" + name for character, name in zip('"\\\a\b\f\n\r\t\v', '"\\abfnrtv')}
 KINDS: Final = {str: "a string", int: "a whole number", list: "a list"}
 
 _TERM: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]{{0,30}})?|\.[0-9]{{1,30}})({'|'.join(UNITS_NS)})")
@@ -60,8 +60,13 @@ def session_id(text: str) -> str:
 
 
 def quoted(text: str) -> str:
-    """`text` as it stands in an error message."""
-    return json.dumps(text, ensure_ascii=False)
+    """`text` as it stands in an error message, with escapes for all that is not printable."""
+    return '"' + "".join(ESCAPES.get(one, one if one.isprintable() else _code_of(one)) for one in text) + '"'
+
+
+def _code_of(character: str) -> str:
+    code = ord(character)
+    return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
 def json_of(body: bytes) -> Any:

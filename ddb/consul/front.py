@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from ddb.aio import Client, DdbError, Forbidden, Unauthorized, Watch
+from ddb.aio import Client, Compacted, DdbError, Forbidden, Unauthorized, Watch
 from ddb.consul.api import Agent, Api
 from ddb.consul.layout import ROOT
 from ddb.consul.queries import Queries
@@ -62,13 +62,13 @@ async def _check_rights(db: Client) -> None:
 
 async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
     """Tell the `queries` and the `reaper` of every change. Never returns."""
-    reported = ""
+    is_failing = False
     while True:
         try:
             async with db.watch(prefix=ROOT) as watch:
-                if reported:
+                if is_failing:
                     log.warning("The cluster answers again.")
-                    reported = ""
+                is_failing = False
                 queries.wake_all()
                 reaper.sweep_soon()
                 while True:
@@ -78,10 +78,12 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
                         reaper.note(event)
                     elif not await _is_current(db, watch):
                         break
+        except Compacted:
+            pass  # this front fell behind, and starts afresh
         except DdbError as error:
-            if not reported:
-                reported = error.message
-                log.warning("The cluster does not serve this front, which keeps trying. %s", reported)
+            if not is_failing:
+                log.warning("The cluster does not serve this front, which keeps trying. %s", error.message)
+            is_failing = True
             queries.wake_all(error)
             await asyncio.sleep(RETRY_S)
 

@@ -131,7 +131,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._parser is not None:
             self._requests += self._parser.feed(data)
-            if self._requests or len(self._parser) > BODY_BYTES_MAX:
+            if self._requests:
                 self._transport.pause_reading()
             self._changed.set()
 
@@ -157,8 +157,8 @@ class Connection(asyncio.Protocol):
                 await self._serve_requests()
             else:
                 await self._refuse(HttpError(429, "The front has too many connections. Start another one for more."))
-        except TimeoutError:
-            pass  # the caller has stalled
+        except OSError:
+            pass  # the caller has stalled, or is gone
         finally:
             self._transport.abort()
 
@@ -246,6 +246,7 @@ class Connection(asyncio.Protocol):
         status = error.status if isinstance(error, HttpError) else 403
         response = text(413, TOO_LARGE) if isinstance(error, TooLarge) else text(status, error.message)
         self._transport.write(render(response, None))
+        self._transport.write_eof()
         self._resume()
         async with asyncio.timeout(LINGER_S):
             while not self._has_hung_up:
