@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb import config, registry, wire
+from ddb.consul import api, layout, queries, server
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
@@ -80,6 +81,15 @@ LIMITS: dict[str, list[float]] = {
     "Stalled fsync": [log_writer.STALLED_S],
     "Path of the database file": [sqlite_snapshot.PATH_BYTES_MAX],
     "Interrupted backup": [backup_copy.KEPT_S],
+    "Consul key": [layout.KEY_BYTES_MAX],
+    "Value, or body of a transaction": [server.BODY_BYTES_MAX],
+    "Operations in a transaction": [api.OPERATIONS_MAX],
+    "Read of a prefix": [queries.PAGES_MAX, queries.PAGE_KEYS, kv.SCAN_BYTES_MAX],
+    "Waiting queries": [queries.WAITING_MAX],
+    "`wait`": [api.WAIT_DEFAULT_S, api.WAIT_MAX_S],
+    "Connections to the front": [server.CONNECTIONS_MAX],
+    "Bodies and unsent responses": [server.HELD_BYTES_MAX, server.SMALL_BYTES],
+    "Stalled request or response": [server.STALL_S],
 }
 
 

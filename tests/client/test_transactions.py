@@ -183,6 +183,23 @@ def test_an_attempt_shows_the_items_that_it_read_and_not_its_own_writes(db: Clie
     assert [item.key for item in db.scan() if item.rev == tx.commit_rev] == ["a", "blind", "r/new"]
 
 
+def test_a_key_starts_over_only_if_it_is_put_anew(db: Client) -> None:
+    first = db.batch([{"op": "put", "key": key, "value": 1} for key in ("anew", "changed", "gone")])
+
+    def change(tx: Attempt) -> Attempt:
+        tx.delete("changed")
+        tx.put("changed", 2)
+        for key in ("anew", "gone", "new"):
+            tx.put(key, 2, anew=True)
+        tx.put("anew", 3)
+        tx.delete("gone")
+        return tx
+
+    rev = db.transact(change).commit_rev
+    stored = [(item.key, item.value, item.created, item.version) for item in db.scan()]
+    assert stored == [("anew", 3, rev, 1), ("changed", 2, first, 2), ("new", 2, rev, 1)]
+
+
 def test_an_item_is_a_read_so_its_change_repeats_the_transaction(db: Client) -> None:
     attempts = []
     for attempt in db.transaction():

@@ -232,7 +232,13 @@ def test_a_front_that_is_full_of_busy_connections_says_so(small_front):
 
 def test_unfinished_bodies_are_limited_and_small_requests_still_pass(front):
     unfinished = head("PUT /v1/kv/k", f"Content-Length: {server.BODY_BYTES_MAX}") + b"x" * (server.BODY_BYTES_MAX - 1)
-    with connections(front, server.HELD_BYTES_MAX // server.BODY_BYTES_MAX + 20, unfinished):
-        wait(lambda: front.send("PUT", "/v1/kv/large", b"x" * server.BODY_BYTES_MAX).status == 429, 20)
+
+    def is_full():
+        stack.enter_context(connections(front, 1, unfinished))
+        return front.send("PUT", "/v1/kv/large", b"x" * 100_000).status == 429
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(connections(front, server.HELD_BYTES_MAX // server.BODY_BYTES_MAX - 1, unfinished))
+        wait(is_full, 20)
         assert front.send("PUT", "/v1/kv/small", "1").json is True
     wait(lambda: front.send("PUT", "/v1/kv/large", b"x" * 100_000).status == 200, 30)
