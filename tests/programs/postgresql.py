@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import signal
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -54,12 +55,11 @@ class Member:
 
     def kill(self) -> None:
         """kill -9 Patroni and every process of PostgreSQL."""
-        self.patroni.kill()
-        processes = self._postgres_processes()
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
-        wait(lambda: not any(map(_is_running, processes)), 60, f"{self.name} is gone")
+        self._end(signal.SIGKILL)
+
+    def stop(self) -> None:
+        """End both at once, but let PostgreSQL free its shared memory, which would outlive kill -9."""
+        self._end(signal.SIGQUIT)
 
     def connect(self) -> Any:
         """A connection on which each statement commits. Raises psycopg2.Error."""
@@ -86,8 +86,17 @@ class Member:
         [(file_name,)] = self.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
         return int(file_name[:8], 16)
 
-    def _postgres_processes(self) -> list[psutil.Process]:
-        """PostgreSQL leaves Patroni's process group, so only its pid file leads to it."""
+    def _end(self, signal_number: int) -> None:
+        self.patroni.kill()
+        processes = self._suspend_postgres()
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(signal_number)
+                process.resume()
+        wait(lambda: not any(map(_is_running, processes)), 60, f"{self.name} is gone")
+
+    def _suspend_postgres(self) -> list[psutil.Process]:
+        """Return PostgreSQL's processes. They leave Patroni's process group, so only the pid file leads to them."""
         data = self._directory / "data"
         try:
             pid = int((data / "postmaster.pid").read_text().partition("\n")[0])

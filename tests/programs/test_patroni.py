@@ -37,12 +37,13 @@ def account() -> Iterator[Account]:
 @pytest.fixture
 def pair(account: Account, fronts: tuple[Front, Front], tmp_path: Path) -> Iterator[Pair]:
     a, b = (Member(name, front, account, tmp_path) for name, front in zip("ab", fronts))
+    # The servers stop first, because the workload may be waiting for them.
     with contextlib.ExitStack() as last, contextlib.ExitStack() as first:
 
         def start(member: Member) -> None:
             member.start()
             last.callback(member.patroni.print_log)
-            first.callback(member.kill)
+            first.callback(member.stop)
 
         start(a)
         wait(a.is_primary, TIMEOUT_S, "a is the primary")
@@ -91,9 +92,8 @@ def test_the_primary_stays_when_ddbs_leader_is_killed(pair: Pair, three: Cluster
 def test_the_primary_stays_when_its_front_is_killed_and_restarted(pair: Pair) -> None:
     a, b, workload = pair
     before = leadership(a)
-    logged = len(a.patroni.log)
     a.front.kill()
-    wait(lambda: "Connection refused" in a.patroni.log[logged:], TIMEOUT_S, "Patroni misses its front")
+    wait_served(workload, a, for_s=3)  # over Patroni's loop_wait, so it notices, but under its retry_timeout
     a.front.start()
     wait_served(workload, a, for_s=1.5 * TTL_S)
     assert leadership(a) == before

@@ -71,7 +71,7 @@ class Workload:
         )
 
     def stop(self) -> None:
-        """End the threads, and raise their errors. Kill the servers first: a commit waits for a standby for ever."""
+        """End the threads, and raise their errors. Stop the servers first: a commit waits for a standby for ever."""
         self._stopping.set()
         self._threads.shutdown()
         for task in self._tasks:
