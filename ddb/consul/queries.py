@@ -42,6 +42,7 @@ class Queries:
         self._listeners: dict[Scope, set[asyncio.Event]] = {}
         self._waiting = 0
         self._failure: DdbError | None = None
+        self._unsent: dict[tuple[Scope, bool], asyncio.Task[ScanResult]] = {}
         self._prefix_reads = asyncio.Semaphore(PREFIX_READS_MAX)
 
     # --- changes ----------------------------------------------------------------------------------------------------
@@ -119,6 +120,15 @@ class Queries:
     # --- reads ------------------------------------------------------------------------------------------------------
 
     async def _read(self, scope: Scope, keys_only: bool) -> ScanResult:
+        """Read `scope`. Queries that wake together share one read. None joins a read that was already sent, because
+        that might miss a change."""
+        if (scope, keys_only) not in self._unsent:
+            task = self._unsent[scope, keys_only] = asyncio.create_task(self._send(scope, keys_only))
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # its callers may have hung up
+        return await asyncio.shield(self._unsent[scope, keys_only])
+
+    async def _send(self, scope: Scope, keys_only: bool) -> ScanResult:
+        del self._unsent[scope, keys_only]
         if not scope.is_prefix:  # unlike `get`, a scan tells its revision even if the key is missing
             return await self._db.scan(start=scope.key, end=scope.key + "\0")
         try:

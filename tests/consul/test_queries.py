@@ -137,3 +137,13 @@ def test_a_query_wakes_if_a_new_cluster_took_the_address_unnoticed(cluster, tmp_
         _, answer = waiting(pool, front, "/v1/kv/k?")
         one.client().put("consul/kv/k", "new")
         assert answer.result().status == 200
+
+
+def test_queries_that_wake_together_get_each_their_own_form(filled):
+    forms = ["a/?recurse&", "a/?keys&", "a/1?raw&"] * 5
+    with ThreadPoolExecutor(len(forms)) as pool:
+        answers = [waiting(pool, filled, f"/v1/kv/{form}")[1] for form in forms]
+        filled.send("PUT", "/v1/kv/a/1", "new")
+        assert [answer.result().body for answer in answers] == [
+            filled.send("GET", f"/v1/kv/{form}").body for form in forms
+        ]
