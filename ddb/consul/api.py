@@ -18,8 +18,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 from ddb.aio import Client, DdbError, Item, TooLarge
 from ddb.consul.formats import SECOND_NS, Fields, duration_ns, json_of, quoted, session_id, unsigned
 from ddb.consul.layout import KEY_BYTES_MAX, KV, SESSION, Entry
-from ddb.consul.queries import Queries, Scope
-from ddb.consul.sessions import Sessions, read_settings
+from ddb.consul.queries import Queries, Scope, Snapshot
+from ddb.consul.sessions import Sessions, is_session, read_settings
 from ddb.consul.verbs import WRITES, Operation, Refused, RolledBack, Transactions
 from ddb.net.http import JSON_TYPE, TEXT_TYPE, HttpError, Request, Response
 
@@ -28,8 +28,10 @@ WAIT_DEFAULT_S: Final = 300.0
 WAIT_MAX_S: Final = 600.0
 FROM_LEADER: Final = (("X-Consul-Knownleader", "true"), ("X-Consul-Lastcontact", "0"))
 NOT_OFFERED: Final = "ddb offers Consul's keys, sessions and transactions, but no services, health checks, DNS or ACLs."
+UNKNOWN: Final = "The outcome is unknown."
 KV_FIELDS: Final = ("verb", "key", "value", "flags", "index", "session", "namespace", "partition")
 
+Headers = tuple[tuple[str, str], ...]
 Handler = Callable[[Request, str], Awaitable[Response]]
 """Gets the request, and the part of its path behind the route."""
 
@@ -77,7 +79,7 @@ class Api:
             return text(413, f"The transaction is too large for ddb. {error.message}")
         except DdbError as error:
             is_unknown = not error.definite and request.method != "GET"
-            return text(500, f"{'The outcome is unknown. ' if is_unknown else ''}{error.message}")
+            return text(500, f"{UNKNOWN} {error.message}" if is_unknown else error.message)
 
     async def _route(self, request: Request) -> Response:
         path = _path_of(request)
@@ -102,10 +104,8 @@ class Api:
             raise HttpError(500, "No path to datacenter")
         return await handlers[request.method](request, path.removeprefix(route))
 
-    async def _query(
-        self, request: Request, scope: Scope, keys_only: bool = False
-    ) -> tuple[tuple[Item, ...], tuple[tuple[str, str], ...]]:
-        """The items in `scope`, and the headers that go with them. Blocks if the request has an `index`."""
+    async def _query(self, request: Request, scope: Scope) -> tuple[Snapshot, Headers]:
+        """Read `scope`, and return that with the headers of the response. Blocks if the request has an `index`."""
         query = request.query
         if "stale" in query and "consistent" in query:
             raise HttpError(400, "Cannot specify ?stale with ?consistent, conflicting semantics.")
@@ -118,24 +118,27 @@ class Api:
         except ValueError:
             raise HttpError(400, "Invalid index") from None
         wait_s = min(wait_s, WAIT_MAX_S) if wait_s > 0 else WAIT_DEFAULT_S
-        items, index = await self._queries.ask(scope, after, wait_s, keys_only)
-        return items, (("X-Consul-Index", str(index)), *FROM_LEADER)
+        read, index = await self._queries.ask(scope, after, wait_s)
+        return read, (("X-Consul-Index", str(index)), *FROM_LEADER)
 
     # --- keys -------------------------------------------------------------------------------------------------------
 
     async def _get(self, request: Request, key: str) -> Response:
         query = request.query
-        is_prefix = "keys" in query or "recurse" in query
-        items, headers = await self._query(request, Scope(KV + _key(key, is_prefix), is_prefix), "keys" in query)
-        if not items and (key or "keys" not in query):
+        keys_only = "keys" in query
+        is_prefix = keys_only or "recurse" in query
+        read, headers = await self._query(request, Scope(KV + _key(key, is_prefix), is_prefix, keys_only))
+        if not read.items and (key or not keys_only):
             return Response(404, b"", TEXT_TYPE, headers)
-        if "keys" in query:
-            separator = query.get("separator", query.get("seperator", ""))  # Consul knows both spellings
-            return _json(request, _names(items, key, separator), headers)
         if "raw" in query and not is_prefix:
             sandbox = ("Content-Security-Policy", "sandbox")
-            return Response(200, Entry.of(items[0]).value, "text/plain", (*headers, sandbox))
-        return _json(request, [_shown(Entry.of(item)) for item in items], headers)
+            return Response(200, Entry.of(read.items[0]).value, "text/plain", (*headers, sandbox))
+        separator = query.get("separator", query.get("seperator", ""))  # Consul knows both spellings
+        form = separator, "pretty" in query
+        if form not in read.bodies:
+            shown = _names(read.items, key, separator) if keys_only else [_shown(Entry.of(one)) for one in read.items]
+            read.bodies[form] = _encoded(request, shown)
+        return Response(200, read.bodies[form], JSON_TYPE, headers)
 
     async def _put(self, request: Request, key: str) -> Response:
         query = request.query
@@ -186,25 +189,30 @@ class Api:
         item = await self._sessions.renew(_session(session))
         if item is None:
             raise HttpError(404, f"Session id '{session}' not found")
-        return _json(request, _shown_sessions([item]))
+        return _json(request, [_shown_session(item)])
 
     async def _destroy_session(self, request: Request, session: str) -> Response:
         await self._sessions.end(_session(session))
         return _json(request, True)
 
     async def _session_info(self, request: Request, session: str) -> Response:
-        items, headers = await self._query(request, Scope(SESSION + _session(session)))
-        return _json(request, _shown_sessions(items), headers)
+        return await self._show_sessions(request, Scope(SESSION + _session(session)))
 
     async def _sessions_of_node(self, request: Request, node: str) -> Response:
         if not node:
             raise HttpError(400, "Missing node name")
-        items, headers = await self._query(request, Scope(SESSION, is_prefix=True))
-        return _json(request, [one for one in _shown_sessions(items) if one["Node"].lower() == node.lower()], headers)
+        return await self._show_sessions(request, Scope(SESSION, is_prefix=True), node.lower())
 
     async def _list_sessions(self, request: Request, _: str) -> Response:
-        items, headers = await self._query(request, Scope(SESSION, is_prefix=True))
-        return _json(request, _shown_sessions(items), headers)
+        return await self._show_sessions(request, Scope(SESSION, is_prefix=True))
+
+    async def _show_sessions(self, request: Request, scope: Scope, node: str = "") -> Response:
+        read, headers = await self._query(request, scope)
+        form = node, "pretty" in request.query
+        if form not in read.bodies:
+            sessions = [_shown_session(item) for item in read.items if is_session(item)]
+            read.bodies[form] = _encoded(request, [one for one in sessions if node in ("", one["Node"].lower())])
+        return Response(200, read.bodies[form], JSON_TYPE, headers)
 
     # --- the cluster ------------------------------------------------------------------------------------------------
 
@@ -325,12 +333,14 @@ def text(status: int, message: str) -> Response:
     return Response(status, message.encode(), TEXT_TYPE)
 
 
-def _json(request: Request, content: Any, headers: tuple[tuple[str, str], ...] = ()) -> Response:
+def _json(request: Request, content: Any, headers: Headers = ()) -> Response:
+    return Response(200, _encoded(request, content), JSON_TYPE, headers)
+
+
+def _encoded(request: Request, content: Any) -> bytes:
     if "pretty" in request.query:
-        body = json.dumps(content, ensure_ascii=False, indent=4) + "\n"
-    else:
-        body = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
-    return Response(200, body.encode(), JSON_TYPE, headers)
+        return json.dumps(content, ensure_ascii=False, indent=4).encode() + b"\n"
+    return json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def _shown(entry: Entry) -> dict[str, Any]:
@@ -345,11 +355,8 @@ def _shown(entry: Entry) -> dict[str, Any]:
     }
 
 
-def _shown_sessions(items: Iterable[Item]) -> list[dict[str, Any]]:
-    return [
-        {"ID": item.key.removeprefix(SESSION), **item.value, "CreateIndex": item.created, "ModifyIndex": item.rev}
-        for item in items
-    ]
+def _shown_session(item: Item) -> dict[str, Any]:
+    return {"ID": item.key.removeprefix(SESSION), **item.value, "CreateIndex": item.created, "ModifyIndex": item.rev}
 
 
 def _names(items: Iterable[Item], prefix: str, separator: str) -> list[str]:

@@ -29,7 +29,7 @@ KINDS: Final = {str: "a string", int: "a whole number", list: "a list"}
 
 _TERM: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]{{0,30}})?|\.[0-9]{{1,30}})({'|'.join(UNITS_NS)})")
 _DURATION: Final = re.compile(rf"[+-]?(?:0|(?:{_TERM.pattern}){{1,10}})")
-UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def duration_ns(text: str) -> int:
@@ -53,7 +53,7 @@ def unsigned(text: str) -> int:
 
 def session_id(text: str) -> str:
     """Read the id of a session. Raises HttpError."""
-    if not UUID.fullmatch(text.lower()):
+    if not _UUID.fullmatch(text.lower()):
         cause = "UUID must be 36 characters" if len(text) != 36 else "Invalid UUID"
         raise HttpError(500, f"failed session lookup: index error: {cause}")
     return text.lower()

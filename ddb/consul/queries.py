@@ -1,6 +1,6 @@
 """Reads, and blocking queries: reads that wait until their result has changed.
 
-Each response has an *index*. A caller that sends it back gets an answer once the index has grown, or when its `wait` is
+Each response has an *index*. A caller that sends it back gets an answer after the next change, or when its `wait` is
 over. The index of an existing key is its revision. The revisions of a prefix's keys would not show a deletion, so a
 prefix or a missing key gets the revision of the read. A caller keeps its index while the history shows no change.
 
@@ -15,16 +15,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Coroutine, Hashable, Iterator
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
 
-from ddb.aio import Client, Compacted, DdbError, Item, ScanResult
+from ddb.aio import Client, Compacted, DdbError, Item
 from ddb.net.http import HttpError
 
+T = TypeVar("T")
+
 WAITING_MAX: Final = 2048
+SMALL_KEYS_MAX: Final = 200
 PAGE_KEYS: Final = 10_000
 PAGES_MAX: Final = 64  # of one read. A page also ends after 4 MiB
-PREFIX_READS_MAX: Final = 16  # at a time, because each may take much memory
+LARGE_READS_MAX: Final = 2  # at a time, because each takes much memory and processor time
 
 
 class Scope(NamedTuple):
@@ -32,6 +36,17 @@ class Scope(NamedTuple):
 
     key: str
     is_prefix: bool = False
+    keys_only: bool = False
+
+
+class Snapshot:
+    """The `items` of a scope as of `rev`. The queries that share it also share the `bodies` made of it, by format."""
+
+    def __init__(self, items: tuple[Item, ...], rev: int) -> None:
+        self.items = items
+        self.rev = rev
+        self.newest_rev = max((item.rev for item in items), default=0)
+        self.bodies: dict[Hashable, bytes] = {}
 
 
 class Queries:
@@ -39,18 +54,18 @@ class Queries:
 
     def __init__(self, db: Client) -> None:
         self._db = db
-        self._listeners: dict[Scope, set[asyncio.Event]] = {}
+        self._listeners: dict[tuple[str, bool], set[asyncio.Event]] = {}  # by key, and whether that is a prefix
         self._waiting = 0
         self._failure: DdbError | None = None
-        self._unsent: dict[tuple[Scope, bool], asyncio.Task[ScanResult]] = {}
-        self._prefix_reads = asyncio.Semaphore(PREFIX_READS_MAX)
+        self._unsent: dict[Hashable, asyncio.Task[Any]] = {}
+        self._large_reads = asyncio.Semaphore(LARGE_READS_MAX)
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
     def wake(self, key: str) -> None:
         """Wake the queries that concern `key`, which has changed."""
-        for scope in [Scope(key), *(Scope(key[:end], True) for end in range(len(key) + 1))]:
-            for changed in self._listeners.get(scope, ()):
+        for keys in [(key, False), *((key[:end], True) for end in range(len(key) + 1))]:
+            for changed in self._listeners.get(keys, ()):
                 changed.set()
 
     def wake_all(self, failure: DdbError | None = None) -> None:
@@ -66,36 +81,36 @@ class Queries:
         if self._waiting >= WAITING_MAX:
             raise HttpError(429, f"{WAITING_MAX} blocking queries are waiting already. Start another front for more.")
         changed = asyncio.Event()
-        self._listeners.setdefault(scope, set()).add(changed)
+        keys = scope.key, scope.is_prefix
+        self._listeners.setdefault(keys, set()).add(changed)
         self._waiting += 1
         try:
             yield changed
         finally:
             self._waiting -= 1
-            self._listeners[scope].remove(changed)
-            if not self._listeners[scope]:
-                del self._listeners[scope]
+            self._listeners[keys].remove(changed)
+            if not self._listeners[keys]:
+                del self._listeners[keys]
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
-    async def ask(self, scope: Scope, after: int, wait_s: float, keys_only: bool) -> tuple[tuple[Item, ...], int]:
-        """The items in `scope` and their index, once that is above `after` or `wait_s` is over. Raises a DdbError."""
+    async def ask(self, scope: Scope, after: int, wait_s: float) -> tuple[Snapshot, int]:
+        """Read `scope`, once it has changed after the index `after` or `wait_s` is over. Returns it with its index.
+        Raises a DdbError."""
         if not after:
-            read = await self._read(scope, keys_only)
-            return read.items, read.items[0].rev if read.items and not scope.is_prefix else read.rev
+            read = await self._read(scope)
+            return read, read.newest_rev if read.items and not scope.is_prefix else read.rev
         clock = asyncio.get_running_loop().time
         deadline_s = clock() + wait_s
-        index = seen_rev = after
         with self._listening(scope) as changed:
+            read = await self._read(scope)
+            index = seen_rev = min(after, read.rev)  # an index from the future waits for the next change
             while True:
-                changed.clear()
-                read = await self._read(scope, keys_only)
-                if read.items and not scope.is_prefix:
-                    index = read.items[0].rev
-                elif await self._has_changed(scope, seen_rev, read):
-                    index = read.rev
-                if index > after or clock() >= deadline_s:
-                    return read.items, index
+                exists = bool(read.items) and not scope.is_prefix
+                is_same = exists and read.newest_rev == after
+                has_changed = not is_same and await self._has_changed(scope, seen_rev, read)
+                if has_changed or clock() >= deadline_s:
+                    return read, read.newest_rev if exists else read.rev if has_changed else index
                 seen_rev = read.rev
                 del read
                 with contextlib.suppress(TimeoutError):
@@ -103,55 +118,59 @@ class Queries:
                         await changed.wait()
                 if self._failure is not None and changed.is_set():
                     raise DdbError(self._failure.message)
+                changed.clear()
+                read = await self._read(scope)
 
-    async def _has_changed(self, scope: Scope, seen_rev: int, read: ScanResult) -> bool:
+    async def _has_changed(self, scope: Scope, seen_rev: int, read: Snapshot) -> bool:
         """Whether a key in `scope` may have changed after `seen_rev`."""
         if seen_rev == read.rev:
             return False
-        if seen_rev > read.rev or any(item.rev > seen_rev for item in read):  # the first comes from another cluster
+        if read.newest_rev > seen_rev or read.rev < seen_rev:  # revisions fall if a new cluster has taken over
             return True
         key, prefix = (None, scope.key) if scope.is_prefix else (scope.key, None)
         try:
             page = await self._db.history(key=key, prefix=prefix, from_rev=seen_rev + 1, to_rev=read.rev, limit=1)
-        except Compacted:
+        except Compacted:  # also after a restore, which brings back old keys with their old revisions
             return True
         return bool(page.changes)
 
     # --- reads ------------------------------------------------------------------------------------------------------
 
-    async def _read(self, scope: Scope, keys_only: bool) -> ScanResult:
-        """Read `scope`. Queries that wake together share one read. None joins a read that was already sent, because
-        that might miss a change."""
-        if (scope, keys_only) not in self._unsent:
-            task = self._unsent[scope, keys_only] = asyncio.create_task(self._send(scope, keys_only))
+    async def _read(self, scope: Scope) -> Snapshot:
+        """Read `scope`. If it is large, wait for a turn, so that small reads and renewals are never held up."""
+        return await self._share(self._read_small, scope) or await self._share(self._read_large, scope)
+
+    async def _share(self, read: Callable[[Scope], Coroutine[None, None, T]], scope: Scope) -> T:
+        """Let all queries for `scope` share one `read`, until that is sent. Later it might miss a change."""
+        if (read, scope) not in self._unsent:
+            task = self._unsent[read, scope] = asyncio.create_task(read(scope))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # its callers may have hung up
-        return await asyncio.shield(self._unsent[scope, keys_only])
+        result: T = await asyncio.shield(self._unsent[read, scope])
+        return result
 
-    async def _send(self, scope: Scope, keys_only: bool) -> ScanResult:
-        del self._unsent[scope, keys_only]
-        if not scope.is_prefix:  # unlike `get`, a scan tells its revision even if the key is missing
-            return await self._db.scan(start=scope.key, end=scope.key + "\0")
-        try:
-            await asyncio.wait_for(self._prefix_reads.acquire(), self._db.timeout_s)
-        except TimeoutError:
-            raise DdbError("Earlier reads are still waiting for the cluster, so this one was not sent.") from None
-        try:
-            first = await self._db.scan(scope.key, limit=PAGE_KEYS, keys_only=keys_only)
-            return await self._read_rest(scope.key, first, keys_only) if first.more else first
-        finally:
-            self._prefix_reads.release()
+    async def _read_small(self, scope: Scope) -> Snapshot | None:
+        del self._unsent[self._read_small, scope]
+        if scope.is_prefix:
+            page = await self._db.scan(scope.key, limit=SMALL_KEYS_MAX, keys_only=scope.keys_only)
+        else:  # unlike `get`, a scan tells its revision even if the key is missing
+            page = await self._db.scan(start=scope.key, end=scope.key + "\0")
+        return None if page.more else Snapshot(page.items, page.rev)
 
-    async def _read_rest(self, prefix: str, first: ScanResult, keys_only: bool) -> ScanResult:
-        """All items with `prefix` as of the last page. The history supplies the changes to the earlier pages."""
-        pages = [first]
-        while pages[-1].more:
-            if len(pages) == PAGES_MAX:
-                raise HttpError(500, "This prefix has too much data for one response. Read it in parts.")
-            start = pages[-1].items[-1].key + "\0"
-            pages.append(await self._db.scan(prefix, start=start, limit=PAGE_KEYS, keys_only=keys_only))
-        items = {item.key: item for page in pages for item in page}
-        rev = first.rev
-        last_rev = pages[-1].rev
+    async def _read_large(self, scope: Scope) -> Snapshot:
+        """All items as of the last page. The history supplies the changes to the earlier pages."""
+        scan = partial(self._db.scan, scope.key, limit=PAGE_KEYS, keys_only=scope.keys_only)
+        async with self._large_reads:
+            del self._unsent[self._read_large, scope]
+            pages = [await scan()]
+            while pages[-1].more:
+                if len(pages) == PAGES_MAX:
+                    raise HttpError(500, "This prefix has too much data for one response. Read it in parts.")
+                pages.append(await scan(start=pages[-1].items[-1].key + "\0"))
+            items = {item.key: item for page in pages for item in page}
+            await self._catch_up(items, scope.key, pages[0].rev, pages[-1].rev)
+            return Snapshot(tuple(items[key] for key in sorted(items)), pages[-1].rev)
+
+    async def _catch_up(self, items: dict[str, Item], prefix: str, rev: int, last_rev: int) -> None:
         while rev < last_rev:
             history = await self._db.history(prefix=prefix, from_rev=rev + 1, to_rev=last_rev, limit=1000)
             for change in history:
@@ -160,4 +179,3 @@ class Queries:
                 else:
                     items[change.key] = Item(change.key, change.value, change.rev, change.created, change.version)
             rev = history.changes[-1].rev if history.more else last_rev
-        return ScanResult(tuple(items[key] for key in sorted(items)), False, last_rev)

@@ -2,10 +2,10 @@
 
 Invariants:
 - A request is refused from its head if its `Host`, `Origin` or token is wrong. Its body is not kept.
-- A connection has one request in work, and reads no further while another one waits.
+- A connection has one request in work, and reads only a little ahead.
 - Idle connections can't lock others out. If the server is full, it closes the one that has been idle for longest, and
   first those that never sent an accepted request.
-- If a caller hangs up, its blocking query ends. Its write goes on, as in Consul.
+- If a caller hangs up, its blocking query stops waiting. Its write goes on, as in Consul.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import resource
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from ddb.consul.api import text
+from ddb.consul.api import UNKNOWN, text
 from ddb.errors import DdbError, Forbidden, TooLarge
 from ddb.net.http import HttpError, HttpParser, Request, Response, render
 from ddb.net.http_api import refuse_foreign_origin
@@ -32,6 +32,7 @@ CONNECTIONS_MAX: Final = 4096
 DESCRIPTORS_KEPT: Final = 128  # for the connections to the cluster, and those that are being accepted
 HELD_BYTES_MAX: Final = 128 << 20  # requests and unsent responses of all connections
 SMALL_BYTES: Final = 16 << 10  # a connection may always hold so much, so that sessions can be renewed
+AHEAD_BYTES_MAX: Final = 64 << 10  # a connection that is not read can't tell that its caller has hung up
 STALL_S: Final = 30.0  # for the rest of a request, and for taking some of a response
 LINGER_S: Final = 10.0
 TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu looks for these words
@@ -117,9 +118,9 @@ class Connection(asyncio.Protocol):
         self._limiter = limiter
         self._parser: HttpParser | None = HttpParser(BODY_BYTES_MAX, guard.host_names, needs_length=False)
         self._requests: deque[Request | bytes] = deque()
-        self._changed = asyncio.Event()  # input has come or ended, or the output has gone
+        self._changed = asyncio.Event()  # input has come or ended, an answer is ready, or the output has gone
         self._has_hung_up = False
-        self._is_blocking = False
+        self._ahead_bytes = 0  # received since no request was waiting
 
     # --- what asyncio calls -----------------------------------------------------------------------------------------
 
@@ -131,15 +132,14 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._parser is not None:
             self._requests += self._parser.feed(data)
-            if self._requests:
+            self._ahead_bytes += len(data)
+            if self._requests and self._ahead_bytes > AHEAD_BYTES_MAX:
                 self._transport.pause_reading()
             self._changed.set()
 
     def eof_received(self) -> bool:
         self._has_hung_up = True
         self._changed.set()
-        if self._is_blocking:
-            self._task.cancel()
         return True  # a caller that only shuts down its sending side still gets its answers
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -175,22 +175,29 @@ class Connection(asyncio.Protocol):
         if request is None:
             return False
         self._limiter.note_busy(self._transport)
-        self._is_blocking = request.method == "GET" and request.query.get("index", "0") not in ("", "0")
-        if self._is_blocking and self._has_hung_up:
-            return False
         try:
-            response = await self._answer(request)
+            response = await self._answer_in_time(request)
         except Exception:
             log.exception("A bug has ended a request")
-            response = text(500, "The outcome is unknown, because of a bug in ddb. The front's log has the details.")
-        self._is_blocking = False
-        # A write has happened by now, so its response must not say otherwise.
-        if not self._limiter.hold(self._transport, len(response.body or b"")) and request.method == "GET":
-            response = text(429, FULL)
+            response = text(500, f"{UNKNOWN} This is a bug in ddb, and the front's log has the details.")
+        if not self._limiter.hold(self._transport, len(response.body or b"")):
+            response = text(429, FULL) if request.method == "GET" else text(500, f"{UNKNOWN} {FULL}")
         self._transport.write(render(response, request))
         del response
         await self._flush()
         return request.keep_alive
+
+    async def _answer_in_time(self, request: Request) -> Response:
+        """The response to `request`. A blocking query gets it at once if its caller hangs up."""
+        if request.method != "GET" or "index" not in request.query:
+            return await self._answer(request)
+        answering = asyncio.ensure_future(self._answer(request))
+        answering.add_done_callback(lambda _: self._changed.set())
+        while not (answering.done() or self._has_hung_up):
+            await self._wait(None)
+        if answering.cancel():  # of two values for `wait`, the first counts
+            return await self._answer(replace(request, target=request.target.replace("?", "?wait=1ns&", 1)))
+        return answering.result()
 
     async def _receive(self) -> Request | None:
         """The next request, or None if the caller has hung up. Raises a DdbError if it is refused."""
@@ -221,6 +228,7 @@ class Connection(asyncio.Protocol):
 
     def _resume(self) -> None:
         if not self._requests and not self._has_hung_up:
+            self._ahead_bytes = 0
             self._transport.resume_reading()
 
     async def _wait(self, timeout_s: float | None) -> None:

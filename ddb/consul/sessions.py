@@ -14,14 +14,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
+import random
 import uuid
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 from ddb.aio import Attempt, BadRequest, Client, DdbError, Event, Forbidden, Item
-from ddb.consul.formats import SECOND_NS, UUID, Fields, duration_ns, json_of
+from ddb.consul.formats import SECOND_NS, Fields, duration_ns, json_of
 from ddb.consul.layout import ALIVE, SESSION, delay_of, marks_of
 from ddb.consul.verbs import Entries
 from ddb.net.http import HttpError
@@ -35,6 +37,8 @@ DELAY_MAX_S: Final = 60.0
 NODE_CHECK: Final = "serfHealth"
 STEP_KEYS_MAX: Final = 200  # so that the reply fits into a session of a cluster that was not upgraded
 STEP_BYTES_MAX: Final = 2 << 20
+ENDING_MAX: Final = 16  # expired sessions at a time
+CHOICE_MAX: Final = 256  # they are chosen from so many of the newest
 SWEEP_EVERY_S: Final = 60.0
 RETRY_S: Final = 1.0
 
@@ -89,6 +93,14 @@ def _check(settings: dict[str, Any], node: str, ttl_min_s: float) -> None:
         raise HttpError(500, "Missing node registration")
 
 
+def is_session(item: Item) -> bool:
+    """Whether a front wrote `item`, which stands among the sessions. Fronts leave all other keys there alone."""
+    match item.value:
+        case {"Node": str(), "LockDelay": int(), "Behavior": str()}:
+            return True
+    return False
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
     """The result of one step of ending a session."""
@@ -136,7 +148,7 @@ class Sessions:
     async def end(self, session: str) -> None:
         """End `session` if it exists, and release or delete the keys that it has locked."""
         alive, item = await asyncio.gather(self._db.get(ALIVE + session), self._db.get(SESSION + session))
-        if item is None:
+        if item is None or not is_session(item):
             return
         delay_s = min(item.value["LockDelay"] / SECOND_NS, DELAY_MAX_S)
         step = Step(False, None)
@@ -174,6 +186,7 @@ class Sessions:
                     entries.delete(entry)
                 else:
                     entries.put(entry, replace(entry, session=""))
+        await entries.save()
         lease = None
         if released and delay_s > DELAY_MIN_S:
             lease = (await self._db.lease(delay_s)).id
@@ -192,14 +205,14 @@ class Reaper:
     def __init__(self, db: Client, sessions: Sessions) -> None:
         self._db = db
         self._sessions = sessions
-        self._expired: set[str] = set()
+        self._expired: dict[str, None] = {}  # oldest first
         self._has_work = asyncio.Event()
         self._must_sweep = asyncio.Event()
 
     def note(self, event: Event) -> None:
         """Learn from a change in the cluster."""
         if event.kind == "delete" and event.key.startswith(ALIVE):
-            self._expired.add(event.key.removeprefix(ALIVE))
+            self._expired[event.key.removeprefix(ALIVE)] = None
             self._has_work.set()
 
     def sweep_soon(self) -> None:
@@ -211,18 +224,22 @@ class Reaper:
         while True:
             await self._has_work.wait()
             self._has_work.clear()
-            failure = None
-            self._expired = set(filter(UUID.fullmatch, self._expired))  # other keys are not the front's
-            for session in list(self._expired):
-                try:
-                    await self._sessions.end(session)
-                    self._expired.discard(session)
-                except DdbError as error:
-                    failure = error
-            if failure is not None:
-                log.warning("An expired session still holds its locks: %s", failure.message)
-                await asyncio.sleep(RETRY_S)
-                self._has_work.set()
+            while self._expired:
+                # A new one does not wait behind a backlog, and different fronts rarely take the same ones.
+                newest = list(itertools.islice(reversed(self._expired), CHOICE_MAX))
+                chosen = random.sample(newest, min(len(newest), ENDING_MAX))
+                failures = await asyncio.gather(*map(self._end, chosen))
+                if all(failures):
+                    log.warning("An expired session still holds its locks: %s", failures[0])
+                    await asyncio.sleep(RETRY_S)
+
+    async def _end(self, session: str) -> DdbError | None:
+        try:
+            await self._sessions.end(session)
+        except DdbError as error:
+            return error
+        del self._expired[session]
+        return None
 
     async def sweep(self) -> None:
         """Look for expired sessions that no change has told of, such as those of an import. Never returns."""
@@ -238,5 +255,5 @@ class Reaper:
                 await asyncio.sleep(RETRY_S)
                 self.sweep_soon()
             else:
-                self._expired |= known - alive
+                self._expired |= dict.fromkeys(known - alive)
                 self._has_work.set()

@@ -24,6 +24,9 @@ from ddb.consul.formats import quoted, session_id
 from ddb.consul.layout import ALIVE, KV, UNCOMMITTED, Entry, delay_of, marks_of
 from ddb.net.http import HttpError
 
+RESULTS_MAX: Final = 20_000
+RESULT_BYTES_MAX: Final = 16 << 20
+
 
 @dataclass(frozen=True, slots=True)
 class Operation:
@@ -49,43 +52,48 @@ class RolledBack(Exception):
 
 
 class Entries:
-    """The entries as one attempt at a transaction sees them, with its own writes."""
+    """The entries as one attempt at a transaction sees them. Its own writes stay here until `save`."""
 
     def __init__(self, tx: Attempt) -> None:
         self.tx = tx
         self._written: dict[str, Entry | None] = {}
 
     async def get(self, key: str) -> Entry | None:
-        if key in self._written:
-            return self._written[key]
-        item = await self.tx.item(KV + key)
-        return Entry.of(item) if item else None
+        return self._written[key] if key in self._written else await self._stored(key)
 
     async def tree(self, prefix: str) -> list[Entry]:
-        keys = [key.removeprefix(KV) async for key, _ in self.tx.items(KV + prefix)]
-        return [entry for key in keys if (entry := await self.get(key))]
+        keys = {key.removeprefix(KV) async for key, _ in self.tx.items(KV + prefix)}
+        keys.update(key for key in self._written if key.startswith(prefix))
+        return [entry for key in sorted(keys) if (entry := await self.get(key))]
 
     def put(self, old: Entry | None, new: Entry) -> Entry:
         """Write `new` over `old`, and return it with its indexes."""
         if old is not None and old == new:
             return old
         new = replace(new, create_index=old.create_index if old else UNCOMMITTED, modify_index=UNCOMMITTED)
-        was_deleted = old is None and new.key in self._written
-        self.tx.put(KV + new.key, new.stored(), anew=was_deleted)
-        self._move_mark(new.key, old.session if old else "", new.session)
         self._written[new.key] = new
         return new
 
     def delete(self, old: Entry) -> None:
-        self.tx.delete(KV + old.key)
-        self._move_mark(old.key, old.session, "")
         self._written[old.key] = None
 
-    def _move_mark(self, key: str, old_session: str, new_session: str) -> None:
-        if old_session not in ("", new_session):
-            self.tx.delete(marks_of(old_session) + key)
-        if new_session not in ("", old_session):
-            self.tx.put(marks_of(new_session) + key, None)
+    async def save(self) -> None:
+        """Add the writes to the attempt, with the marks of the locks that they take and release."""
+        for key, new in self._written.items():
+            old = await self._stored(key)
+            if new is None:
+                self.tx.delete(KV + key)
+            else:
+                self.tx.put(KV + key, new.stored(), anew=old is not None and new.create_index == UNCOMMITTED)
+            old_session, new_session = (entry.session if entry else "" for entry in (old, new))
+            if old_session not in ("", new_session):
+                self.tx.delete(marks_of(old_session) + key)
+            if new_session not in ("", old_session):
+                self.tx.put(marks_of(new_session) + key, None)
+
+    async def _stored(self, key: str) -> Entry | None:
+        item = await self.tx.item(KV + key)
+        return Entry.of(item) if item else None
 
 
 # --- the verbs: each gets the key's present entry, and returns the entries for the response -------------------------
@@ -221,20 +229,27 @@ async def _apply(entries: Entries, op: Operation) -> list[Entry]:
     return found if op.verb in GETS else [replace(entry, value=b"") for entry in found]
 
 
-async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry]:
-    """Run the `operations`. Raises RolledBack, which discards the attempt's writes."""
+async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry] | RolledBack:
+    """Run the `operations`, and return their results. Raises TooLarge."""
     await asyncio.gather(*(tx.item(KV + key) for key in {op.key for op in operations}))  # in one round trip
     entries = Entries(tx)
     results: list[Entry] = []
     errors: dict[int, Refused | HttpError] = {}
+    size = 0
     for phase in (_admit, _apply):
         for position, op in enumerate(operations):
             try:
-                results += await phase(entries, op)
+                found = await phase(entries, op)
             except (Refused, HttpError) as error:
                 errors[position] = error
+            else:
+                results += found
+                size += sum(len(entry.key) + len(entry.value) for entry in found)
+            if size > RESULT_BYTES_MAX or len(results) > RESULTS_MAX:
+                raise TooLarge(f"It may return {RESULTS_MAX} entries, with {RESULT_BYTES_MAX} bytes in all.")
         if errors:
-            raise RolledBack(errors)
+            return RolledBack(errors)
+    await entries.save()
     return results
 
 
@@ -252,11 +267,20 @@ class Transactions:
 
     async def run(self, operations: Sequence[Operation]) -> list[Entry]:
         """Run the `operations` atomically, and return their results. Raises RolledBack or a DdbError."""
-        async with self._turn({op.key for op in operations if op.verb in WRITES}):
-            async for attempt in self._db.transaction():
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + self._db.timeout_s
+        keys = {op.key for op in operations if op.verb in WRITES}
+        if any(op.verb.endswith("-tree") for op in operations):
+            keys.add("")  # these take turns, because each may need much memory
+        async with self._turn(keys, deadline_s):
+            async for attempt in self._db.transaction(timeout_s=max(deadline_s - clock(), 0.0)):
                 async with attempt as tx:
-                    results = await _attempt(tx, operations)
-        return [_committed(entry, tx.commit_rev) for entry in results]
+                    outcome = await _attempt(tx, operations)
+                    if isinstance(outcome, RolledBack) and len(operations) == 1:
+                        raise outcome  # one cause is true as it was read. Several need a commit to be true together
+        if isinstance(outcome, RolledBack):
+            raise outcome
+        return [_committed(entry, tx.commit_rev) for entry in outcome]
 
     async def delete_tree(self, prefix: str) -> None:
         """Delete all keys with `prefix`, without reading them. If they are too many for one step, take several."""
@@ -266,11 +290,11 @@ class Transactions:
             await self._db.delete_prefix(KV + prefix)
 
     @contextlib.asynccontextmanager
-    async def _turn(self, keys: set[str]) -> AsyncIterator[None]:
+    async def _turn(self, keys: set[str], deadline_s: float) -> AsyncIterator[None]:
         """Wait for this front's earlier writes to `keys`. Otherwise they would all conflict, and some would starve."""
         async with contextlib.AsyncExitStack() as queues:
             try:
-                async with asyncio.timeout(self._db.timeout_s):
+                async with asyncio.timeout_at(deadline_s):
                     for key in sorted(keys):  # in one order, so that no two transactions wait for each other
                         await queues.enter_async_context(self._queues.setdefault(key, asyncio.Lock()))
             except TimeoutError:

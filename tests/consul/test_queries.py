@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import ddb.aio
 import ddb.testing
+from ddb.consul.queries import Queries, Scope
 from tests.support.consul import Front
 from tests.support.harness import wait
+from tests.support.processes import run
 
 CHANGES = {
     "a key changes": ("a/1?", "PUT", "a/1", 200),
@@ -147,3 +151,35 @@ def test_queries_that_wake_together_get_each_their_own_form(filled):
         assert [answer.result().body for answer in answers] == [
             filled.send("GET", f"/v1/kv/{form}").body for form in forms
         ]
+
+
+def test_watchers_of_a_large_prefix_share_the_work(front, client):
+    """Without that, they would keep the front from renewing sessions."""
+    client.update({f"consul/kv/p/{n}": "x" for n in range(3000)})
+    index = front.send("GET", "/v1/kv/p/?recurse").index
+
+    async def wake(count):
+        async with ddb.aio.connect(client.given, timeout_s=60) as db:
+            queries = Queries(db)
+            asking = [asyncio.create_task(queries.ask(Scope("consul/kv/p/", True), index, 60)) for _ in range(count)]
+            await db.put("consul/kv/p/new", "x")
+            queries.wake("consul/kv/p/new")
+            return [read for read, _ in await asyncio.gather(*asking)]
+
+    reads = asyncio.run(wake(100))
+    assert {len(read.items) for read in reads} == {3001} and len(set(reads)) == 1
+
+
+def test_a_key_that_a_restore_has_set_back_wakes_its_query(cluster, tmp_path, pool):
+    one = cluster(1, registry=False)
+    (node,) = one.nodes
+    with Front(tmp_path, one.addresses, "--timeout", 60) as front:
+        front.send("PUT", "/v1/kv/k", "old")
+        assert run("ddb.cli.main", "backup", tmp_path / "saved", "--server", node.address).returncode == 0
+        front.send("PUT", "/v1/kv/k", "new")
+        index, answer = waiting(pool, front, "/v1/kv/k?raw&")
+        node.wipe()
+        restored = run("ddb.cli.main", "restore", tmp_path / "saved", "--data-dir", node.directory)
+        assert restored.returncode == 0, restored.stderr
+        node.start()
+        assert answer.result().text == front.send("GET", f"/v1/kv/k?raw&index={index}").text == "old"

@@ -170,6 +170,25 @@ def test_pipelined_requests_are_answered_in_order_even_after_a_half_close(front)
     assert bodies == [body for n in range(50) for body in (b"true", b"%03d" % n)] and b"request line" in error
 
 
+def test_a_blocking_query_is_answered_after_a_half_close(front):
+    front.send("PUT", "/v1/kv/k", "value")
+    for index in (1, 99999999):
+        with connections(front, 1, head(f"GET /v1/kv/k?raw&index={index}&wait=10m")) as (connection,):
+            connection.shutdown(socket.SHUT_WR)
+            assert all_from(connection).endswith(b"\r\n\r\nvalue")
+
+
+@pytest.mark.parametrize(("method", "status"), [("GET", 429), ("PUT", 500)])
+def test_unread_responses_are_limited(front, method, status):
+    for n in range(30):
+        front.send("PUT", f"/v1/kv/t/{n}", b"x" * 500_000)
+    target, body = ("kv/t/?recurse", "") if method == "GET" else ("txn", '[{"KV":{"Verb":"get-tree","Key":"t/"}}]')
+    request = head(f"{method} /v1/{target}", f"Content-Length: {len(body)}") + body.encode()
+    with contextlib.ExitStack() as stack:
+        statuses = [stack.enter_context(connections(front, 1, request))[0].recv(12)[9:] for _ in range(8)]
+    assert statuses == [b"200"] * 7 + [b"%d" % status]  # each has 20 MB
+
+
 def test_a_chunked_body_has_the_same_limit(front, client):
     assert front.send("PUT", "/v1/kv/k", iter([b"x" * 1024] * 513)).status == 413 and client.count() == 0
     assert front.send("PUT", "/v1/kv/k", iter([b"x" * 1024] * 512)).json is True
@@ -187,7 +206,7 @@ def test_waiting_queries_are_limited_and_end_when_their_callers_hang_up(front):
         return front.send("GET", "/v1/kv/k?index=99999999&wait=1ms").status
 
     # A query that meets one of `status` may be refused, so there are some to spare.
-    with connections(front, queries.WAITING_MAX + 100, head("GET /v1/kv/k?index=99999999")):
+    with connections(front, queries.WAITING_MAX + 100, 2 * head("GET /v1/kv/k?index=99999999")):
         wait(lambda: status() == 429, 60)
         assert front.send("PUT", "/v1/kv/other", "1").json is True
     wait(lambda: status() == 404, 60)

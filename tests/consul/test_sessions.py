@@ -180,7 +180,8 @@ def test_a_delay_that_is_over_before_its_commit_does_not_keep_the_lock(front):
 def test_a_new_front_ends_the_sessions_that_expired_while_none_ran(cluster, tmp_path):
     one = cluster(1, registry=False)
     db = one.client()
-    db.put("consul/session/mine", "no session")
+    foreign = {"consul/session/mine": {"Node": 1}, f"consul/session/{UNKNOWN}": "no session"}
+    db.update(foreign)
     with Front(tmp_path, one.addresses) as front:
         expired, alive = create(front, TTL="1h"), create(front)
         assert acquire(front, "a", expired) and acquire(front, "b", alive)
@@ -188,7 +189,8 @@ def test_a_new_front_ends_the_sessions_that_expired_while_none_ran(cluster, tmp_
         db.lease_revoke(db[f"consul/alive/{expired}"])
         front.start()
         wait(lambda: holder(front, "a") is None, 30)
-        assert holder(front, "b") == alive and db["consul/session/mine"] == "no session"
+        assert holder(front, "b") == alive and {key: db[key] for key in foreign} == foreign
+        assert [one["ID"] for one in front.send("GET", "/v1/session/list").json] == [alive]
 
 
 def test_an_export_carries_the_keys_but_no_lock_and_no_delay(front, alone, cluster, tmp_path):
@@ -203,3 +205,10 @@ def test_an_export_carries_the_keys_but_no_lock_and_no_delay(front, alone, clust
         session = create(copy)
         assert acquire(copy, "delayed", session)
         wait(lambda: acquire(copy, "held", session), 30)
+
+
+def test_many_sessions_that_expire_together_all_end(front, client):
+    sessions = [create(front, Behavior="delete") for _ in range(300)]
+    assert all(acquire(front, session, session) for session in sessions)
+    client.delete_prefix("consul/alive/")
+    wait(lambda: client.count() == 0, 60)

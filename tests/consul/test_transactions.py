@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import json
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -143,3 +145,29 @@ def test_concurrent_transactions_see_each_other_whole(front):
 
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(work, range(120)))
+
+
+def test_the_causes_of_a_failure_were_true_together(front):
+    """`a` and `d/b` exist together or not at all, so exactly one of the two checks fails."""
+
+    def flip():
+        for verb in itertools.takewhile(lambda _: not done.is_set(), itertools.cycle(["set", "delete"])):
+            assert front.send("PUT", "/v1/txn", [op(verb, "a"), op(verb, "d/b")]).status == 200
+            done.wait(0.005)
+
+    done = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        flipping = pool.submit(flip)
+        try:
+            checks = [op("check-not-exists", "a"), op("get-tree", "e/"), op("get", "d/b")]
+            counts = {len(front.send("PUT", "/v1/txn", checks).json["Errors"]) for _ in range(100)}
+        finally:
+            done.set()
+        flipping.result()
+    assert counts == {1}
+
+
+def test_the_results_are_limited_and_then_nothing_is_written(front):
+    front.send("PUT", "/v1/kv/t/large", b"x" * 500_000)
+    reply = front.send("PUT", "/v1/txn", [op("set", "k"), *[op("get-tree", "t/")] * 64])
+    assert (reply.status, front.send("GET", "/v1/kv/k").status) == (413, 404)
