@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb import config, registry, wire
-from ddb.consul import api, layout, queries, server
+from ddb.consul import api, layout, queries, server, verbs
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
@@ -84,6 +84,8 @@ LIMITS: dict[str, list[float]] = {
     "Consul key": [layout.KEY_BYTES_MAX],
     "Value, or body of a transaction": [server.BODY_BYTES_MAX],
     "Operations in a transaction": [api.OPERATIONS_MAX],
+    "Results of a transaction": [verbs.RESULTS_MAX, verbs.RESULT_BYTES_MAX],
+    "Sessions with a TTL, of all fronts": [leases.LEASES_MAX, leases.LEASES_MAX / 2],
     "Read of a prefix": [queries.PAGES_MAX, queries.PAGE_KEYS, kv.SCAN_BYTES_MAX],
     "Waiting queries": [queries.WAITING_MAX],
     "`wait`": [api.WAIT_DEFAULT_S, api.WAIT_MAX_S],

@@ -6,13 +6,14 @@ import argparse
 import os
 import re
 import socket
+import stat
 import sys
 from pathlib import Path
 from typing import Final
 
 from ddb import text
 from ddb.cli.arguments import Argument, command, some
-from ddb.cli.console import OK, UsageError, say
+from ddb.cli.console import OK, UsageError, complain, say
 from ddb.client.generated.client import Client
 from ddb.client.servers import VARIABLE, is_local
 from ddb.config import host_names, seconds, whole
@@ -38,8 +39,8 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     """Serve Consul's key/value API, for programs like Patroni and OpenTofu.
 
     Run it on the host of each such program, where a Consul agent would run. It listens on loopback only, and offers
-    keys, blocking queries, sessions, locks and transactions. It keeps them below consul/ in the cluster, and nothing by
-    itself. In front of a secured cluster, it needs --token-file.
+    keys, blocking queries, sessions, locks and transactions. It keeps them below consul/ in the cluster, and has no
+    state of its own. In front of a secured cluster, it needs --token-file.
     """
     import asyncio  # imported here because they are slow to load
     import logging
@@ -84,4 +85,6 @@ def _token_in(path: Path) -> str:
     token = text.read(path, errors="replace").strip()
     if not TOKEN.fullmatch(token):
         raise UsageError(f"{path} must hold only a token: one word of 16 or more ASCII characters.")
+    if path.stat().st_mode & stat.S_IROTH:
+        complain(f"Every user of this machine may read the token in {path}. Run `chmod o-r` on it.")
     return token

@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
-from ddb.aio import Client, DdbError, Item, TooLarge
+from ddb.aio import Client, DdbError, Item, NoLeader, TooLarge, Unauthorized
 from ddb.consul.formats import SECOND_NS, Fields, duration_ns, json_of, quoted, session_id, unsigned
-from ddb.consul.layout import KEY_BYTES_MAX, KV, SESSION, Entry
+from ddb.consul.layout import KEY_BYTES_MAX, KV, ROOT, SESSION, Entry
 from ddb.consul.queries import Queries, Scope, Snapshot
 from ddb.consul.sessions import Sessions, is_session, read_settings
 from ddb.consul.verbs import WRITES, Operation, Refused, RolledBack, Transactions
@@ -27,7 +27,7 @@ OPERATIONS_MAX: Final = 128
 WAIT_DEFAULT_S: Final = 300.0
 WAIT_MAX_S: Final = 600.0
 FROM_LEADER: Final = (("X-Consul-Knownleader", "true"), ("X-Consul-Lastcontact", "0"))
-NOT_OFFERED: Final = "ddb offers Consul's keys, sessions and transactions, but no services, health checks, DNS or ACLs."
+NOT_OFFERED: Final = "ddb offers Consul's keys, sessions and transactions, and no services, checks, ACLs or other APIs."
 UNKNOWN: Final = "The outcome is unknown."
 KV_FIELDS: Final = ("verb", "key", "value", "flags", "index", "session", "namespace", "partition")
 
@@ -79,7 +79,7 @@ class Api:
             return text(413, f"The transaction is too large for ddb. {error.message}")
         except DdbError as error:
             is_unknown = not error.definite and request.method != "GET"
-            return text(500, f"{UNKNOWN} {error.message}" if is_unknown else error.message)
+            return text(500, f"{UNKNOWN} {explained(error)}" if is_unknown else explained(error))
 
     async def _route(self, request: Request) -> Response:
         path = _path_of(request)
@@ -98,8 +98,9 @@ class Api:
             if request.method == "OPTIONS":
                 return Response(200, b"", TEXT_TYPE, allow)
             return replace(text(405, f"method {request.method} not allowed"), headers=allow)
-        for name in ("ns", "partition"):
+        for name, header in (("ns", "x-consul-namespace"), ("partition", "x-consul-partition")):
             _refuse_enterprise(name, request.query.get(name, ""))
+            _refuse_enterprise(header, request.headers.get(header, ""))
         if request.query.get("dc", "") not in ("", self._agent.datacenter):
             raise HttpError(500, "No path to datacenter")
         return await handlers[request.method](request, path.removeprefix(route))
@@ -220,7 +221,12 @@ class Api:
         return _json(request, await self._leader_address())
 
     async def _leader_address(self) -> str:
-        leader = (await self._db.status()).get("leader")
+        """The leader's address, or an empty string unless a majority confirms it now."""
+        try:
+            await self._db.get(ROOT)
+            leader = (await self._db.status()).get("leader")
+        except DdbError:
+            return ""
         return str(leader["address"]) if leader else ""
 
     async def _peers(self, request: Request, _: str) -> Response:
@@ -331,6 +337,15 @@ def _read_operation(fields: Fields) -> Operation:
 def text(status: int, message: str) -> Response:
     """An error as Consul sends it."""
     return Response(status, message.encode(), TEXT_TYPE)
+
+
+def explained(error: DdbError) -> str:
+    """The message of the cluster's `error`, unless its advice is only for the cluster's own clients."""
+    if isinstance(error, NoLeader):
+        return "No cluster leader. A majority of ddb's nodes must run, and reach each other."
+    if isinstance(error, Unauthorized):
+        return "The cluster does not accept this front's --credentials."
+    return error.message
 
 
 def _json(request: Request, content: Any, headers: Headers = ()) -> Response:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from ddb.aio import Client, Compacted, DdbError, Forbidden, Unauthorized, Watch
-from ddb.consul.api import Agent, Api
+from ddb.consul.api import Agent, Api, explained
 from ddb.consul.layout import ROOT
 from ddb.consul.queries import Queries
 from ddb.consul.server import Connection, Guard, Limiter
@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 PROBE_EVERY_S: Final = 2.0
 RETRY_S: Final = 0.5
+REAPING_TASKS: Final = 16
 
 
 async def serve(
@@ -39,7 +40,8 @@ async def serve(
         reaper = Reaper(db, sessions)
         connect = partial(Connection, Api(db, agent, queries, sessions).answer, guard, Limiter())
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(work) for work in (_follow(db, queries, reaper), reaper.reap(), reaper.sweep())]
+            works = [_follow(db, queries, reaper), reaper.sweep(), *(reaper.reap() for _ in range(REAPING_TASKS))]
+            tasks = [group.create_task(work) for work in works]
             servers = [await loop.create_server(connect, sock=listener, backlog=BACKLOG) for listener in listeners]
             on_ready()
             await stopped.wait()
@@ -82,7 +84,7 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
             pass  # this front fell behind, and starts afresh
         except DdbError as error:
             if not is_failing:
-                log.warning("The cluster does not serve this front, which keeps trying. %s", error.message)
+                log.warning("The front can't use the cluster, and keeps trying. %s", explained(error))
             is_failing = True
             queries.wake_all(error)
             await asyncio.sleep(RETRY_S)

@@ -117,7 +117,7 @@ class Queries:
                     async with asyncio.timeout_at(deadline_s):
                         await changed.wait()
                 if self._failure is not None and changed.is_set():
-                    raise DdbError(self._failure.message)
+                    raise type(self._failure)(self._failure.message)
                 changed.clear()
                 read = await self._read(scope)
 

@@ -35,6 +35,7 @@ SMALL_BYTES: Final = 16 << 10  # a connection may always hold so much, so that s
 AHEAD_BYTES_MAX: Final = 64 << 10  # a connection that is not read can't tell that its caller has hung up
 STALL_S: Final = 30.0  # for the rest of a request, and for taking some of a response
 LINGER_S: Final = 10.0
+TLS_HELLO: Final = b"\x16\x03"
 TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu looks for these words
 FULL: Final = "The front holds too much data for other connections. Try again later."
 
@@ -59,7 +60,8 @@ class Guard:
             refuse_foreign_origin(request, self.allow_hosts)
         given = request.query.get("token") or request.headers.get("x-consul-token") or request.token or ""
         if self.token is not None and not hmac.compare_digest(given.encode(), self.token.encode()):
-            raise Forbidden("Permission denied: send the front's token, for example with CONSUL_HTTP_TOKEN.")
+            cause = "The token is wrong" if given else "There is no token"
+            raise Forbidden(f"Permission denied. {cause}. Put the one from the front's file in CONSUL_HTTP_TOKEN.")
 
 
 class Limiter:
@@ -131,6 +133,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._parser is not None:
+            if data.startswith(TLS_HELLO) and not len(self._parser):
+                self._parser.error = HttpError(400, "The front speaks HTTP, not HTTPS.")
             self._requests += self._parser.feed(data)
             self._ahead_bytes += len(data)
             if self._requests and self._ahead_bytes > AHEAD_BYTES_MAX:

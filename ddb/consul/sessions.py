@@ -7,7 +7,7 @@ Invariants:
 - A session lasts at least twice its TTL after the last renewal, as in Consul. Patroni depends on the factor.
 - The first step of ending a session deletes `alive/ID`, and the last one `session/ID`. So any front can finish the work
   of one that was killed.
-- The lock delay of a key begins in the transaction that releases it.
+- The lock delay of a key begins in the transaction that releases it, or has passed by then.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import math
 import random
 import uuid
 from dataclasses import dataclass, replace
 from functools import partial
+from time import monotonic
 from typing import Any, Final
 
-from ddb.aio import Attempt, BadRequest, Client, DdbError, Event, Forbidden, Item
+from ddb.aio import Attempt, BadRequest, Client, DdbError, Event, Forbidden, Item, Overloaded
 from ddb.consul.formats import SECOND_NS, Fields, duration_ns, json_of
 from ddb.consul.layout import ALIVE, SESSION, delay_of, marks_of
 from ddb.consul.verbs import Entries
@@ -37,8 +39,7 @@ DELAY_MAX_S: Final = 60.0
 NODE_CHECK: Final = "serfHealth"
 STEP_KEYS_MAX: Final = 200  # so that the reply fits into a session of a cluster that was not upgraded
 STEP_BYTES_MAX: Final = 2 << 20
-ENDING_MAX: Final = 16  # expired sessions at a time
-CHOICE_MAX: Final = 256  # they are chosen from so many of the newest
+CHOICE_MAX: Final = 256  # the next expired session is chosen from so many of the newest
 SWEEP_EVERY_S: Final = 60.0
 RETRY_S: Final = 1.0
 
@@ -114,12 +115,13 @@ class Sessions:
 
     def __init__(self, db: Client) -> None:
         self._db = db
+        self._dead_since_s: dict[str, float] = {}  # of the sessions that got no lease for their lock delay
 
     async def create(self, settings: dict[str, Any]) -> str:
         """Create a session, and return its id."""
         session = str(uuid.uuid4())
         ttl_s = duration_ns(settings["TTL"] or "0") / SECOND_NS
-        lease = (await self._db.lease(2 * ttl_s)).id if ttl_s else None
+        lease = await self._lease(2 * ttl_s) if ttl_s else None
         async for attempt in self._db.transaction():
             async with attempt as tx:
                 tx.put(ALIVE + session, lease, lease=lease)
@@ -148,13 +150,26 @@ class Sessions:
     async def end(self, session: str) -> None:
         """End `session` if it exists, and release or delete the keys that it has locked."""
         alive, item = await asyncio.gather(self._db.get(ALIVE + session), self._db.get(SESSION + session))
-        if item is None or not is_session(item):
-            return
-        delay_s = min(item.value["LockDelay"] / SECOND_NS, DELAY_MAX_S)
+        if item is not None and is_session(item):
+            await self._release_all(session, item.value)
+            if alive is not None and alive.value is not None:
+                with contextlib.suppress(DdbError):  # it has no key, and expires anyway
+                    await self._db.lease_revoke(alive.value)
+        self._dead_since_s.pop(session, None)
+
+    async def _release_all(self, session: str, settings: dict[str, Any]) -> None:
+        delay_s = min(settings["LockDelay"] / SECOND_NS, DELAY_MAX_S)
+        if monotonic() - self._dead_since_s.get(session, math.inf) >= delay_s:
+            delay_s = 0.0
         step = Step(False, None)
         while not step.is_last:
             try:
-                step = await self._db.transact(partial(self._step, session, item.value["Behavior"], delay_s))
+                step = await self._db.transact(partial(self._step, session, settings["Behavior"], delay_s))
+            except Overloaded:
+                # The cluster may have no lease left for the delay. Then the locks stay until the delay is over.
+                await self._db.delete(ALIVE + session)
+                self._dead_since_s.setdefault(session, monotonic())
+                raise
             except BadRequest as error:
                 if "lease" not in error.fields:
                     raise
@@ -163,9 +178,13 @@ class Sessions:
                 if step.delay_lease is not None:  # let the delay count from the commit
                     with contextlib.suppress(DdbError):
                         await self._db.lease_keepalive(step.delay_lease)
-        if alive is not None and alive.value is not None:
-            with contextlib.suppress(DdbError):  # it has no key, and expires anyway
-                await self._db.lease_revoke(alive.value)
+
+    async def _lease(self, ttl_s: float) -> int:
+        """Grant a lease, and return its id."""
+        try:
+            return (await self._db.lease(ttl_s)).id
+        except Overloaded as error:
+            raise Overloaded(f"A session's TTL and its lock delay each need a lease of ddb. {error.message}") from None
 
     async def _step(self, session: str, behavior: str, delay_s: float, tx: Attempt) -> Step:
         """Release as many locks of `session` as fit into one transaction."""
@@ -189,7 +208,7 @@ class Sessions:
         await entries.save()
         lease = None
         if released and delay_s > DELAY_MIN_S:
-            lease = (await self._db.lease(delay_s)).id
+            lease = await self._lease(delay_s)
             for key in released:
                 tx.put(delay_of(key), key, lease=lease)
         is_last = not marks and not page.more
@@ -220,26 +239,20 @@ class Reaper:
         self._must_sweep.set()
 
     async def reap(self) -> None:
-        """End each session that has expired. Never returns."""
+        """End one expired session after another. Several tasks may run this. Never returns."""
         while True:
-            await self._has_work.wait()
-            self._has_work.clear()
-            while self._expired:
-                # A new one does not wait behind a backlog, and different fronts rarely take the same ones.
-                newest = list(itertools.islice(reversed(self._expired), CHOICE_MAX))
-                chosen = random.sample(newest, min(len(newest), ENDING_MAX))
-                failures = await asyncio.gather(*map(self._end, chosen))
-                if all(failures):
-                    log.warning("An expired session still holds its locks: %s", failures[0])
-                    await asyncio.sleep(RETRY_S)
-
-    async def _end(self, session: str) -> DdbError | None:
-        try:
-            await self._sessions.end(session)
-        except DdbError as error:
-            return error
-        del self._expired[session]
-        return None
+            while not self._expired:
+                self._has_work.clear()
+                await self._has_work.wait()
+            # A new one does not wait behind a backlog, and different fronts rarely take the same one.
+            session = random.choice(list(itertools.islice(reversed(self._expired), CHOICE_MAX)))
+            del self._expired[session]
+            try:
+                await self._sessions.end(session)
+            except DdbError as error:
+                log.warning("The expired session %s still holds its locks. %s", session, error.message)
+                await asyncio.sleep(RETRY_S)
+                self._expired[session] = None
 
     async def sweep(self) -> None:
         """Look for expired sessions that no change has told of, such as those of an import. Never returns."""

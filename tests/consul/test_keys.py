@@ -208,6 +208,13 @@ def test_an_unclean_path_is_redirected(front, client, target, location):
     assert (reply.status, reply.headers["location"], client.count()) == (301, location, 0)
 
 
+@pytest.mark.parametrize("header", ["X-Consul-Namespace", "X-Consul-Partition"])
+def test_another_tenant_does_not_overwrite_the_default_one(front, header):
+    assert front.send("PUT", "/v1/kv/k", "ours", headers={header: "default"}).json is True
+    assert front.send("PUT", "/v1/kv/k", "theirs", headers={header: "team"}).status == 400
+    assert front.send("GET", "/v1/kv/k?raw").text == "ours"
+
+
 def test_the_cluster_is_described(consul, alone):
     assert (consul.status.leader(), consul.status.peers()) == (alone.addresses, [alone.addresses])
     agent = consul.agent.self()

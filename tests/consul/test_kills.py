@@ -156,3 +156,12 @@ def test_a_write_whose_reply_is_lost_is_never_answered_false(alone, client, tmp_
         reply = front.send("PUT", "/v1/kv/k?cas=0", "unlucky")
     assert (reply.status, reply.text[:23]) == ((200, "true") if lost == 1 else (500, "The outcome is unknown."))
     assert client.get("consul/kv/k").version == 1
+
+
+def test_no_leader_is_named_without_a_majority(three, tmp_path):
+    with Front(tmp_path, three.addresses, "--timeout", 2) as front:
+        wait(lambda: front.send("GET", "/v1/status/leader").json == three.leader().address, 30)
+        for node in (three.leader(), three.followers()[0]):
+            node.stop_signal()
+        assert front.send("GET", "/v1/status/leader").json == ""
+        assert front.send("PUT", "/v1/kv/k?cas=0").status == 500

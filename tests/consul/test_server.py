@@ -7,6 +7,7 @@ import os
 import resource
 import signal
 import socket
+import ssl
 import stat
 
 import pytest
@@ -117,7 +118,9 @@ def test_callers_send_the_token_as_they_do_to_consul(secured, tmp_path):
 
 def test_a_front_of_another_user_does_not_take_a_session_for_expired(secured, tmp_path):
     (tmp_path / "token").write_text("\ufeff0123456789abcdef\r\n", encoding="utf-8")
+    (tmp_path / "token").chmod(0o644)
     with secured_front(secured, tmp_path) as front, secured_front(secured, tmp_path, "other") as other:
+        assert "chmod o-r" in front.log
         token = "?token=0123456789abcdef"
         session = front.send("PUT", f"/v1/session/create{token}", {"TTL": "1h"}).json["ID"]
         reply = other.send("PUT", f"/v1/session/renew/{session}{token}")
@@ -187,6 +190,11 @@ def test_unread_responses_are_limited(front, method, status):
     with contextlib.ExitStack() as stack:
         statuses = [stack.enter_context(connections(front, 1, request))[0].recv(12)[9:] for _ in range(8)]
     assert statuses == [b"200"] * 7 + [b"%d" % status]  # each has 20 MB
+
+
+def test_https_is_refused_at_once(front):
+    with connections(front, 1) as (connection,), pytest.raises(ssl.SSLError):
+        ssl.create_default_context().wrap_socket(connection, server_hostname="localhost")
 
 
 def test_a_chunked_body_has_the_same_limit(front, client):

@@ -9,6 +9,7 @@ import pytest
 from consul import ConsulException, NotFound
 
 from tests.support.consul import Front
+from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 from tests.support.processes import run
 
@@ -212,3 +213,18 @@ def test_many_sessions_that_expire_together_all_end(front, client):
     assert all(acquire(front, session, session) for session in sessions)
     client.delete_prefix("consul/alive/")
     wait(lambda: client.count() == 0, 60)
+
+
+def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster, tmp_path):
+    (node,) = cluster(1, registry=False).nodes
+
+    def pass_on(request):
+        return failure("overloaded") if request["op"] == "lease_grant" else node.ask(30, **request)
+
+    with FakeServer(pass_on) as relay, Front(tmp_path, relay.address, "--no-discover", "--timeout", 2) as front:
+        assert "need a lease" in front.send("PUT", "/v1/session/create", {"TTL": "1h"}).text
+        session = create(front, LockDelay="3s")
+        assert acquire(front, "lock", session)
+        ended_s = time.monotonic()
+        wait(lambda: front.send("PUT", f"/v1/session/destroy/{session}").status == 200, 30)
+        assert holder(front, "lock") is None and time.monotonic() - ended_s >= 3

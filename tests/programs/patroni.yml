@@ -26,6 +26,7 @@ postgresql:
     superuser: {username: postgres, password: "$password"}
     replication: {username: replicator, password: "$password"}
   pg_hba:
+    - local all postgres peer
     - host all all 127.0.0.1/32 scram-sha-256
     - host replication replicator 127.0.0.1/32 scram-sha-256
   parameters:
