@@ -180,7 +180,7 @@ class Connection(asyncio.Protocol):
             return False
         self._limiter.note_busy(self._transport)
         try:
-            response = await self._answer_in_time(request)
+            response = await self._respond(request)
         except Exception:
             log.exception("A bug has ended a request")
             response = text(500, f"{UNKNOWN} This is a bug in ddb, and the front's log has the details.")
@@ -191,7 +191,7 @@ class Connection(asyncio.Protocol):
         await self._flush()
         return request.keep_alive
 
-    async def _answer_in_time(self, request: Request) -> Response:
+    async def _respond(self, request: Request) -> Response:
         """The response to `request`. A blocking query gets it at once if its caller hangs up."""
         if request.method != "GET" or "index" not in request.query:
             return await self._answer(request)

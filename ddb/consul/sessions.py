@@ -258,7 +258,8 @@ class Reaper:
         """Look for expired sessions that no change has told of, such as those of an import. Never returns."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._must_sweep.wait(), SWEEP_EVERY_S)
+                async with asyncio.timeout(SWEEP_EVERY_S):
+                    await self._must_sweep.wait()
             self._must_sweep.clear()
             try:
                 # In this order, a session that is created in between does not look expired.
