@@ -110,7 +110,8 @@ class Queries:
                 is_same = exists and read.newest_rev == after
                 has_changed = not is_same and await self._has_changed(scope, seen_rev, read)
                 if has_changed or clock() >= deadline_s:
-                    return read, read.newest_rev if exists else read.rev if has_changed else index
+                    index = read.rev if has_changed else index
+                    return read, read.newest_rev if exists else index
                 seen_rev = read.rev
                 del read
                 with contextlib.suppress(TimeoutError):

@@ -44,7 +44,7 @@ Answer = Callable[[Request], Awaitable[Response]]
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """Who may ask: callers with the `token`, if there is one, and web pages only if they come from `allow_hosts`."""
+    """Admits callers with the `token`, if there is one. Web pages may write only if they come from `allow_hosts`."""
 
     token: str | None = None
     allow_hosts: tuple[str, ...] = ()

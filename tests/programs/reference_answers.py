@@ -67,7 +67,7 @@ class Request:
 
 @dataclass
 class Answer:
-    """What must be the same. `body` is decoded JSON, a text, or the bytes of a raw value."""
+    """The parts of a response that must be the same. `body` is decoded JSON, a text, or the bytes of a raw value."""
 
     status: int
     headers: dict[str, Any]

@@ -73,7 +73,7 @@ def wait_served(workload: Workload, member: Member, for_s: float = 0.0) -> None:
 
 
 def leadership(member: Member) -> tuple[object, ...]:
-    """What changes if a primary is demoted, which restarts it, or if it loses the leader's lock for a moment."""
+    """These values change if a primary is demoted, which restarts it, or loses the leader's lock for a moment."""
     [lock] = member.front.send("GET", "/v1/kv/service/demo/leader").json
     return lock, member.timeline(), member.query("SELECT pg_postmaster_start_time()")
 
