@@ -13,7 +13,7 @@ import pytest
 from consul import Consul, ConsulException
 from requests import RequestException
 
-from tests.support.consul import Front
+from tests.support.consul import Front, relayed
 from tests.support.fake_server import FakeServer
 from tests.support.harness import wait
 from tests.support.proving import SEED, size
@@ -148,7 +148,7 @@ def test_a_write_whose_reply_is_lost_is_never_answered_false(alone, client, tmp_
     losses = itertools.count()
 
     def pass_on(request):
-        reply = alone.nodes[0].ask(30, **request)
+        reply = relayed(alone.nodes[0], request)
         return None if "unlucky" in str(request) and next(losses) < lost else reply
 
     flags = "--no-discover", "--timeout", 30 if lost == 1 else 3

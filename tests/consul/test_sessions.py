@@ -8,7 +8,7 @@ import uuid
 import pytest
 from consul import ConsulException, NotFound
 
-from tests.support.consul import Front
+from tests.support.consul import Front, relayed
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 from tests.support.processes import run
@@ -219,7 +219,7 @@ def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster
     (node,) = cluster(1, registry=False).nodes
 
     def pass_on(request):
-        return failure("overloaded") if request["op"] == "lease_grant" else node.ask(30, **request)
+        return failure("overloaded") if request["op"] == "lease_grant" else relayed(node, request)
 
     with FakeServer(pass_on) as relay, Front(tmp_path, relay.address, "--no-discover", "--timeout", 2) as front:
         assert "need a lease" in front.send("PUT", "/v1/session/create", {"TTL": "1h"}).text

@@ -50,6 +50,11 @@ def send(
         connection.close()
 
 
+def relayed(node: Server, request: dict[str, Any]) -> dict[str, Any]:
+    """The reply of `node`, for a `FakeServer` that stands before it. A watch begins, but tells of no change."""
+    return {"ok": True, "watch": True, "rev": 0} if request["op"] == "watch" else node.ask(30, **request)
+
+
 class Front(Server):
     """A front of the nodes at `servers`. It listens inside a `with` block, and keeps its port when it restarts."""
 
