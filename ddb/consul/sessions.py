@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from ddb.aio import Attempt, BadRequest, Client, DdbError, Event, Forbidden, Item, Overloaded
 from ddb.consul.formats import SECOND_NS, Fields, duration_ns, json_of
-from ddb.consul.layout import ALIVE, SESSION, delay_of, marks_of
+from ddb.consul.layout import ALIVE, SESSION, Entry, delay_of, marks_of
 from ddb.consul.verbs import Entries
 from ddb.net.http import HttpError
 
@@ -39,6 +39,7 @@ DELAY_MAX_S: Final = 60.0
 NODE_CHECK: Final = "serfHealth"
 STEP_KEYS_MAX: Final = 200  # so that the reply fits into a session of a cluster that was not upgraded
 STEP_BYTES_MAX: Final = 2 << 20
+READS_MAX: Final = 8  # at a time, so that a step stays small even if all their values are large
 CHOICE_MAX: Final = 256  # the next expired session is chosen from so many of the newest
 SWEEP_EVERY_S: Final = 60.0
 RETRY_S: Final = 1.0
@@ -193,24 +194,27 @@ class Sessions:
         # The last step reads the marks in the transaction, which then conflicts with a lock taken meanwhile.
         marks = [item.key for item in page] if page.more else [mark async for mark, _ in tx.items(prefix)]
         entries = Entries(tx)
-        released = []
+        released: list[Entry] = []
         size = 0
-        while marks and size < STEP_BYTES_MAX:
-            tx.delete(marks[-1])
-            entry = await entries.get(marks.pop().removeprefix(prefix))
-            size += len(entry.value) if entry else 0
-            if entry is not None and entry.session == session:
-                released.append(entry.key)
-                if behavior == "delete":
-                    entries.delete(entry)
-                else:
-                    entries.put(entry, replace(entry, session=""))
+        until_s = monotonic() + self._db.timeout_s / 4  # far from the cluster, the reads could take all the time
+        while marks and size < STEP_BYTES_MAX and monotonic() < until_s:
+            some, marks = marks[:READS_MAX], marks[READS_MAX:]
+            for mark in some:
+                tx.delete(mark)
+            found = await asyncio.gather(*(entries.get(mark.removeprefix(prefix)) for mark in some))
+            size += sum(len(entry.value) for entry in found if entry)
+            released += [entry for entry in found if entry and entry.session == session]
+        for entry in released:
+            if behavior == "delete":
+                entries.delete(entry)
+            else:
+                entries.put(entry, replace(entry, session=""))
         await entries.save()
         lease = None
         if released and delay_s > DELAY_MIN_S:
             lease = await self._lease(delay_s)
-            for key in released:
-                tx.put(delay_of(key), key, lease=lease)
+            for entry in released:
+                tx.put(delay_of(entry.key), entry.key, lease=lease)
         is_last = not marks and not page.more
         tx.delete(ALIVE + session)
         if is_last:

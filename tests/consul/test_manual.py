@@ -12,7 +12,7 @@ from tests.test_docs import blocks, examples, make_place, matches
 
 
 def test_the_first_steps_print_what_the_page_shows(front, alone, tmp_path):
-    ((_, block),) = blocks((REPOSITORY / "docs/consul.md").read_text(encoding="utf-8"), "shell-session")
+    ((_, block),) = blocks((REPOSITORY / "docs/consul.md").read_text(encoding="utf-8"), "bash")
     directory, variables = make_place(tmp_path)
     steps = list(examples(f"```console\n{block.replace('8500', str(front.port))}```"))
     assert len(steps) == 4

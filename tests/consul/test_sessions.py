@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import uuid
 
@@ -228,3 +229,22 @@ def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster
         ended_s = time.monotonic()
         wait(lambda: front.send("PUT", f"/v1/session/destroy/{session}").status == 200, 30)
         assert holder(front, "lock") is None and time.monotonic() - ended_s >= 3
+
+
+def test_a_front_far_from_the_cluster_releases_many_locks(cluster, tmp_path):
+    """Reading all of them would take longer than its timeout."""
+    (node,) = cluster(1, registry=False).nodes
+
+    def pass_on(request):
+        if request.get("key", "").startswith("consul/kv/"):
+            with slow_link:
+                time.sleep(0.025)
+        return relayed(node, request)
+
+    slow_link = threading.Lock()
+    with Front(tmp_path, node.address) as near:
+        session = create(near)
+        assert all(acquire(near, f"k{n}", session) for n in range(200))
+    with FakeServer(pass_on) as relay, Front(tmp_path, relay.address, "--no-discover", "--timeout", 4) as far:
+        wait(lambda: far.send("PUT", f"/v1/session/destroy/{session}").status == 200, 60)
+        assert [entry.get("Session") for entry in far.send("GET", "/v1/kv/?recurse").json] == [None] * 200
