@@ -313,7 +313,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             break
         pasted = re.match(r"-?[‐-―−]-?([a-z][a-z-]*)", word)  # editors and web pages make one long dash of two
         if pasted and command.option(f"--{pasted[1]}"):
-            raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_DASHES.format(command.name, word)}")
+            raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_dashes(command, word)}")
         if not re.match(r"--?[A-Za-z]", word):
             given.append(word)
             continue
@@ -324,7 +324,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             continue
         if option is None:
             also = suggestion(flag, (flag for one in command.options for flag in one.flags))
-            raise UsageError(f"`ddb {command.name}` has no option {flag}. {also or _DASHES.format(command.name, word)}")
+            raise UsageError(f"`ddb {command.name}` has no option {flag}. {also or _dashes(command, word)}")
         if not option.value:
             if equals:
                 raise UsageError(f"{flag} takes no value. Leave out {equals}{text}.")
@@ -355,7 +355,10 @@ def _parts(command: Command, word: str) -> tuple[str, str, str]:
     return word.partition("=")
 
 
-_DASHES: Final = "See `ddb {} --help`. If {} is a key or a value, put -- before it."
+def _dashes(command: Command, word: str) -> str:
+    """The advice for a `word` that looks like an option, but is none."""
+    advice = f"See `ddb {command.name} --help`."
+    return f"{advice} If {word} is a key or a value, put -- before it." if command.positionals else advice
 
 
 def _place(command: Command, given: list[str], args: argparse.Namespace) -> None:
@@ -369,7 +372,12 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
         elif given:
             setattr(args, argument.name, argument.convert(given.pop(0)))
     if given:
-        hint = "`ddb shell` has no pipes." if given[0] in ("|", ">") else "Quote text that contains spaces."
+        if given[0] in ("|", ">"):
+            hint = "`ddb shell` has no pipes."
+        elif command.positionals:
+            hint = "Quote text that contains spaces."
+        else:
+            hint = f"`ddb {command.name}` takes only options. See `ddb {command.name} --help`."
         raise UsageError(f"{given[0]!r} is one argument too many. {hint}")
 
 

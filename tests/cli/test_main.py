@@ -701,6 +701,11 @@ def test_the_overview_has_every_command_and_fits_a_terminal(ddb: Run) -> None:
         ),
         (["put", "k"], "VALUE is missing. Try: ddb put --help"),
         (["put", "k", "two", "words"], "'words' is one argument too many. Quote text that contains spaces."),
+        (["status", "--host"], "`ddb status` has no option --host. See `ddb status --help`."),
+        (
+            ["consul", "kv", "get", "k"],
+            "'kv' is one argument too many. `ddb consul` takes only options. See `ddb consul --help`.",
+        ),
         (["scan", "k", "|", "head"], "'|' is one argument too many. `ddb shell` has no pipes."),
         (["incr", "k", "9" * 4400], "BY: the number is too long."),
         (["put", "k", "v", "-t", "jsn"], "--type: 'jsn' is not one of text, json, bytes, base64."),
