@@ -10,7 +10,8 @@ import pytest
 
 import ddb.aio
 import ddb.testing
-from ddb.consul.queries import Queries, Scope
+from ddb.consul.queries import PAGES_MAX, Queries, Scope
+from ddb.net.http import HttpError
 from tests.support.consul import Front
 from tests.support.harness import wait
 from tests.support.processes import run
@@ -168,6 +169,23 @@ def test_watchers_of_a_large_prefix_share_the_work(front, client):
 
     reads = asyncio.run(wake(100))
     assert {len(read.items) for read in reads} == {3001} and len(set(reads)) == 1
+
+
+def test_a_prefix_is_read_whole_or_refused(client, monkeypatch):
+    monkeypatch.setattr("ddb.consul.queries.PAGE_KEYS", 5)
+
+    async def read():
+        async with ddb.aio.connect(client.given, timeout_s=60) as db:
+            snapshot, _ = await Queries(db).ask(Scope("p/", True), 0, 0)
+            return [item.key for item in snapshot.items]
+
+    keys = [f"p/{n:04}" for n in range(5 * PAGES_MAX)]
+    client.update(dict.fromkeys(keys, "x"))
+    assert asyncio.run(read()) == keys
+    client["p/more"] = "x"
+    with pytest.raises(HttpError, match="too much data for one response") as refusal:
+        asyncio.run(read())
+    assert refusal.value.status == 500
 
 
 def test_a_key_that_a_restore_has_set_back_wakes_its_query(cluster, tmp_path, pool):

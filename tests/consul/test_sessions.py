@@ -195,13 +195,18 @@ def test_a_new_front_ends_the_sessions_that_expired_while_none_ran(cluster, tmp_
         assert [one["ID"] for one in front.send("GET", "/v1/session/list").json] == [alive]
 
 
-def test_an_export_carries_the_keys_but_no_lock_and_no_delay(front, alone, cluster, tmp_path):
+@pytest.mark.parametrize("way", ["export", "mirror"])
+def test_a_copy_has_the_keys_but_no_lock_and_no_delay(front, alone, cluster, tmp_path, way):
     holding, ended = create(front, TTL="1h"), create(front, LockDelay="60s")
     assert acquire(front, "held", holding, "a") and acquire(front, "delayed", ended, "b")
     front.send("PUT", f"/v1/session/destroy/{ended}")
     other = cluster(1, registry=False)
-    for command, one in (("export", alone), ("import", other)):
-        assert run("ddb.cli.main", command, tmp_path / "all.jsonl", "--server", one.addresses).returncode == 0
+    steps = {
+        "export": [(alone, "export", tmp_path / "all.jsonl"), (other, "import", tmp_path / "all.jsonl")],
+        "mirror": [(alone, "mirror", other.addresses, "consul/", "--once")],
+    }
+    for one, *words in steps[way]:
+        assert run("ddb.cli.main", *words, "--server", one.addresses).returncode == 0
     with Front(tmp_path, other.addresses) as copy:
         assert [copy.send("GET", f"/v1/kv/{key}?raw").text for key in ("held", "delayed")] == ["a", "b"]
         session = create(copy)
