@@ -8,6 +8,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from tests.programs.reference_answers import Answer, Numbering, Request, shortened
@@ -73,7 +74,7 @@ class Comparison:
         answer = reply.json
         mend_identical_writes(before.json if before.body else [], json.loads(body or b""), answer["Results"])
         self.kinds["txn: identical write"] += answer != reply.json
-        return reply._replace(body=json.dumps(answer).encode())
+        return replace(reply, body=json.dumps(answer).encode())
 
 
 def _ask(send: Send, numbering: Numbering, request: Request) -> Answer:

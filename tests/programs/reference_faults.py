@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 
 from tests.programs.reference_comparison import Send
 from tests.support.consul import Reply
@@ -25,16 +26,16 @@ def in_reply(edit: Callable[[Reply], Reply]) -> Fault:
 
 
 def in_body(pattern: bytes, replacement: bytes | Callable[[re.Match[bytes]], bytes]) -> Fault:
-    return in_reply(lambda reply: reply._replace(body=re.sub(pattern, replacement, reply.body)))
+    return in_reply(lambda reply: replace(reply, body=re.sub(pattern, replacement, reply.body)))
 
 
 def _without_known_leader(reply: Reply) -> Reply:
-    return reply._replace(headers={name: text for name, text in reply.headers.items() if "knownleader" not in name})
+    return replace(reply, headers={name: text for name, text in reply.headers.items() if "knownleader" not in name})
 
 
 def _no_index_for_missing_keys(reply: Reply) -> Reply:
     is_missing = reply.status == 404 and "x-consul-index" in reply.headers
-    return reply._replace(headers={**reply.headers, "x-consul-index": "0"}) if is_missing else reply
+    return replace(reply, headers={**reply.headers, "x-consul-index": "0"}) if is_missing else reply
 
 
 def _falling_indexes(send: Send) -> Send:

@@ -5,21 +5,14 @@ from __future__ import annotations
 import http.client
 import json
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from tests.support.harness import Server
+from tests.support.talk import Response
 
 
-class Reply(NamedTuple):
-    """An HTTP response. The names of its headers are in lower case."""
-
-    status: int
-    headers: dict[str, str]
-    body: bytes
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.body)
+class Reply(Response):
+    """A response of Consul's API."""
 
     @property
     def text(self) -> str:
