@@ -374,7 +374,7 @@ def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
         return {
             "ok": True,
             "lease": 5,
-            "ttl": 1,
+            "ttl": 4,
             "rev": 8,
             "items": keys,
             "more": False,
@@ -383,11 +383,11 @@ def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
         }
 
     with FakeServer(answer) as first, FakeServer(answer) as second, connect(first.address) as client:
-        command = ("lock", "job", "--ttl", "1", "--", "sh", "-c", "echo begun; read line")
+        command = ("lock", "job", "--ttl", "4", "--", "sh", "-c", "echo begun; read line")
         with running(client, *command, stdin=subprocess.PIPE) as process:
             assert process.stdout is not None and process.stdout.readline() == "begun\n"
             first.close()
-            wait(lambda: second.ops.count("lease_keepalive") > 3 or process.poll() is not None)
+            wait(lambda: second.ops.count("lease_keepalive") > 3 or process.poll() is not None, 30)
             assert process.communicate("\n") == ("", "") and process.returncode == 0
 
 

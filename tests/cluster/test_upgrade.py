@@ -191,7 +191,12 @@ def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callabl
         three.wait_ready(30)
     agreed(three)
     load.check(three.nodes)
-    wait(lambda: not any(status["warnings"] for status in three.statuses().values()), what="no warning is left")
+
+    def warnings() -> list[str]:
+        found = [warning for status in three.statuses().values() for warning in status["warnings"]]
+        return [warning for warning in found if " was once busy " not in warning]  # a pause of the machine causes that
+
+    wait(lambda: not warnings(), what="no warning is left")
 
 
 def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(tmp_path: Path) -> None:

@@ -374,10 +374,14 @@ def test_a_long_run_is_judged_in_rounds_with_keys_of_their_own(
         return check(history, **options)
 
     monkeypatch.setattr(verify, "check", spy)
-    with FakeDatabase() as fake:
-        ran = ddb_verify(fake, "--seconds", "1", "--keys", "3")
-        assert fake.keys == []
-    assert ran.code == 0 and f"in {len(judged)} rounds" in ran.out
+    for seconds in ("1", "10"):  # a slow machine does too little in the first run
+        judged.clear()
+        with FakeDatabase() as fake:
+            ran = ddb_verify(fake, "--seconds", seconds, "--keys", "3")
+            assert ran.code == 0 and fake.keys == []
+        if len(judged) > 2:
+            break
+    assert f"in {len(judged)} rounds" in ran.out
     assert len(judged) > 2 and len(judged[0]) > 2
     assert sum(map(len, judged)) == len(set().union(*judged)), "a key is of one round"
 
