@@ -271,6 +271,8 @@ class ClientConnection(Connection):
     def receive_end(self) -> None:
         """The client has finished sending. It still gets its replies, and a stream stays open, unless it has asked for
         heartbeats."""
+        if self.closed:  # it ends when its last output has been sent
+            return
         if self.parser is None or self.has_heartbeats:
             self.end("closed by the other side")
             return

@@ -222,6 +222,26 @@ def shared_server() -> Any:
 # --- the end of a connection
 
 
+@pytest.mark.parametrize(
+    ("sent", "expected"),
+    [
+        (b"hello\n", b"This port speaks frames"),
+        (b"1x\n", b"bad_frame"),
+        (frames(ECHO), b'"value":1'),
+        (b'{"op":"echo","value":1}', b'"value":1'),
+        (b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n", b"HTTP/1.1 "),
+    ],
+)
+def test_a_busy_turn_answers_input_that_ends_in_the_same_turn(
+    sent: bytes, expected: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop_module, "BUSY_EVENTS", 1)
+    monkeypatch.setattr(loop_module, "GATHER_S", TIMEOUT_S)
+    with running() as server, server.connect() as client:
+        server.call(lambda: (client.sendall(sent), client.shutdown(socket.SHUT_WR)))  # the loop reads nothing meanwhile
+        assert expected in read_all(client)
+
+
 def test_a_client_that_shuts_down_its_sending_still_gets_every_reply() -> None:
     service = Echo()
     with running(service) as server, server.connect() as client, server.connect() as other:
