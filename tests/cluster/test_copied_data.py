@@ -25,7 +25,7 @@ from tests.support.harness import Cluster, NodeServer, wait
 
 HOME = Path("/data")
 IDS = ("a", "b", "c")
-SOCKETS = shutil.ignore_patterns("ddb.sock")  # which copytree refuses
+TRANSIENT = shutil.ignore_patterns("ddb.sock", "*.new")  # copytree refuses a socket, and a running node renames files
 
 
 class Node:
@@ -401,7 +401,7 @@ def test_copies_are_refused_by_the_running_nodes_also_when_one_of_these_restarts
         originals = list(cluster.nodes)
         ids = [node.status()["id"] for node in originals]
         for node in originals:
-            shutil.copytree(node.directory, tmp_path / f"copy-{node.name}", ignore=SOCKETS)
+            shutil.copytree(node.directory, tmp_path / f"copy-{node.name}", ignore=TRANSIENT)
         cluster.client().put("after", 1)
         copies = [cluster.new_node(f"copy-{node.name}") for node in originals[:2]]  # a majority
         for copy in copies:
@@ -422,7 +422,7 @@ def test_a_member_whose_old_data_is_restored_joins_anew_and_loses_nothing(tmp_pa
         client = cluster.client()
         client.put("before", 1)
         restored.term()
-        shutil.copytree(restored.directory, tmp_path / "backup", ignore=SOCKETS)
+        shutil.copytree(restored.directory, tmp_path / "backup", ignore=TRANSIENT)
         restored.start()
         cluster.wait_ready()
         client.put("after", 2)
@@ -449,7 +449,7 @@ def test_an_old_copy_of_the_founder_that_was_removed_never_leads_by_itself(tmp_p
     with Cluster(tmp_path, 1) as cluster:
         (founder,) = cluster.nodes
         founder.kill()
-        shutil.copytree(founder.directory, backup, ignore=SOCKETS)
+        shutil.copytree(founder.directory, backup, ignore=TRANSIENT)
         founder.start()
         for _ in range(2):
             cluster.new_node().start()

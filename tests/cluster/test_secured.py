@@ -25,6 +25,7 @@ from ddb.security.credentials import Credentials
 from ddb.security.joining import ask, own_certificate
 from ddb.security.tls import Certificate, machine_of
 from ddb.wire import parse_address
+from tests.cluster.test_copied_data import TRANSIENT
 from tests.support import processes
 from tests.support.harness import Cluster, NodeServer, exchange, read_reply, wait
 
@@ -196,7 +197,7 @@ def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(clu
     original = cluster.followers()[0]
     id = original.status()["id"]
     copy = cluster.new_node("copy")
-    shutil.copytree(original.directory, copy.directory, ignore=shutil.ignore_patterns("ddb.sock"))
+    shutil.copytree(original.directory, copy.directory, ignore=TRANSIENT)
     original.restart()
 
     def identity(node: NodeServer) -> Any:

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.cluster.test_copied_data import SOCKETS, bring_back
+from tests.cluster.test_copied_data import TRANSIENT, bring_back
 from tests.support.faulting import FailingDisk, shim
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, run
@@ -48,7 +48,7 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         a, b, c = cluster.nodes
         c.kill()
         b.term()
-        shutil.copytree(b.directory, tmp_path / "copy", ignore=SOCKETS)
+        shutil.copytree(b.directory, tmp_path / "copy", ignore=TRANSIENT)
         b.start()
         last = [wait(lambda n=n: a.ask(6.0, op="put", key=f'lost "{n}" 😀', value=n).get("rev")) for n in range(3)][-1]
         a.kill()
