@@ -43,6 +43,7 @@ from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
 from ddb.client.retry import CONNECT_TIMEOUT_S, LATE, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import BadRequest, DdbError, Overloaded
+from ddb.net.unix_socket import short_name
 from ddb.protocol import properties
 from ddb.security.credentials import Credentials
 
@@ -80,9 +81,9 @@ async def _dial(protocol: asyncio.BaseProtocol, known: Knowledge, address: str, 
     credentials = known.credentials_for(address)
     try:
         if is_local(address):
-            path = min(address, os.path.relpath(address), key=len)  # the kernel takes some 100 bytes
-            async with asyncio.timeout(deadline_s - time.monotonic()):
-                return (await loop.create_unix_connection(lambda: protocol, path))[0]
+            with short_name(address) as name:
+                async with asyncio.timeout(deadline_s - time.monotonic()):
+                    return (await loop.create_unix_connection(lambda: protocol, name))[0]
         host = wire.parse_address(address)[0]
         tls: Any = {} if credentials is None else {"ssl": credentials.context(), "server_hostname": host}
         tries = Tries(known, address, numeric(address) or await _look_up(address, deadline_s), deadline_s)

@@ -42,6 +42,7 @@ from ddb.client.retry import CONNECT_TIMEOUT_S, Answer, Call, Exchange, Failed, 
 from ddb.client.runtime import renewed_after_fork
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import DdbError
+from ddb.net.unix_socket import short_name
 from ddb.security.credentials import Credentials
 
 if TYPE_CHECKING:
@@ -221,8 +222,8 @@ def _dial(
 ) -> tuple[socket.socket, Encryption | None]:
     """Connect to `address`, with TLS if there are `credentials`. Raises Failed, OSError and UnicodeError."""
     if is_local(address):
-        path = min(address, os.path.relpath(address), key=len)  # the kernel takes some 100 bytes
-        return _connected(socket.AF_UNIX, path, max(deadline_s - time.monotonic(), 0.001)), None
+        with short_name(address) as name:
+            return _connected(socket.AF_UNIX, name, max(deadline_s - time.monotonic(), 0.001)), None
     context = None if credentials is None else credentials.context()
     tries = Tries(known, address, numeric(address) or _look_up(address, deadline_s), deadline_s)
     for target, timeout_s in tries:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 import socket
 from collections.abc import Collection
 from pathlib import Path
@@ -27,6 +26,7 @@ from ddb.net.client_connection import ClientConnection, Service
 from ddb.net.connection import Connection
 from ddb.net.limits import Limiter, Limits, ThrottledWarning
 from ddb.net.loop import Loop
+from ddb.net.unix_socket import short_name
 from ddb.wire import format_address
 
 log = logging.getLogger(__name__)
@@ -222,12 +222,12 @@ def _names_of(host: str, limits: Limits) -> frozenset[str]:
 
 def _unix_listener(path: Path) -> socket.socket | None:
     """A listening socket in the file system that only this user can connect to. None if that fails."""
-    shortest = min(str(path), os.path.relpath(path), key=len)  # the path of a socket is limited to about 100 bytes
     sock = socket.socket(socket.AF_UNIX)
     try:
         path.unlink(missing_ok=True)  # left behind by a process that was killed
         sock.setblocking(False)
-        sock.bind(shortest)
+        with short_name(str(path)) as name:
+            sock.bind(name)
         path.chmod(0o600)  # nobody can connect before `listen`
         sock.listen(BACKLOG)
         return sock

@@ -496,14 +496,15 @@ def test_a_transaction_without_a_time_limit_is_tried_again(server: FakeServer) -
     assert server.ops == ["txn", "txn"]
 
 
-def test_a_unix_socket_that_takes_nobody_ends_a_call_in_time(tmp_path: Path) -> None:
+def test_a_unix_socket_that_takes_nobody_ends_a_call_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # a socket's path must be short
     with contextlib.ExitStack() as stack:
         listener, *others = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(5))
-        listener.bind(str(tmp_path / "socket"))
+        listener.bind("socket")
         listener.listen(0)
         for other in others:  # until nobody else can wait there
             other.setblocking(False)
-            other.connect_ex(str(tmp_path / "socket"))
+            other.connect_ex("socket")
         with ddb.connect(str(tmp_path / "socket"), timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
             db.ping(timeout_s=0.2)
 

@@ -108,7 +108,7 @@ class Host:
 def hosts() -> Iterator[dict[str, Host]]:
     try:
         with Namespace(*HOSTS.values()), ExitStack() as stack:
-            place = Path(stack.enter_context(TemporaryDirectory(prefix="ddb")))  # a socket's path must be short
+            place = Path(stack.enter_context(TemporaryDirectory(prefix="ddb")))  # curl takes only a short socket path
             (place / "python3").symlink_to(Path(sys.executable).resolve())
             hosts = {name: Host(place / name) for name in HOSTS}
             for host in hosts.values():

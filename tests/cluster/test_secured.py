@@ -72,7 +72,9 @@ def test_curl_speaks_to_a_node_with_its_authority_and_a_token(cluster: Cluster, 
         assert "certificate" in run("curl", "-sS", url).stderr
 
 
-def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(cluster: Cluster) -> None:
+def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert cluster.registry
     for server in cluster.servers:
         assert stat.S_IMODE(Path(server.socket).stat().st_mode) == 0o600
@@ -80,10 +82,11 @@ def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(clust
             assert not secret.exists() or stat.S_IMODE(secret.stat().st_mode) == 0o600
     node = cluster.nodes[0]
     assert node.ask(op="put", key="local", value=VALUE)["ok"]
+    monkeypatch.chdir(node.directory)  # nc and curl take only a short path
     if shutil.which("nc"):
-        assert json.loads(run("nc", "-NU", node.socket, stdin='{"op":"get","key":"local"}\n').stdout)["value"] == VALUE
+        assert json.loads(run("nc", "-NU", "ddb.sock", stdin='{"op":"get","key":"local"}\n').stdout)["value"] == VALUE
     if shutil.which("curl"):
-        found = run("curl", "-sS", "--unix-socket", node.socket, "http://localhost/kv/local").stdout
+        found = run("curl", "-sS", "--unix-socket", "ddb.sock", "http://localhost/kv/local").stdout
         assert json.loads(found) == VALUE
 
 

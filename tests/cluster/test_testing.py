@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
@@ -16,11 +17,12 @@ from typing import Any
 import pytest
 
 import ddb
+import ddb.aio
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError
 from ddb.testing import Cluster, Node
 from tests.cli.test_up import gone
 from tests.support.harness import ask, wait
-from tests.support.processes import environment
+from tests.support.processes import environment, run
 
 KEY = 'a "key" \\ 🙂'
 VALUE = {'"\\🙂': [10**30, ""]}
@@ -204,8 +206,23 @@ def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.Monk
     with pytest.raises(StartupError, match="'vote' is not bully or raft"):
         Cluster(election="vote")
     assert not list(tmp_path.iterdir())
-    with pytest.raises(StartupError, match="path must be short"):
-        Cluster(secure=True, data_dir=tmp_path / ("long" * 30))
+
+
+@on_linux
+def test_a_secured_cluster_works_in_a_deep_directory(tmp_path: Path) -> None:
+    """The kernel takes only 107 bytes as the name of a Unix socket."""
+    deep = tmp_path / ("long" * 30) / ("🙂" * 30)
+    with Cluster(1, secure=True, data_dir=deep):
+        path = str(deep / "n1" / "ddb.sock")
+        with ddb.connect(path) as db:
+            db.put(KEY, VALUE)
+
+        async def read() -> Any:
+            async with ddb.aio.connect(path) as db:
+                return await db.get(KEY)
+
+        assert asyncio.run(read()).value == VALUE
+        assert b"--join" in run("ddb.cli.main", "invite", "--data-dir", deep / "registry").stdout
 
 
 PROGRAM = """

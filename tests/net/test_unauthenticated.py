@@ -16,6 +16,7 @@ from ddb.net import server as server_module
 from ddb.net.access import Access
 from ddb.net.client_connection import UNAUTHENTICATED_BYTES_MAX, Responder
 from ddb.net.limits import Limits
+from ddb.net.unix_socket import short_name
 from ddb.security.certificates import Authority, Key
 from ddb.security.joining import Issuer
 from tests.support.serving import Echo, Running, frames, read_all, read_frames, running
@@ -85,7 +86,8 @@ def test_a_client_that_does_not_authenticate_in_time_is_disconnected(
 ) -> None:
     with connect(server, issuer) as user, connect(server, issuer) as anonymous, server.connect() as silent:
         local = socket.socket(socket.AF_UNIX)
-        local.connect(str(tmp_path / "ddb.sock"))
+        with short_name(str(tmp_path / "ddb.sock")) as name:
+            local.connect(name)
         anonymous.sendall(frames({"op": "echo"}))  # the service decides what unauthenticated clients may ask
         user.sendall(frames({"op": "auth", "token": 7}))
         assert read_frames(user, 1) == [{"ok": True}] and read_frames(anonymous, 1)
@@ -119,7 +121,8 @@ def test_a_flood_of_unauthenticated_clients_does_not_lock_out_users(
         for _ in range(200):
             stack.enter_context(server.connect())
         local = stack.enter_context(socket.socket(socket.AF_UNIX))
-        local.connect(str(tmp_path / "ddb.sock"))
+        with short_name(str(tmp_path / "ddb.sock")) as name:
+            local.connect(name)
         for client in (stack.enter_context(connect(server, issuer)), local):
             client.sendall(frames({"op": "auth", "token": 7}))
             assert read_frames(client, 1) == [{"ok": True}]

@@ -33,6 +33,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ddb.errors import StartupError
+from ddb.net.unix_socket import short_name
 from ddb.operations import ports
 from ddb.operations.child import Child
 from tests.support.processes import Fork, environment
@@ -111,9 +112,9 @@ def ask(address: str, timeout_s: float = 2.0, **request: Any) -> dict[str, Any]:
     """Connect to `address`, send one request (`op="get", key="k"`), return its reply. Raises OSError. The address may be
     the path of a Unix socket."""
     if address.startswith("/"):
-        with socket.socket(socket.AF_UNIX) as connection:
+        with socket.socket(socket.AF_UNIX) as connection, short_name(address) as name:
             connection.settimeout(timeout_s)
-            connection.connect(min(address, os.path.relpath(address), key=len))
+            connection.connect(name)
             return exchange(connection, request)
     host, _, port = address.rpartition(":")
     with socket.create_connection((host.strip("[]"), int(port)), timeout=timeout_s) as connection:

@@ -90,7 +90,7 @@ class Terminal:
 
 class _Tmux:
     def __init__(self, argv: Sequence[str], directory: Path, env: dict[str, str]) -> None:
-        self._socket = directory / "tmux"  # a server of its own, which ends with its only session
+        self._directory = directory
         self._env = env
         settings = [f"{name}={value}" for name, value in env.items()]
         command = shlex.join(["env", "-i", *settings, *argv])
@@ -99,9 +99,11 @@ class _Tmux:
 
     def _tmux(self, *argv: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         assert TMUX is not None
-        whole = [TMUX, "-S", str(self._socket), *argv]
+        whole = [TMUX, "-S", "tmux", *argv]  # a server of its own, at a short path. It ends with its only session
         env = {**self._env, "LC_ALL": "C.UTF-8"}
-        return subprocess.run(whole, capture_output=True, encoding="utf-8", env=env, check=check, timeout=20)
+        return subprocess.run(
+            whole, capture_output=True, encoding="utf-8", cwd=self._directory, env=env, check=check, timeout=20
+        )
 
     def type(self, keys: str) -> None:
         self._tmux("send-keys", "-H", *(f"{byte:x}" for byte in keys.replace("\n", "\r").encode()))
