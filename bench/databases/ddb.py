@@ -140,8 +140,11 @@ class SecuredCluster(Cluster):
         registry.start()
         path = str(self.directory / registry.name / SOCKET)
         with ddb.connect([path], credentials="", timeout_s=READY_TIMEOUT_S) as client:
+            deadline = time.monotonic() + READY_TIMEOUT_S
             while not Path(path).exists():
                 registry.check()
+                if time.monotonic() > deadline:
+                    raise RuntimeError(f"the registry has made no socket at {path}; is that path too long?")
                 time.sleep(0.02)
             for node in self.nodes:
                 node.command = [*node.command, "--join", client.call({"op": "invite"})["code"]]

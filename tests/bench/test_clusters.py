@@ -18,11 +18,23 @@ from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import few
 
 QUICK = ["--seconds", "0.2"]
+TIMEOUT_S = 200  # less than the time after which pytest ends its process
 
 
 def start(module: str, directory: Path, *arguments: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", f"bench.{module}", "--dir", str(directory), *arguments]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=REPOSITORY, env=environment())
+
+
+def run(module: str, directory: Path, *arguments: str) -> str:
+    """The output of a quick benchmark. It must succeed, and leave `directory` empty."""
+    with start(module, directory, *QUICK, *arguments) as process:
+        try:
+            output, _ = process.communicate(timeout=TIMEOUT_S)
+        finally:
+            process.terminate()  # if it hangs, it ends its servers
+    assert process.returncode == 0 and not list(directory.iterdir())
+    return output
 
 
 @pytest.mark.parametrize(
@@ -37,17 +49,13 @@ def start(module: str, directory: Path, *arguments: str) -> subprocess.Popen[str
     ),
 )
 def test_each_benchmark_prints_a_table(module: str, arguments: list[str], shown: list[str], tmp_path: Path) -> None:
-    output, _ = (process := start(module, tmp_path, *QUICK, *arguments)).communicate(timeout=120)
-    assert process.returncode == 0
+    output = run(module, tmp_path, *arguments)
     assert all(text in output for text in shown), output
-    assert not list(tmp_path.iterdir())
 
 
 def compare(directory: Path, *arguments: str) -> str:
     brief = ["--rounds", "1", "--rehearsal", "0", "--warm-up", "0", "--keys", "100", "--many-keys", "3000"]
-    output, _ = (process := start("compare", directory, *QUICK, *brief, *arguments)).communicate(timeout=240)
-    assert process.returncode == 0 and not list(directory.iterdir())
-    return output
+    return run("compare", directory, *brief, *arguments)
 
 
 @pytest.mark.parametrize(
