@@ -21,6 +21,7 @@ from course.checker.processes import NAMES, call
 from course.checker.story import Message
 
 FIRST_PORT = int(os.environ.get("FIRST_PORT", 8049))  # the network takes the place of the registry
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def obey(relay: Relay, request: Message) -> Message:
@@ -45,7 +46,10 @@ def run(program: str) -> None:
         signal.signal(number, signal.default_int_handler)
     addresses = {name: f"127.0.0.1:{FIRST_PORT + number}" for number, name in enumerate(NAMES, 1)}
     relay = Relay(addresses)
+    # A signal wakes `input` only if the main thread gets it. So the network's threads begin with the signals blocked.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     network = Network(addresses, relay.deliver)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     try:
         address = network.listen(partial(obey, relay), FIRST_PORT)
     except OSError:

@@ -26,6 +26,7 @@ from tests.course.programs import changed, program
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY
 from tests.support.proving import examples
+from tests.test_docs import free_ports
 
 # --- the judge ------------------------------------------------------------------------------------------------------
 
@@ -189,3 +190,17 @@ def test_the_network_explains_a_wrong_call(arguments: list[str], said: str) -> N
         command = [sys.executable, "-m", "course.network", *arguments]
         ran = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, timeout=60)
     assert ran.returncode != 0 and said in ran.stdout + ran.stderr and "Traceback" not in ran.stderr
+
+
+@pytest.mark.skipif(not Path("/proc/self/syscall").exists(), reason="threads and their calls are found in /proc")
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_the_network_stops_whichever_thread_gets_the_signal(number: int) -> None:
+    environment = {**os.environ, "FIRST_PORT": str(free_ports()[0])}
+    command = [sys.executable, "-m", "course.network", "run", "course/v3_1.py"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=REPOSITORY, env=environment, **pipes) as process:
+        assert any(line.startswith(b"n3") for line in process.stdout)
+        proc = Path(f"/proc/{process.pid}")
+        wait(lambda: (proc / "syscall").read_text().split()[1] == "0x0", what="it reads from descriptor 0")
+        os.kill(int(os.listdir(proc / "task")[1]), number)  # Linux gives it to this thread, unless that blocks it
+        assert process.wait(20) == 0
