@@ -245,11 +245,6 @@ def free_ports() -> list[int]:
     raise AssertionError("no four free ports in a row")
 
 
-@pytest.fixture
-def place(tmp_path: Path) -> tuple[Path, dict[str, str]]:
-    return make_place(tmp_path)
-
-
 def make_place(parent: Path) -> tuple[Path, dict[str, str]]:
     """A directory to run a document in, and an environment in which its commands mean this checkout."""
     programs = parent / "bin"
@@ -268,7 +263,25 @@ def make_place(parent: Path) -> tuple[Path, dict[str, str]]:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
-def test_every_example_prints_what_the_document_says(document: Path, place: tuple[Path, dict[str, str]]) -> None:
+def test_every_example_prints_what_the_document_says(document: Path, tmp_path: Path) -> None:
+    """A pause of the machine may cause an election, or a warning in `ddb status`. Then begin again, twice."""
+    for attempt in range(3):
+        directory, env = make_place(tmp_path / str(attempt))
+        try:
+            run_document(document, directory, env)
+            return
+        except AssertionError as failure:
+            if attempt == 2 or not (has_changed_leader(directory) or "was once busy" in str(failure)):
+                raise
+
+
+def has_changed_leader(directory: Path) -> bool:
+    """Whether a node of `ddb up` in `directory` has got past term 2, in which a cluster's first leader serves."""
+    logs = "".join(path.read_text(encoding="utf-8") for path in directory.glob("*/n[123].out"))
+    return any(int(term) > 2 for term in re.findall(r" n\d@(\d+) ", logs))
+
+
+def run_document(document: Path, directory: Path, env: dict[str, str]) -> None:
     text = document.read_text(encoding="utf-8")
     todo = list(examples(text))
     programs = list(blocks(text, "python"))
@@ -276,7 +289,6 @@ def test_every_example_prints_what_the_document_says(document: Path, place: tupl
     assert len(programs) == len(shown)
     if not todo:
         return
-    directory, env = place
     translation = Translation(free_ports())
     env["DDB_SERVER"] = f"127.0.0.1:{translation.ports[1]}"  # 8050 is the port that needs no naming
     first = todo.pop(0) if re.search(r"\bup\b", todo[0].command) else Example("python3 -m ddb up", "…", 0)

@@ -39,6 +39,7 @@ class Host:
         for name in ("root", "etc/systemd/system", "usr/local/bin", "var/lib"):
             (root / name).mkdir(parents=True)
         self.variables = environment(PATH=f"{root}/usr/local/bin:{root.parent}:{os.environ['PATH']}")
+        self.variables["DDB_ELECTION_TIMEOUT"] = "4"  # so that n1 still leads after a pause of the machine
         self.shell = Shell(self.home, self.variables)
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
 
