@@ -210,12 +210,21 @@ def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
                 for _ in range(64):
                     talk.line()
 
+    def is_in_the_next_rows() -> bool:
+        """Move on with the slider. In the live picture, later writes may push mine out before anybody looks."""
+        nonlocal row
+        row = min(row + 3, page.run("Number(document.querySelector('#scrub').max)"))
+        page.type("#scrub", str(row))
+        page.wait_drawn()
+        return page.run("document.querySelectorAll('#story .mine').length") > 5
+
     threads = [threading.Thread(target=load) for _ in range(3)]
     for thread in threads:
         thread.start()
     try:
+        row = page.run("Number(document.querySelector('#scrub').max)")
         write(page, "during", "load")
-        page.wait("document.querySelectorAll('#story .mine').length > 5")
+        wait(is_in_the_next_rows, 30, "the story tells of my write")
         assert "leads" in page.text("#headline")
     finally:
         stop.set()
