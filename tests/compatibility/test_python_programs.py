@@ -27,6 +27,9 @@ def run(written_for: str, client: str | None, one: Cluster) -> subprocess.Comple
 @pytest.mark.parametrize("release", ["4.0.0", "5.0.0"])
 def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: str, own_client: bool) -> None:
     source = releases.checkout(release) if own_client else processes.REPOSITORY
-    done = run(release, release if own_client else None, cluster(1, registry=False))
+    for _ in range(3):  # after a pause of the machine, a node refuses some writes of a pipeline (docs/client.md)
+        done = run(release, release if own_client else None, cluster(1, registry=False))
+        if "The write waited too long for its turn" not in done.stderr:
+            break
     assert done.stderr == ""
     assert done.stdout == f"done with {source / 'ddb' / '__init__.py'}\n"
