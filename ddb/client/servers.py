@@ -61,6 +61,7 @@ class Knowledge:
     dialed: dict[str, str] = field(default_factory=dict, repr=False)  # for a name of several addresses, the last one
     late_s: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
     own_addresses: dict[str, str] = field(default_factory=dict, repr=False)  # what the node at an address calls itself
+    round_trips_s: dict[str, float] = field(default_factory=dict, repr=False)  # to each server, as measured
     members: int = field(default=0, repr=False)  # of the cluster, as a node said last
     silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)  # after which a node with heartbeats is silent
     closed: bool = False  # the client was closed: nothing more is sent
@@ -118,6 +119,12 @@ class Knowledge:
             self.members = pong["members"]
         if isinstance(pong.get("election_timeout"), int | float):
             self.silence_s = max(2 * pong["election_timeout"], NO_HEARTBEAT_S)
+
+    def round_trip_s(self, address: str | None = None) -> float:
+        """How long a round trip to `address`, or to the leader, takes. A server that has never answered is taken to be
+        as far away as the nearest one. It is 0 before the first answer."""
+        measured = self.round_trips_s.get(address or self.leader or "")
+        return min(list(self.round_trips_s.values()), default=0.0) if measured is None else measured
 
     @property
     def has_choice(self) -> bool:
