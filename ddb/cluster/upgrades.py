@@ -21,8 +21,11 @@ from ddb.errors import BadRequest
 from ddb.messages import Configuration
 from ddb.version import __version__
 
-LEVELS: Final = (1, 2)
-"""The first and the last level that this version knows. A new cluster begins with the last one."""
+LEVELS: Final = (1, 3)
+"""The first and the last level that this version knows. A new cluster begins with the last one.
+
+Level 2 came with 5.1.0. Level 3 came with 5.2.0, for a session's write that is applied only after another one
+(state/commands.py)."""
 LEASE_TIME_LEVEL: Final = 2
 """Since 5.1.0: the entry `lease_time` and its records (state/leases.py). The entry `level` (state/commands.py) also
 belongs to this level."""

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from ddb.cluster.upgrades import LEVELS
 from ddb.state.history import LOOKED_AT_MAX
 from tests.support.alone import memory_bytes
 from tests.support.harness import NodeServer, RegistryServer, wait
@@ -320,7 +321,7 @@ def hello(server: NodeServer, **changes: Any) -> dict[str, Any]:
     """The introduction of a stranger that knows the cluster."""
     status = server.status()
     stranger = {"id": "stranger", "name": "stranger", "address": "127.0.0.1:9", "cluster": status["cluster"]}
-    return {"op": "peer", "version": 1, "levels": [1, 2], "to": status["id"], **stranger, **changes}
+    return {"op": "peer", "version": 1, "levels": LEVELS, "to": status["id"], **stranger, **changes}
 
 
 @pytest.mark.parametrize(

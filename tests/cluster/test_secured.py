@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from ddb import connect
+from ddb.cluster.upgrades import LEVELS
 from ddb.errors import OutcomeUnknown, StartupError, Unauthorized
 from ddb.security.certificates import Authority, Key
 from ddb.security.credentials import Credentials
@@ -126,7 +127,7 @@ def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -
 
     def peer(id: str, to: NodeServer = leader) -> dict[str, Any]:
         said = {"op": "peer", "id": id, "name": "x", "address": other.address, "cluster": leader.status()["cluster"]}
-        return {**said, "to": ids[to], "version": 1, "levels": [1, 2]}
+        return {**said, "to": ids[to], "version": 1, "levels": LEVELS}
 
     stranger = Authority.new()
     key = Key.new()
@@ -225,7 +226,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     id, to = removed.status()["id"], leader.status()["id"]
     certificate = certificate_of(removed)
     said = {"op": "peer", "name": "x", "address": "127.0.0.1:1", "cluster": leader.status()["cluster"], "version": 1}
-    said["levels"] = [1, 2]
+    said["levels"] = LEVELS
 
     def connect(to: NodeServer = leader) -> ssl.SSLSocket:
         return certificate.wrap_socket(socket.create_connection(parse_address(to.address), timeout=5))

@@ -25,6 +25,7 @@ from typing import Any
 
 import pytest
 
+from ddb.cluster.upgrades import LEVELS
 from tests.support import harness
 from tests.support.alone import (
     cpu_s,
@@ -577,7 +578,7 @@ def introduction(node: NodeServer) -> dict[str, Any]:
     return {
         "op": "peer",
         "version": 1,
-        "levels": [1, 2],
+        "levels": LEVELS,
         "to": status["id"],
         "cluster": status["cluster"],
         "id": "stranger",

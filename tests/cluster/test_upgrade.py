@@ -20,7 +20,8 @@ from tests.support.harness import Cluster, NodeServer, Server, wait
 from tests.support.load import Load, Register
 from tests.support.processes import ddb
 
-OLD, NEXT, LATER = ("1", "2"), ("1", "3"), ("3", "3")
+LEVEL = LEVELS[-1]
+OLD, NEXT, LATER = (1, LEVEL), (1, LEVEL + 1), (LEVEL + 1, LEVEL + 1)
 TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
@@ -103,7 +104,7 @@ def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
 
 
 def test_a_new_cluster_has_the_newest_level(alone: Cluster) -> None:
-    assert alone.leader().status(10)["level"] == LEVELS[-1]
+    assert alone.leader().status(10)["level"] == LEVEL
 
 
 @pytest.mark.slow
@@ -135,7 +136,7 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
     assert node.term() == 0
     releases.install("5.0.0", node)
     node.spawn()
-    assert node.wait_ended(30) == 1 and "too old for its cluster, which has feature level 2" in node.log
+    assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
 
 
 def test_the_command_line_of_5_0_0_works_with_todays_server(alone: Cluster, tmp_path: Path) -> None:
@@ -203,11 +204,11 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
     with Cluster(tmp_path) as cluster:
         n1, n2, n3 = nodes = list(cluster.nodes)
 
-        def become(node: NodeServer, levels: tuple[str, str]) -> None:
+        def become(node: NodeServer, levels: tuple[int, int]) -> None:
             """Start `node` in another version."""
             if node.alive:
                 assert node.term() == 0
-            node.module, node.flags = "tests.support.other_version", [*cluster.flags, *levels]
+            node.module, node.flags = "tests.support.other_version", [*cluster.flags, *map(str, levels)]
             node.spawn()
 
         def at(node: NodeServer, *words: str) -> str:
@@ -242,18 +243,18 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
         n4 = cluster.new_node()
         become(n4, LATER)
         n4.wait_listening()
-        sentence = "The version of node 'n4' is too new for its cluster, which has feature level 2. "
+        sentence = f"The version of node 'n4' is too new for its cluster, which has feature level {LEVEL}. "
         wait(lambda: sentence in ddb(n4.address, "status").stderr, what=sentence)
 
         for _ in range(2):  # the second time, there is nothing left to do
             assert at(n1, "upgrade") == "all features of this version are enabled\n"
-        assert {node.status()["level"] for node in nodes} == {3}
+        assert {node.status()["level"] for node in nodes} == {LEVEL + 1}
         wait(lambda: len(n1.status()["members"]) == 4, what="n4 joins by itself")
         agree("upgraded")
 
         become(n3, OLD)
         assert n3.wait_ended() == 1
-        sentence = "The version of node 'n3' is too old for its cluster, which has feature level 3. "
+        sentence = f"The version of node 'n3' is too old for its cluster, which has feature level {LEVEL + 1}. "
         assert sentence in n3.log
         n3.wipe()
         n3.start()
