@@ -148,5 +148,11 @@ def test_it_speaks_of_nodes_that_are_gone_and_of_files_that_others_can_read(
     messages = [found["message"] for found in said["findings"] if found["check"] in ("quorum", "files")]
     assert len(messages) == 3 and "n3 at" in messages[0] and "another failure" in messages[1] and "n1" in messages[2]
     three.leader().kill()
-    assert main.main(["doctor", "--server", three.running[0].address]) == 1
+    (survivor,) = three.running
+
+    def reached() -> list[str]:
+        return [member["name"] for member in survivor.status()["members"] if member["reached"]]
+
+    wait(lambda: reached() == [survivor.name], what="the survivor has noticed the leader's death")
+    assert main.main(["doctor", "--server", survivor.address]) == 1
     assert "There is no majority" in capsys.readouterr().out
