@@ -1,4 +1,4 @@
-"""Upgrades, with the real code of earlier releases: node by node from 5.0.0 and back, and all together from 4.0.0.
+"""Upgrades, with the real code of earlier releases: node by node and back since 5.0.0, and all together from 4.0.0.
 
 The last test gives today's code other feature levels, to try a version that has left the oldest one behind.
 """
@@ -19,9 +19,11 @@ from tests.support import releases
 from tests.support.harness import Cluster, NodeServer, Server, wait
 from tests.support.load import Load, Register
 from tests.support.processes import ddb
+from tests.support.proving import few
 
 LEVEL = LEVELS[-1]
 OLD, NEXT, LATER = (1, LEVEL), (1, LEVEL + 1), (LEVEL + 1, LEVEL + 1)
+ROLLING = releases.since("5.0.0")  # the releases whose nodes work with today's
 TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
@@ -51,13 +53,17 @@ def lead(cluster: Cluster, node: NodeServer) -> None:
     wait(lambda: node.ask(op="transfer", to=node.name) and cluster.leader() is node, 30, f"{node} leads")
 
 
-def test_5_0_0_is_upgraded_node_by_node_under_writes_and_can_go_back(cluster: Callable[..., Cluster]) -> None:
+@pytest.mark.parametrize("old", few(ROLLING))
+def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
+    cluster: Callable[..., Cluster], old: str
+) -> None:
     three = cluster(3, start=False)
     assert three.registry
     n1, n2, n3 = three.nodes
-    releases.install("5.0.0", *three.servers)
+    releases.install(old, *three.servers)
     three.start()
-    assert three.leader().ask(10, op="lease_grant", ttl=3600)["ok"]  # at level 2, it would be overdue soon
+    level = three.leader().status(10)["level"]
+    assert three.leader().ask(10, op="lease_grant", ttl=3600)["ok"]  # from level 2 on, the log notes its time
 
     with Load(three, writers=2) as load, Register(three):
 
@@ -74,20 +80,29 @@ def test_5_0_0_is_upgraded_node_by_node_under_writes_and_can_go_back(cluster: Ca
         step(None, n2, leaders=(n3,))
         step(None, three.registry)
         step(None, n3)
+        assert {node.status(10)["level"] for node in three.nodes} == {level}
+        for number, node in enumerate(three.nodes):  # no write of today's client may bar the way back
+            with three.client(number, discover=False, exactly_once=True, timeout_s=30) as db:
+                with db.pipeline() as pipe:
+                    counts = [pipe.incr(f"piped/{node.name}") for _ in range(30)]
+                assert sorted(count.result for count in counts) == list(range(1, 31))
+                assert db.delete_prefix("piped/") == 1
         for node in three.nodes:  # so that the old version has to read snapshots of today's, too
             assert node.ask(10, op="snapshot")["ok"]
         for server in (n2, three.registry, n3, n1):
-            step("5.0.0", server)
+            step(old, server)
     agreed(three)
     load.check(three.nodes)
 
 
-@pytest.mark.parametrize(("sender", "receiver"), [("5.0.0", None), (None, "5.0.0")])
+@pytest.mark.parametrize(
+    ("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))], 2)
+)
 def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
 ) -> None:
     one = cluster(1, start=False, secure=True, retain=0)
-    releases.install("5.0.0", *one.servers)  # a cluster that today's version founds has today's level
+    releases.install(sender or receiver, *one.servers)  # a cluster that today's version founds has today's level
     one.start()
     if sender is None:
         replace(None, *one.nodes)
@@ -139,11 +154,34 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
     assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
 
 
-def test_the_command_line_of_5_0_0_works_with_todays_server(alone: Cluster, tmp_path: Path) -> None:
+def test_after_the_upgrade_from_5_1_0_the_data_stay_and_5_1_0_is_refused(cluster: Callable[..., Cluster]) -> None:
+    one = cluster(1, start=False)
+    (node,) = one.nodes
+    releases.install("5.1.0", node)
+    one.start()
+    assert node.ask(10, op="put", key="text", value=TEXT)["ok"]
+    replace(None, node)
+    one.leader(30)
+    assert node.status(10)["level"] == 2
+    assert ddb(node.address, "upgrade").stdout == "all features of this version are enabled\n"
+    assert node.status(10)["level"] == LEVEL
+    assert node.ask(10, op="get", key="text")["value"] == TEXT
+
+    assert node.term() == 0
+    releases.install("5.1.0", node)
+    node.spawn()
+    assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
+    replace(None, node)
+    one.leader(30)
+    assert node.ask(10, op="get", key="text")["value"] == TEXT
+
+
+@pytest.mark.parametrize("release", few(ROLLING))
+def test_the_command_line_of_a_release_works_with_todays_server(alone: Cluster, tmp_path: Path, release: str) -> None:
     """tests/compatibility/ does the same with the Python clients."""
 
     def old(*arguments: str) -> str:
-        return releases.ddb("5.0.0", "--server", alone.addresses, *arguments, cwd=tmp_path)
+        return releases.ddb(release, "--server", alone.addresses, *arguments, cwd=tmp_path)
 
     old("put", "text", TEXT)
     assert old("get", "text") == TEXT + "\n"

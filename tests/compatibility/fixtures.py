@@ -4,6 +4,10 @@
     answers.json                requests, and what the release replied just before
     export.jsonl                what `ddb export` wrote
     backup.db, app.ddb          a backup and a user's credentials, if the release had them; then the cluster is secured
+    consul.token                the token of the Consul front, if the release had one
+
+From 5.1.0 on, the cluster also holds entries of feature level 2, the keys of recipes and of a replicated object
+(recipe_data.py), and those of the Consul front.
 
 The snapshots of the nodes end at different revisions, and n3 has never written one. So each node has to get another
 part of the data from its log. The keys and certificates in these files protect nothing.
@@ -12,6 +16,7 @@ part of the data from its log. The keys and certificates in these files protect 
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 import tempfile
 import zipfile
@@ -19,7 +24,9 @@ from pathlib import Path
 from typing import Any
 
 from ddb.verify.hostile_values import DEEP, KEYS, SCALARS, STRINGS
+from tests.compatibility import recipe_data
 from tests.support import releases
+from tests.support.consul import Front
 from tests.support.harness import Cluster, NodeServer, wait
 
 DATA = Path(__file__).with_name("data")
@@ -47,7 +54,7 @@ def answer(node: NodeServer, request: Request) -> Request:
     return {name: value for name, value in reply.items() if name not in passing}
 
 
-def write(node: NodeServer, part: str) -> list[Request]:
+def write(release: str, node: NodeServer, part: str) -> list[Request]:
     """Write some of everything under the prefix `part`. Returns the requests that a session keeps a reply to."""
 
     def ask(**request: Any) -> Request:
@@ -79,11 +86,46 @@ def write(node: NodeServer, part: str) -> list[Request]:
         ask(op="put", key="b/huge", value=10**150, lease=kept)
         node.ask(10.0, op="incr", key="b/huge")
         in_session += [{"op": "incr", "key": "b/huge"}, {"op": "incr", "key": "b/changed"}]
+    if release in releases.since("5.1.0"):  # level 2: a session keeps a long reply, and a range is examined once
+        ask(op="put", key=f"{part}/large", value='large "\\' * 5000)
+        in_range = {"prefix": f"{part}/batch/", "op": ">", "count": 0}
+        assert ask(op="put", key=f"{part}/ranged", value=1, **{"if": [in_range, in_range]})["applied"]
+        in_session.append({"op": "put", "key": f"{part}/large", "value": "never", "if": {"exists": False}})
     client = ask(op="session_open")["client"]
     requests = [{**request, "client": client, "seq": seq} for seq, request in enumerate(in_session, 1)]
     for request in requests:
         node.ask(10.0, **request)
     return requests
+
+
+def front_of(cluster: Cluster) -> Front:
+    """A Consul front of the secured `cluster`, not started yet."""
+    assert cluster.registry
+    credentials = cluster.registry.directory / "admin.ddb"
+    token = cluster.directory / "consul.token"
+    return Front(cluster.directory, cluster.addresses, "--credentials", credentials, "--token-file", token)
+
+
+def ask_front(front: Front, method: str, target: str, body: Any = None) -> Any:
+    """The JSON with which a front of `front_of` replies."""
+    token = (front.directory.parent / "consul.token").read_text().strip()
+    reply = front.send(method, target, body, headers={"X-Consul-Token": token})
+    assert reply.status == 200, reply.text
+    return json.loads(reply.body)
+
+
+def run_programs(release: str, cluster: Cluster) -> dict[str, Any]:
+    """Use the recipes and the Consul front of `release`. Returns the front's replies to GET, by their targets."""
+    assert cluster.registry
+    command = [sys.executable, recipe_data.__file__, cluster.addresses, cluster.registry.directory / "admin.ddb"]
+    subprocess.run(command, env=releases.environment(release), check=True, timeout=120)
+    front = front_of(cluster)
+    releases.install(release, front)
+    with front:
+        session = ask_front(front, "PUT", "/v1/session/create", {"Name": recipe_data.NAME})["ID"]
+        assert ask_front(front, "PUT", f"/v1/kv/lock?acquire={session}", recipe_data.NAME.encode())
+        assert ask_front(front, "PUT", f"/v1/kv/bytes?flags={2**64 - 1}", b"\x00\xff")
+        return {target: ask_front(front, "GET", target) for target in ("/v1/kv/?recurse", "/v1/session/list")}
 
 
 def make(release: str, directory: Path) -> None:
@@ -97,12 +139,13 @@ def make(release: str, directory: Path) -> None:
     with cluster:
         n1, n2, _ = cluster.nodes
         requests = []
+        of_consul = run_programs(release, cluster) if release in releases.since("5.1.0") else {}
         for part, node in (("a", n1), ("b", n2)):
-            requests += write(cluster.leader(), part)
+            requests += write(release, cluster.leader(), part)
             cluster.wait_equal()
             assert node.ask(10.0, op="snapshot")["ok"]
         assert n1.ask(10.0, op="transfer", to="n2" if cluster.leader() is n1 else "n1")["ok"]
-        requests += write(cluster.leader(), "c")
+        requests += write(release, cluster.leader(), "c")
 
         admin = ["--credentials", "registry/admin.ddb"] if is_secured else []
         at = ["--server", n2.address, *admin]
@@ -122,7 +165,7 @@ def make(release: str, directory: Path) -> None:
         replies = [[request, answer(n1, request)] for request in requests]
         last = cluster.wait_equal()
         wait(lambda: all(status["log"]["persisted"] == last for status in cluster.statuses().values()))
-        answers = {"replies": replies, "statuses": cluster.statuses()}
+        answers = {"replies": replies, "statuses": cluster.statuses(), "consul": of_consul}
         for server in cluster.servers:  # all at once, so that nobody is elected meanwhile
             server.stop_signal()
     (directory / "answers.json").write_text(json.dumps(answers, indent=1), encoding="utf-8")

@@ -8,12 +8,16 @@ from typing import Any
 import pytest
 
 import ddb
-from tests.compatibility.fixtures import DATA, answer, unpack
+from tests.compatibility import recipe_data
+from tests.compatibility.fixtures import DATA, answer, ask_front, front_of, unpack
+from tests.compatibility.recipe_data import NAME, Diary
 from tests.support import processes
 from tests.support.harness import Cluster, NodeServer, wait
-from tests.support.releases import RELEASES
+from tests.support.proving import few
+from tests.support.releases import RELEASES, since
 
-WITH_CREDENTIALS = [release for release in RELEASES if release != "4.0.0"]
+WITH_CREDENTIALS = since("5.0.0")
+WITH_RECIPES = since("5.1.0")
 
 
 def cluster_on(directory: Path) -> Cluster:
@@ -32,6 +36,16 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
         assert {name: today.get(name) for name in reply} == reply, (node.name, request)
 
 
+def assert_object_and_queue_go_on(db: ddb.Client, first_items: list[Any]) -> None:
+    """`db` has what recipe_data.py left behind, apart from what it held."""
+    diary = db.replicated(NAME, Diary)
+    assert diary.read() == Diary(recipe_data.entries())
+    assert diary.call(Diary.add, "today") == recipe_data.CALLS + 1
+    items = [*first_items, *recipe_data.VALUES]
+    assert [db.queue(NAME).get(30) for _ in items] == items
+    assert db.counter(NAME).incr() == 10**30 + 1
+
+
 def test_every_release_has_its_files() -> None:
     assert {path.stem for path in DATA.iterdir()} == RELEASES.keys()
 
@@ -45,8 +59,10 @@ def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_memb
         cluster.wait_equal()
         for node in cluster.nodes:
             before, now = answers["statuses"][node.name], node.status()
-            for field in ("id", "cluster", "keys", "sessions", "leases", "digest"):
+            for field in ("id", "cluster", "keys", "sessions", "leases"):
                 assert now[field] == before[field], (node.name, field)
+            if before.get("level", 1) == 1:  # else the leases' clock changes it, so the next test stops that
+                assert now["digest"] == before["digest"], node.name
             assert [(m["id"], m["role"]) for m in now["members"]] == [(m["id"], m["role"]) for m in before["members"]]
             assert now["term"] > before["term"]
             assert now["snapshot"] == before["snapshot"], "no node needed the data of another"
@@ -62,6 +78,22 @@ def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_memb
         written = cluster.leader().ask(op="incr", key="c/counter")
         assert (written["value"], written["version"]) == (2, 2)
         assert written["rev"] > before["log"]["last"]
+
+
+@pytest.mark.parametrize("release", few(WITH_RECIPES))
+def test_the_entries_of_level_2_lead_to_the_same_digest_as_then(release: str, tmp_path: Path) -> None:
+    answers = unpack(release, tmp_path)
+    written = b"".join(path.read_bytes() for path in (tmp_path / "n3" / "log").iterdir())
+    for entry in (b'["level",2,["once",', b'["level",2,["put",', b'["lease_time",'):
+        assert entry in written, entry
+    cluster = cluster_on(tmp_path)
+    for node in cluster.nodes:
+        node.module = "tests.support.without_lease_time"
+    with cluster:
+        for node in cluster.nodes:
+            before = answers["statuses"][node.name]
+            wait(lambda node=node, before=before: node.status(10)["log"]["applied"] > before["log"]["last"], 30)
+            assert node.status(10)["digest"] == before["digest"], node.name
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -83,11 +115,18 @@ def test_an_export_is_imported(release: str, tmp_path: Path) -> None:
         done = processes.ddb(cluster.addresses, "import", str(tmp_path / "export.jsonl"))
         assert done.returncode == 0, done.stderr
         imported = cluster.nodes[0].ask(op="scan")["items"]
-    expected = recorded(answers, "scan")["items"]
-    assert [(item["key"], item["value"]) for item in imported] == [(item["key"], item["value"]) for item in expected]
+        if release in WITH_RECIPES:
+            db = cluster.client(timeout_s=30)
+            assert_object_and_queue_go_on(db, ["urgent", "claimed"])
+            assert db.lock(NAME).acquire(30) and db.barrier(NAME).wait(30), "an export leaves out what programs hold"
+
+    def ordinary(items: list[dict[str, Any]]) -> list[tuple[str, Any]]:
+        return [(item["key"], item["value"]) for item in items if not item["key"].startswith(("ddb/", "consul/alive/"))]
+
+    assert ordinary(imported) == ordinary(recorded(answers, "scan")["items"])
 
 
-@pytest.mark.parametrize("release", WITH_CREDENTIALS)
+@pytest.mark.parametrize("release", few(WITH_CREDENTIALS))
 def test_a_backup_is_restored(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
     (tmp_path / "restored").mkdir()
@@ -100,7 +139,7 @@ def test_a_backup_is_restored(release: str, tmp_path: Path) -> None:
             assert answer(node, {"op": op}) == recorded(answers, op)
 
 
-@pytest.mark.parametrize("release", WITH_CREDENTIALS)
+@pytest.mark.parametrize("release", few(WITH_CREDENTIALS))
 def test_credentials_keep_their_rights(release: str, tmp_path: Path) -> None:
     unpack(release, tmp_path)
     with cluster_on(tmp_path) as cluster:
@@ -111,3 +150,18 @@ def test_credentials_keep_their_rights(release: str, tmp_path: Path) -> None:
         with pytest.raises(ddb.Forbidden):
             app.put("a/changed", 1)
         assert cluster.client(credentials=tmp_path / "registry" / "admin.ddb").put("a/changed", 1).version == 3
+
+
+@pytest.mark.parametrize("release", few(WITH_RECIPES))
+def test_recipes_replicated_objects_and_the_consul_front_go_on(release: str, tmp_path: Path) -> None:
+    answers = unpack(release, tmp_path)
+    with cluster_on(tmp_path) as cluster:
+        db = cluster.client(timeout_s=30)
+        assert_object_and_queue_go_on(db, ["urgent"])
+        assert not db.lock(NAME).acquire(0) and not db.write_lock(NAME).acquire(0)
+        assert db.semaphore(NAME, 2, 60).acquire(30) and not db.semaphore(NAME, 2).acquire(0)
+        assert not db.barrier(NAME).wait(0)
+        assert db.election(NAME).leader().value == "holder"
+        assert db.party(NAME).members() == ["holder"]
+        with front_of(cluster) as front:
+            assert {target: ask_front(front, "GET", target) for target in answers["consul"]} == answers["consul"]

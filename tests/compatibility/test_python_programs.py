@@ -1,4 +1,7 @@
-"""Programs that were written for a release work against today's server, with their own client and with today's."""
+"""Programs that were written for a release work against today's server, with their own client and with today's.
+
+From 5.1.0 on, they also work with today's client against that release's nodes, and in the middle of an upgrade.
+"""
 
 from __future__ import annotations
 
@@ -9,27 +12,81 @@ from pathlib import Path
 
 import pytest
 
+from ddb import __version__
 from tests.support import processes, releases
-from tests.support.harness import Cluster
+from tests.support.harness import Cluster, wait
+from tests.support.proving import few
 
 PROGRAMS = Path(__file__).with_name("programs")
 
 
-def run(written_for: str, client: str | None, one: Cluster) -> subprocess.CompletedProcess[str]:
+def run(written_for: str, client: str | None, address: str) -> subprocess.CompletedProcess[str]:
     """Run the program of a release with the `client` of a release, or with today's."""
     program = PROGRAMS / f"written_for_{written_for.replace('.', '_')}.py"
     variables = processes.environment() if client is None else releases.environment(client)
-    command = [sys.executable, "-W", "error::RuntimeWarning", str(program), one.addresses]
+    command = [sys.executable, "-W", "error::RuntimeWarning", str(program), address]
     return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120)
+
+
+def assert_done(done: subprocess.CompletedProcess[str], client: str | None) -> None:
+    """The program ran to its end without a warning, and did so with `client`."""
+    source = processes.REPOSITORY if client is None else releases.checkout(client)
+    assert done.stderr == ""
+    assert done.stdout == f"done with {source / 'ddb' / '__init__.py'}\n"
+
+
+def version_id(release: str | None) -> str:
+    return release or "today"
 
 
 @pytest.mark.parametrize("own_client", [True, False], ids=["its own client", "today's client"])
 @pytest.mark.parametrize("release", ["4.0.0", "5.0.0"])
 def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: str, own_client: bool) -> None:
-    source = releases.checkout(release) if own_client else processes.REPOSITORY
     for _ in range(3):  # after a pause of the machine, a node refuses some writes of a pipeline (docs/client.md)
-        done = run(release, release if own_client else None, cluster(1, registry=False))
+        done = run(release, release if own_client else None, cluster(1, registry=False).addresses)
         if "The write waited too long for its turn" not in done.stderr:
             break
-    assert done.stderr == ""
-    assert done.stdout == f"done with {source / 'ddb' / '__init__.py'}\n"
+    assert_done(done, release if own_client else None)
+
+
+@pytest.mark.parametrize(("client", "node"), [("5.1.0", None), (None, "5.1.0"), (None, None)], ids=version_id)
+def test_the_program_of_5_1_0_works_with_a_client_and_a_node_of_either_version(
+    cluster: Callable[..., Cluster], client: str | None, node: str | None
+) -> None:
+    one = cluster(1, registry=False, start=False)
+    releases.install(node, *one.nodes)
+    one.start()
+    assert one.leader().status(10)["version"] == (node or __version__)
+    assert_done(run("5.1.0", client, one.addresses), client)
+
+
+@pytest.mark.parametrize(
+    ("client", "follower", "leader"),
+    few(
+        [
+            (None, None, "5.1.0"),
+            (None, "5.1.0", None),
+            (None, None, None),  # before `ddb upgrade`
+            (None, "5.1.0", "5.1.0"),
+            ("5.1.0", None, "5.1.0"),
+            ("5.1.0", "5.1.0", None),
+        ]
+    ),
+    ids=version_id,
+)
+def test_the_program_of_5_1_0_works_through_a_follower_during_an_upgrade(
+    cluster: Callable[..., Cluster], client: str | None, follower: str | None, leader: str | None
+) -> None:
+    three = cluster(3, start=False, election_timeout=4)  # so that the leader stays after a pause of the machine
+    n1, n2, _ = three.nodes
+    releases.install("5.1.0", *three.servers)
+    three.start()
+    for node, release in ((n1, leader), (n2, follower)):
+        if release is None:
+            assert node.term() == 0
+            releases.install(None, node)
+            node.start()
+            three.wait_ready(30)
+    wait(lambda: n1.ask(10, op="transfer", to="n1") and three.leader(30) is n1, 30, "n1 leads")
+    assert n1.status(10)["level"] == 2
+    assert_done(run("5.1.0", client, n2.address), client)

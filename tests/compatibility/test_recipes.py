@@ -91,14 +91,14 @@ def test_each_holder_of_a_semaphore_counts_once_for_both_clients(client: Client,
         assert not client.semaphore(NAME, 3).acquire(0)
 
 
-@pytest.mark.parametrize("old", ["5.0.0"], indirect=True)
+@pytest.mark.parametrize("old", releases.since("5.0.0"), indirect=True)
 def test_a_limit_that_differs_from_that_of_an_old_holder_is_refused(client: Client, old: Old) -> None:
     assert old("db.semaphore(NAME, 2, 60).acquire(0)") is True
     with pytest.raises(ddb.BadRequest, match="the limit 2, and not 3"):
         client.semaphore(NAME, 3).acquire(0)
 
 
-@pytest.mark.parametrize("old", ["5.0.0"], indirect=True)
+@pytest.mark.parametrize("old", releases.since("5.0.0"), indirect=True)
 def test_read_locks_write_locks_and_parties_are_shared(client: Client, old: Old) -> None:
     with client.write_lock(NAME):
         assert old("db.read_lock(NAME).acquire(0)") is False

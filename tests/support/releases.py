@@ -20,7 +20,14 @@ from tests.support.harness import Server
 RELEASES = {
     "4.0.0": "2a09397",
     "5.0.0": "111e4fc",
+    "5.1.0": "9f87714",
 }
+
+
+def since(first: str) -> list[str]:
+    """The release `first` and all later ones, the newest first."""
+    names = list(RELEASES)
+    return names[names.index(first) :][::-1]
 
 
 @cache
