@@ -9,9 +9,11 @@ from ddb.errors import DdbError
 
 
 class Waiter(Protocol):
-    """Somebody who waits for a reply. `deadline` is in seconds of the replica's clock."""
+    """Somebody who waits for a reply."""
 
-    deadline: float
+    @property
+    def deadline(self) -> float:
+        """Until when it waits, in seconds of the replica's clock."""
 
     @property
     def done(self) -> bool:

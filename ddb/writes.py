@@ -12,13 +12,14 @@ Invariants:
   `Timeout`.
 - The writes of one member take effect in their order. After a change of the leader, nothing new is sent before the fate
   of all earlier writes is known.
-- No write is proposed after its deadline, nor in another term than the one that it was forwarded for. A forwarded write
-  carries its deadline in the leader's own time.
+- No write is proposed after the time by which it must begin, nor in another term than the one that it was forwarded
+  for. A forwarded write carries that time on the leader's own clock.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from operator import itemgetter
@@ -42,10 +43,10 @@ DECODED_BYTES: Final = 32  # half of what a JSON value takes in a command; see `
 SMALL_BYTES: Final = 256  # the number of such writes is limit enough
 CONFIGURATION: Final[Command] = ["configuration"]  # in the place of a command, if the cluster's configuration changes
 
-Write = tuple[bytes, Command, Waiter, int, int, bool]
+Write = tuple[bytes, Command, Waiter, int, int, bool, float]
 """The entry, the command that it encodes, who waits, the number that says in which order the writes came, about half of
-the memory that it takes, and whether it is a plain put. Most writes are: puts without options, of any user or session.
-"""
+the memory that it takes, whether it is a plain put, and by when it must begin. Most writes are plain puts: puts without
+options, of any user or session."""
 
 
 class Writes:
@@ -87,8 +88,9 @@ class Writes:
 
     # --- wait ---------------------------------------------------------------------------------------------------
 
-    def add(self, entry: bytes, command: Command, waiter: Waiter) -> None:
-        """Have `entry`, which encodes `command`, committed, and `waiter` told the outcome."""
+    def add(self, entry: bytes, command: Command, waiter: Waiter, begin_by: float = math.inf) -> None:
+        """Have `entry`, which encodes `command`, committed, and `waiter` told the outcome. It is refused unless it can
+        be proposed before `begin_by`, and while the waiter still waits."""
         inner = command
         while inner[0] in WRAPPERS:
             inner = inner[-1]
@@ -103,7 +105,7 @@ class Writes:
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
         self._count += 1
-        self._queue.append((entry, command, waiter, self._count, size, is_plain_put))
+        self._queue.append((entry, command, waiter, self._count, size, is_plain_put, begin_by))
         self._queue_bytes += size
 
     def _admits(self, command: Command, size: int) -> bool:
@@ -119,7 +121,7 @@ class Writes:
 
         if self._shares is None:
             self._shares = defaultdict(float)
-            for _, other, _, _, other_size, _ in self._queue:
+            for _, other, _, _, other_size, *_ in self._queue:
                 if other[0] == "as":
                     self._shares[other[1]] += share(other_size)
         self._shares[command[1]] += share(size)
@@ -129,6 +131,12 @@ class Writes:
         """The members that forwarded writes to this one get them back."""
         self._settling = True
         self._queue_again(self._take_all())
+        for *_, writes in self._proposed:
+            for _, _, waiter, *_ in writes:
+                if (
+                    type(waiter) is _ForwardedPart
+                ):  # this member may never learn the outcome, and new writes wait for it
+                    waiter.deadline = min(waiter.deadline, now + self._raft.timing.election_timeout_s)
 
     def _take_all(self) -> deque[Write]:
         """Empty the queue, and return what was in it."""
@@ -203,13 +211,13 @@ class Writes:
         entry_bytes = 0
         cost_of_all = 0
         while queue and cost_of_all < bounds.batch_cost_max:
-            entry, command, waiter, _, size, is_plain_put = queue[0]
+            entry, command, waiter, _, size, is_plain_put, begin_by = queue[0]
             entry_bytes += len(entry)
             if entry_bytes > bounds.append_bytes_max and taken:
                 break
             write = queue.popleft()
             self._queue_bytes -= size
-            if waiter.deadline > now:
+            if begin_by > now and waiter.deadline > now:
                 taken.append(write)
                 cost_of_all += 1 if is_plain_put else self._cost(command)
             else:
@@ -238,7 +246,7 @@ class Writes:
     def change(self, config: Configuration, waiter: Waiter, now: float) -> None:
         """Make `config` the configuration, and tell `waiter` when it is committed. Raises what Raft.change raises."""
         batch = self._raft.change(config, self._wall_ms())
-        self._proposed.append((batch.first, batch.term, now, [(b"", CONFIGURATION, waiter, 0, 0, False)]))
+        self._proposed.append((batch.first, batch.term, now, [(b"", CONFIGURATION, waiter, 0, 0, False, math.inf)]))
 
     def _forward(self, leader: str, now: float) -> None:
         state = self._state
@@ -250,7 +258,7 @@ class Writes:
             size = sum(map(len, entries))
             self._forwarded[self._request_id] = (leader, writes, size)
             under_way += size
-            deadlines_ms = tuple([state.leaders_ms(write[2].deadline) for write in writes])
+            deadlines_ms = tuple([state.leaders_ms(_expires_at(write)) for write in writes])
             state.send(Forward(raft.id, leader, raft.term, self._request_id, deadlines_ms, entries))
 
     def on_forward(self, m: Forward) -> None:
@@ -260,11 +268,11 @@ class Writes:
         is_meant = self._state.is_leader and m.term == raft.term
         commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
-            part = _ForwardedPart(group, position, m.deadlines_ms[position] / 1000)
+            part = _ForwardedPart(group, position)
             if not is_meant:
                 part.reply(NOT_DONE)
             elif well_formed(entry, command):
-                self.add(entry, codec.with_text(command, entry), part)
+                self.add(entry, codec.with_text(command, entry), part, m.deadlines_ms[position] / 1000)
             else:
                 log.error(
                     "%r applied=%d: %s forwards a write that can't be applied: %.200r",
@@ -332,8 +340,8 @@ class Writes:
     def expire(self, now: float) -> None:
         """Answer the writes whose time is up."""
         self._shares = None
-        if any(write[2].deadline <= now for write in self._queue):
-            self._fail_waiting(lambda write: self._why_not() if write[2].deadline <= now else None)
+        if any(_expires_at(write) <= now for write in self._queue):
+            self._fail_waiting(lambda write: self._why_not() if _expires_at(write) <= now else None)
         self._proposed = deque([group for group in self._proposed if not self._expire_all(group[3], now)])
         self._expire_forwarded(now)
 
@@ -363,7 +371,14 @@ class Writes:
     def _why_not(self) -> DdbError:
         if self._raft.leader is None:
             return NoLeader("No leader is known here now, so nothing was done; try again, or ask another node.")
-        return Overloaded("The write waited too long for its turn and was not done; try again later.")
+        fields = {"resend": True} if self._state.is_leader else {}  # no other node would be quicker
+        return Overloaded("The write waited too long for its turn and was not done; try again later.", **fields)
+
+
+def _expires_at(write: Write) -> float:
+    """From when on `write` must not be proposed."""
+    _, _, waiter, _, _, _, begin_by = write
+    return min(waiter.deadline, begin_by)
 
 
 def _size(entry: bytes) -> int:
@@ -400,15 +415,16 @@ class _ForwardedGroup:
 
 
 class _ForwardedPart:
-    """Waits for one write of a group, in the place of the client."""
+    """Waits for one write of a group, in the place of the client. The follower answers the client if that takes too
+    long."""
 
     __slots__ = ("deadline", "done", "group", "position")
     is_writable = True
 
-    def __init__(self, group: _ForwardedGroup, position: int, deadline: float) -> None:
+    def __init__(self, group: _ForwardedGroup, position: int) -> None:
         self.group = group
         self.position = position
-        self.deadline = deadline
+        self.deadline = math.inf
         self.done = False
 
     def reply(self, body: bytes) -> None:

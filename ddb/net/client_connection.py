@@ -18,6 +18,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import socket
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
@@ -589,14 +590,15 @@ def _piecewise(parser: Parser, data: bytes, size: int) -> Iterator[Any]:
 class Responder:
     """Answers one request with a frame."""
 
-    __slots__ = ("connection", "deadline", "deadline_max", "id", "out", "request_bytes", "tally")
+    __slots__ = ("begin_by", "connection", "deadline", "deadline_max", "id", "out", "request_bytes", "tally")
     encoding = staticmethod(as_frame)
 
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
         self.id: bytes | None = None  # the request's "id", encoded
         self.out: bytes | None = None  # the reply as it is sent
-        self.deadline = connection.arrived_at  # the service adds the timeout of the request
+        self.begin_by = math.inf  # the request's `deadline`, if it has one
+        self.deadline = connection.arrived_at  # for the reply; the service sets it from the request's `timeout`
         self.deadline_max = 0.0  # up to which the heartbeats of a leader move the deadline on
         self.request_bytes = 0  # the memory of the request while it waits for its reply
         self.tally = _IGNORED  # the service sets the tally of the operation

@@ -38,8 +38,8 @@ PAUSE_S: Final = 0.25
 """A longer gap between two turns means that the process was paused, because a node's timers fire more often."""
 
 SETTLE_S: Final = 1.0
-"""For this long after a pause, requests are dated to the start of the pause. They may have waited in a socket, and a
-write must not begin after its deadline. In this time a node reads several megabytes, more than a socket holds."""
+"""For this long after a pause, writes without a `deadline` are dated to the start of the pause. They may have waited in
+a socket, and must not begin after their `timeout`. In this time a node reads more than a socket holds."""
 
 SLICE_S: Final = 0.005  # the time in each turn for new input from clients, and again for deferred work
 SHARE_S: Final = 0.001  # one client's share of a slice, so that a new client doesn't wait long for busy ones

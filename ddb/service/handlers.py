@@ -30,6 +30,7 @@ from ddb.protocol import OPERATIONS, Action, Ordering
 from ddb.reads import NOTHING
 from ddb.service.administration import Administration
 from ddb.service.authentication import Authentication
+from ddb.service.deadlines import DeadlineClock
 from ddb.service.forwarding import Forwarding
 from ddb.service.lessons import Lessons
 from ddb.service.metrics import Metrics
@@ -51,7 +52,8 @@ Request = dict[str, Any]
 
 
 class NodeService:
-    """The service behind `server`. No earlier incarnation should have used the call ids after `first_call_id`."""
+    """The service behind `server`. `first_call_id` is a random number, so that no earlier incarnation has used the
+    call ids after it, nor shown such a clock."""
 
     def __init__(
         self,
@@ -72,6 +74,7 @@ class NodeService:
         self._identity = identity
         self._wall_ms = system.wall_ms
         self._heartbeats = Heartbeats()
+        self._clock = DeadlineClock(loop.now, first_call_id)
         self._has_certificate = identity.has_certificate
         self._is_leaving = False
         self._order = RequestOrder()
@@ -89,7 +92,7 @@ class NodeService:
         self._traces = Traces(
             state, self._calls, new_recorder, self.status.status, check_rights, loop.now, system.wall_ms
         )
-        writing = Writing(replica.writes, replica.reads, self._forwarding, check_rights, loop)
+        writing = Writing(state.raft, replica.writes, replica.reads, self._forwarding, check_rights, loop)
         reading = Reading(replica, engine.checkpoints, engine.lease_expiry, self._forwarding, loop.now)
         metrics = Metrics(identity, engine, self.status, self.watchers, self._answered, server, loop)
         lessons = Lessons(state, self.health, Faults(cluster.peers, loop), self._calls)
@@ -148,9 +151,7 @@ class NodeService:
         if operation.action is Action.QUERY:
             responder.deadline = self._now() + timeout_s
         else:
-            if request.get("timeout_max") is not None:
-                responder.deadline_max = responder.deadline + _timeout_max_s(request["timeout_max"])
-            responder.deadline += timeout_s  # from when it arrived, which is long ago if the process stood still
+            self._limit_time(operation.action, request, responder, timeout_s)
         ordering = operation.ordering
         if self._state.stalled and (ordering is not None or op == "ready"):
             self._refuse_at_stalled_disk(request)
@@ -160,6 +161,20 @@ class NodeService:
             begin(request, responder)
         else:
             self._order.add(ordering, begin, request, responder)
+
+    def _limit_time(self, action: Action, request: Request, responder: Responder, timeout_s: float) -> None:
+        """Set by when a request that changes something must begin, and by when it gets its reply."""
+        deadline_ms = request.get("deadline")
+        if deadline_ms is None:
+            sent_at = responder.connection.arrived_at  # a guess, which is long ago if this process stood still
+        else:
+            sent_at = self._now()
+            responder.begin_by = self._clock.begin_by(deadline_ms, sent_at)
+            if action is Action.ADMINISTER:  # it reaches the leader with one time for both
+                timeout_s = min(timeout_s, responder.begin_by - sent_at)
+        responder.deadline = sent_at + timeout_s
+        if request.get("timeout_max") is not None:
+            responder.deadline_max = sent_at + _timeout_max_s(request["timeout_max"])
 
     def _refuse_at_stalled_disk(self, request: Request) -> None:
         """A follower that can't save falls behind, and may not even learn the leader's term. Its clients should not
@@ -173,8 +188,9 @@ class NodeService:
         self._order.add(Ordering.READ, partial(self.watchers.watch, user=user), request, responder)
 
     def _ping(self, request: Request, responder: Responder) -> None:
-        """Say who answers here, and begin the heartbeats if a client asks for them."""
-        reply = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
+        """Say who answers here, show the clock for deadlines, and begin the heartbeats if a client asks for them."""
+        reply: Request = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
+        reply["clock"] = self._clock.read_ms()
         if request.get("heartbeats") is True and self._heartbeats.add(responder):
             raft = self._state.raft
             reply |= {

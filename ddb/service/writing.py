@@ -12,6 +12,7 @@ from ddb.messages import Command
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
+from ddb.raft import Raft
 from ddb.reads import Reads, Then
 from ddb.service.forwarding import Forwarding
 from ddb.state.commands import prepare
@@ -26,12 +27,14 @@ class Writing:
 
     def __init__(
         self,
+        raft: Raft,
         writes: Writes,
         reads: Reads,
         forwarding: Forwarding,
         check_rights: Callable[[int, Command], None],
         loop: Loop,
     ) -> None:
+        self._raft = raft
         self._writes = writes
         self._reads = reads
         self._forwarding = forwarding
@@ -40,7 +43,7 @@ class Writing:
 
     def write(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Every write that is one entry of the log."""
-        entry, command = prepare(request, user)
+        entry, command = prepare(request, user, self._raft.config.level)
         if "forward" in request:
             self._forwarding.check(request)
         if ANY_REV in request and type(request[ANY_REV]) is tuple:
@@ -48,7 +51,7 @@ class Writing:
         elif user:
             self._add_if_allowed(entry, command, responder, responder, user)
         else:
-            self._writes.add(entry, command, responder)
+            self._writes.add(entry, command, responder, responder.begin_by)
 
     def _write_at_any_rev(self, request: Request, responder: Responder, user: int) -> None:
         """Write if the key has one of several revisions. The log has no "or", so read which one it has, and make that
@@ -73,7 +76,7 @@ class Writing:
         if user:
             self._add_if_allowed(entry, command, responder, waiter, user)
         else:
-            self._writes.add(entry, command, waiter)
+            self._writes.add(entry, command, waiter, responder.begin_by)
 
     def _add_if_allowed(self, entry: bytes, command: Command, responder: Responder, waiter: Waiter, user: int) -> None:
         """Have a write of a `user` done, whose result `waiter` gets. It is checked when it is applied, but a user who
@@ -82,23 +85,25 @@ class Writing:
             self._check_rights(user, command[-1])
         except Forbidden:  # unless the right is so new that this node does not know it yet
             responder.connection.await_reply(responder)  # later writes must not overtake this one
-            self._reads.confirm(responder, partial(self._check_and_add, entry, command, waiter, user))
+            self._reads.confirm(
+                responder, partial(self._check_and_add, entry, command, waiter, responder.begin_by, user)
+            )
         else:
-            self._writes.add(entry, command, waiter)
+            self._writes.add(entry, command, waiter, responder.begin_by)
 
-    def _check_and_add(self, entry: bytes, command: Command, waiter: Waiter, user: int) -> None:
+    def _check_and_add(self, entry: bytes, command: Command, waiter: Waiter, begin_by: float, user: int) -> None:
         self._check_rights(user, command[-1])
-        self._writes.add(entry, command, waiter)
+        self._writes.add(entry, command, waiter, begin_by)
 
 
 class RangeDelete:
     """Deletes a range up to `end` for the client at `responder`, in steps that are entries of their own, because a
-    large one would hold up everything else. After half of the client's time it answers how far it has come."""
+    large one would hold up everything else. After half of the client's time it answers how far it has come.
+    It does so earlier if the request's `deadline` passes, because no step may begin after that."""
 
     is_writable = True
 
     def __init__(self, writes: Writes, loop: Loop, end: str | None, responder: Responder, user: int) -> None:
-        self.deadline = responder.deadline
         self._writes = writes
         self._loop = loop
         self._end = end
@@ -108,6 +113,10 @@ class RangeDelete:
         self._deleted = 0
         self._latest: Request = {}  # the reply to the latest step
         self._next = ""
+
+    @property
+    def deadline(self) -> float:
+        return self._responder.deadline
 
     @property
     def done(self) -> bool:
@@ -132,7 +141,7 @@ class RangeDelete:
     def _go_on(self) -> None:
         if not self.done:
             request = {"op": "delete_range", "start": self._next, "end": self._end}
-            self._writes.add(*prepare(request, self._user), self)
+            self._writes.add(*prepare(request, self._user), self, self._responder.begin_by)
 
     def fail(self, error: DdbError) -> None:
         """One step failed."""

@@ -9,6 +9,7 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
     ["get", KEY]    ["scan", RANGE]    ["count", RANGE]
     ["session_open"]    ["session_close", CLIENT]     ["lease_grant", TTL in ms]    ["lease_revoke", LEASE]
     ["once", CLIENT, SEQ, COMMAND]                    any write of a session but those that open or close one
+    ["once", CLIENT, SEQ, [CLIENT, SEQ], COMMAND]     the same, but only after that other write; from level 3 on
     ["user_add", NAME, HASH OF THE TOKEN, ALLOW]      ["user_allow", NAME, ALLOW]     ["user_remove", NAME]
     ["as", USER, COMMAND]                             any write of the user with this id
     ["level", 2, COMMAND]                             a whole entry, under the rules of this feature level: `at_level`
@@ -50,6 +51,7 @@ OPERATIONS_MAX: Final = 10_000  # in one batch or txn
 RANGE_COST: Final = 4096  # of a command that works on ranges
 RANGES_MAX: Final = 20  # in the conditions or operations of one txn, because each may go through all the data
 LIMITS_LEVEL: Final = 2  # the feature level from which a session takes long replies, and a range is examined once
+ORDER_LEVEL: Final = 3  # the feature level from which a write of a session can name the one that must come before it
 SCAN_LIMIT: Final = 1000  # items, if the request gives no limit
 SCAN_LIMIT_MAX: Final = 10_000
 
@@ -74,14 +76,15 @@ OPERATION_FIELDS: Final = frozenset(
 )
 """An operation within a batch or txn may have these fields."""
 _PLAIN_IN_OPERATION: Final = OPERATION_FIELDS - {"rev"}
-_HARMLESS: Final = _PLAIN_IN_OPERATION | {"id", "timeout", "forward", "ttl"}  # none is a misnamed condition or branch
+_HARMLESS: Final = _PLAIN_IN_OPERATION | {"id", "timeout", "timeout_max", "deadline", "after", "forward", "ttl"}
+"""None of these is a misnamed condition or branch."""
 
 Prepared = tuple[bytes, "Command"]
 
 
-def prepare(request: dict[str, Any], user: int = 0) -> Prepared:
-    """Check a write request of `user` (0: of somebody who may do everything). Returns its log entry, and the command
-    that this encodes. Raises BadRequest and TooLarge."""
+def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) -> Prepared:
+    """Check a write request of `user` (0: of somebody who may do everything) to a cluster of the feature `level`.
+    Returns its log entry, and the command that this encodes. Raises BadRequest and TooLarge."""
     op = request.get("op")
     prepare_op = _PREPARE.get(op) if type(op) is str else None
     if prepare_op is None:
@@ -92,7 +95,7 @@ def prepare(request: dict[str, Any], user: int = 0) -> Prepared:
         _refuse_useless(request)
     prepared = prepare_op(request)
     if ("client" in request or "seq" in request) and op != "session_close":
-        prepared = _once(request, prepared)
+        prepared = _once(request, prepared, level)
     if user:
         prepared = b'["as",%d,%b]' % (user, prepared[0]), ["as", user, prepared[1]]
     size = len(prepared[0])
@@ -162,7 +165,7 @@ def cost(command: Command) -> int:
     match command:
         case ["put", _, _, options] | ["delete", _, options]:
             return cost(["txn", options.get("if", ()), (), ()]) + 1
-        case ["once", _, _, inner] | ["as", _, inner]:
+        case ["once" | "as", *_, inner]:
             return cost(inner)
         case ["batch", commands]:
             return len(commands)
@@ -232,12 +235,19 @@ def _refuse_unknown(part: dict[str, Any], known: frozenset[str]) -> None:
         raise BadRequest(f"There is no field {_shown(min(part.keys() - known))} here.")
 
 
-def _once(request: dict[str, Any], prepared: Prepared) -> Prepared:
+def _once(request: dict[str, Any], prepared: Prepared, level: int) -> Prepared:
     """The write `prepared` as one of a session, if it is one."""
     if request.get("client") is None and request.get("seq") is None:
         return prepared
     client, seq = whole(request, "client"), whole(request, "seq")
-    return b'["once",%d,%d,%b]' % (client, seq, prepared[0]), ["once", client, seq, prepared[1]]
+    entry, command = prepared
+    match request.get("after") if level >= ORDER_LEVEL else None:
+        case None:
+            return b'["once",%d,%d,%b]' % (client, seq, entry), ["once", client, seq, command]
+        case [other, its_seq] as after if type(other) is type(its_seq) is int and min(after) > 0:
+            entry = b'["once",%d,%d,[%d,%d],%b]' % (client, seq, other, its_seq, entry)
+            return entry, ["once", client, seq, after, command]
+    raise BadRequest("`after` is a list of the `client` and the `seq` of the write that must come before this one.")
 
 
 def _put(request: dict[str, Any]) -> Prepared:
@@ -502,6 +512,8 @@ def _request_for(command: Any) -> dict[str, Any]:
             return {"op": "lease_grant", "ttl": ttl_ms / 1000}
         case ["once", client, seq, inner]:
             return {**_request_for(inner), "client": client, "seq": seq}
+        case ["once", client, seq, after, inner]:
+            return {**_request_for(inner), "client": client, "seq": seq, "after": after}
         case [op, *values]:
             return {"op": op, **dict(zip(_FIELDS[op], values, strict=True))}
     raise TypeError

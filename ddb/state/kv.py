@@ -454,9 +454,12 @@ class StateMachine:
     # --- sessions and leases ------------------------------------------------------------------------------------
 
     def _once(self, rev: int, command: Command) -> bytes:
-        _, client, seq, inner = command
+        _, client, seq, *after, inner = command
         reply = self.sessions.recall(client, seq, rev, self._owner)
         if reply is None:
+            if after and not self.sessions.has_applied(after[0][0], after[0][1], self._owner):
+                # That write was refused or lost on its way. Its repetition would overwrite this one.
+                raise Overloaded("The write before this one is missing, so nothing was done; send both.", resend=True)
             self._client = client
             reply = self._apply(rev, inner)
             self._client = 0

@@ -72,7 +72,7 @@ def needs(command: Command) -> Iterator[Range | str]:
             yield from _conditions(conditions)
             for part in (*then, *otherwise):
                 yield from needs(part)
-        case ["once", _, _, inner]:
+        case ["once", *_, inner]:
             yield from needs(inner)
         case [op, *_] if op in OPERATIONS and OPERATIONS[op].who in _NEEDED:
             yield from _NEEDED[OPERATIONS[op].who]

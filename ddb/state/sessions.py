@@ -138,6 +138,11 @@ class Sessions:
             )
         return reply
 
+    def has_applied(self, client: int, seq: int, owner: int = 0) -> bool:
+        """Whether write `seq` of the session `client` of `owner` was applied, or is too old ever to be."""
+        session = self._sessions.get(client)
+        return session is not None and session.owner == owner and (seq in session.replies or seq <= session.forgotten)
+
     def keep(self, client: int, seq: int, rev: int, reply: bytes) -> None:
         """Keep the `reply` to the new write `seq`, whose revision is `rev`. That write may have closed the session."""
         session = self._sessions.get(client)

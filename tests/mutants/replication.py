@@ -246,7 +246,7 @@ REPLICATION: list[Mutant] = [
         "a member that does not lead keeps the write beside refusing it, so it is done twice",
         WRITES + "on_forward",
         "part.reply(NOT_DONE)",
-        "self.add(entry, command, _ForwardedPart(_ForwardedGroup(self._state, m), position, part.deadline))\n"
+        "self.add(entry, command, _ForwardedPart(_ForwardedGroup(self._state, m), position))\n"
         "            part.reply(NOT_DONE)",
         claim="test_replica.py::test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it",
     ),
@@ -270,8 +270,8 @@ REPLICATION: list[Mutant] = [
         "a late write is done all the same",
         "the leader appends a forwarded write after its deadline",
         WRITES + "_take",
-        "if waiter.deadline > now:",
-        "if waiter.deadline > now or type(waiter) is _ForwardedPart:",
+        "if begin_by > now and waiter.deadline > now:",
+        "if (begin_by > now and waiter.deadline > now) or type(waiter) is _ForwardedPart:",
         claim="cluster/test_order.py::test_a_forwarded_write_is_not_done_after_its_time",
     ),
     mutant(

@@ -1,0 +1,46 @@
+"""Deadlines: a client says by when its write must begin, on this node's own clock (docs/protocol.md, "Deadlines").
+
+A node can't know how old a request is. It may have waited in a proxy, or the kernel may have retransmitted it, long
+after the client gave it up and wrote something newer. So the client reads this clock with `ping`, adds the time that it
+is willing to wait, and sends the sum along. The two machines' clocks need not agree.
+
+Invariant: a deadline from another node, or from before a restart, is refused. Each start sets the clock to a random
+number, so such a deadline is years in the past or in the future.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from ddb.errors import BadRequest, Overloaded
+
+AHEAD_MS_MAX: Final = 3_600_000  # a deadline that is further ahead is that of another clock
+
+
+class DeadlineClock:
+    """The clock that a node shows its clients: the monotonic clock `now` in milliseconds, plus `random_ms`."""
+
+    def __init__(self, now: Callable[[], float], random_ms: int) -> None:
+        self._now = now
+        self._random_ms = random_ms
+
+    def read_ms(self) -> int:
+        """The present reading."""
+        return self._random_ms + int(1000 * self._now())
+
+    def begin_by(self, deadline_ms: object, now: float) -> float:
+        """The `deadline` of a request as a moment of the monotonic clock. Raises BadRequest if it is no number, and
+        Overloaded if it has passed or is of another clock."""
+        if type(deadline_ms) is not int:
+            raise BadRequest(
+                "`deadline` is a whole number: the `clock` in this node's reply to ping, plus milliseconds."
+            )
+        now_ms = self._random_ms + int(1000 * now)
+        if not now_ms < deadline_ms <= now_ms + AHEAD_MS_MAX:
+            raise Overloaded(
+                "The write came after its deadline, or that is not of this node's clock, so nothing was done; "
+                "send it again.",
+                resend=True,
+            )
+        return (deadline_ms - self._random_ms) / 1000
