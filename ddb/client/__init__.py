@@ -16,7 +16,7 @@ twins. Both clients share the other files. For example, `db.lock("printer").acqu
 - aio_recipes.py: `Semaphore._join` puts a key with a lease, and waits until it is the first one.
 - aio_core.py: `Core.call` sends each request, with a sequence number if it is a write in a session.
 - retry.py: `Call.run` chooses the node, and asks another one if needed.
-- aio_connections.py: `Connections._exchange` sends the bytes.
+- aio_connections.py: `Connections._exchange` sends the bytes, after the handshake of a new connection (handshake.py).
 
 Programs may import from this package what `ddb` offers, and the names in `__all__`. Each is loaded on first use, so
 that a tool that needs one module of the client does not pay for all.

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import random
 import socket
@@ -27,24 +28,16 @@ from typing import Any, Final, TypeVar
 
 from ddb import wire
 from ddb.client.clock import seconds
-from ddb.client.connecting import (
-    UNKNOWN,
-    WHICH_CLUSTER,
-    Choice,
-    Tries,
-    check_accepted,
-    check_cluster,
-    reason_of,
-    unconnected,
-)
+from ddb.client.connecting import FIRST_LOOK, Choice, Tries, reason_of
 from ddb.client.connections import REPLY_BYTES_MAX, ready
-from ddb.client.heartbeats import FIRST_LOOK, Heartbeats
+from ddb.client.deadlines import Expiry
+from ddb.client.handshake import Handshake
 from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.retry import CONNECT_TIMEOUT_S, LATE, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
+from ddb.client.retry import LATE, Answer, Call, Exchange, Failed, Outcome, Steps, is_success, run_together, unconnected
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import BadRequest, DdbError, Overloaded
 from ddb.net.unix_socket import short_name
-from ddb.protocol import properties
+from ddb.protocol import HEARTBEAT, properties
 from ddb.security.credentials import Credentials
 
 T = TypeVar("T")
@@ -63,6 +56,7 @@ class Request:
     silence_s: float | None
     unsent: int  # bytes of the connection, when this was last looked at
     moved_s: float  # when bytes had last come or gone by then
+    expiry: Expiry | None  # of a write that travels alone
     alarm: asyncio.TimerHandle | None = None
 
 
@@ -70,15 +64,18 @@ async def dial(protocol: asyncio.BaseProtocol, address: str, credentials: Creden
     """Connect a `protocol` of the caller's own to `address`, with TLS if there are `credentials`. Raises OSError."""
     known = Knowledge([address], credentials=credentials)
     try:
-        return await _dial(protocol, known, address, time.monotonic() + known.unreachable_s)
+        return await _dial(protocol, known, address, known.unreachable_s, math.inf)
     except Failed as failure:
         raise ConnectionError(failure.reason) from None
 
 
-async def _dial(protocol: asyncio.BaseProtocol, known: Knowledge, address: str, deadline_s: float) -> asyncio.Transport:
+async def _dial(
+    protocol: asyncio.BaseProtocol, known: Knowledge, address: str, patience_s: float, end_s: float
+) -> asyncio.Transport:
     """Connect `protocol` to `address`, with TLS if the client has credentials. Raises Failed."""
     loop = asyncio.get_running_loop()
     credentials = known.credentials_for(address)
+    deadline_s = min(time.monotonic() + patience_s, end_s)
     try:
         if is_local(address):
             with short_name(address) as name:
@@ -90,7 +87,7 @@ async def _dial(protocol: asyncio.BaseProtocol, known: Knowledge, address: str, 
         for target, timeout_s in tries:
             try:
                 sock = await _connected(target, timeout_s)
-                async with asyncio.timeout(deadline_s - time.monotonic() if tls else None):
+                async with asyncio.timeout(min(patience_s, end_s - time.monotonic()) if tls else None):
                     return (await loop.create_connection(lambda: protocol, sock=sock, **tls))[0]
             except OSError as error:
                 tries.failed(target, error)
@@ -126,10 +123,10 @@ class Link(asyncio.Protocol):
     """A connection in the frames dialect, with any number of requests under way."""
 
     opening: asyncio.Task[None]  # connects it, if calls share it
-    deadline_s: float  # by which that ends
+    end_s: float  # by which that ends
 
     def __init__(self, known: Knowledge, address: str) -> None:
-        self.heartbeats = Heartbeats(known, address)
+        self.handshake = Handshake(known, address)
         self.calls = 0  # that use it, or wait for it
         self.waiting: deque[Request] = deque()
         self.retired = False  # takes no new requests
@@ -137,37 +134,37 @@ class Link(asyncio.Protocol):
         self._transport: Any = None  # once it is connected: an asyncio.Transport, or uvloop's, which has its methods
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()
-        self._cluster: object = UNKNOWN  # until the node has said it
         self._choice: Choice | None = None  # once it is connected
         self._offered = 0  # bytes given to the transport so far
         self._received_s = 0.0
         self._reason = "it closed the connection"
 
-    async def connect(self, known: Knowledge, address: str, deadline_s: float) -> None:
-        """Connect, and say who the client is. Raises Failed, or the error with which the server refuses that."""
-        credentials = known.credentials_for(address)
+    async def connect(self, known: Knowledge, address: str, patience_s: float, end_s: float) -> None:
+        """Connect. TCP and TLS may each take `patience_s`, until `end_s`. Raises Failed."""
         try:
-            await _dial(self, known, address, min(time.monotonic() + CONNECT_TIMEOUT_S, deadline_s))
+            await _dial(self, known, address, patience_s, end_s)
         except BaseException:
             self.retired = True
             raise
         self._choice = Choice(known, address)
-        if credentials is not None and credentials.token:
-            try:
-                check_accepted(address, await self.request(credentials.introduction, deadline_s, deadline_s))
-            except BaseException:
-                self.close()
-                raise
-        self.heartbeats.ask()
 
-    async def check(self, known: Knowledge, address: str, deadline_s: float) -> None:
-        """Make sure that the node is of the client's cluster. Else retire, and raise Failed or the node's refusal."""
-        if self._cluster not in known.ids:
-            try:
-                self._cluster = check_cluster(known, address, await self.request(WHICH_CLUSTER, deadline_s, deadline_s))
-            except BaseException:
-                self.retire()
-                raise
+    async def shake_hands(
+        self, questions: Sequence[bytes], riding: Sequence[bytes], patience_s: float, end_s: float
+    ) -> list[Answer]:
+        """Ask the `questions` of the handshake, and the requests `riding` behind them. Returns the answers to those.
+        Else retires, and raises Failed or the server's refusal."""
+        asked_at = time.monotonic()
+        answers = [self.request(payload, patience_s, end_s) for payload in (*questions, *riding)]
+        try:
+            first = [await answer for answer in answers[: len(questions)]]
+            if not (riding and isinstance(first[0], Failed)):  # else they have failed in the same way
+                self.handshake.learn(questions, first, asked_at, time.monotonic())
+        except BaseException:
+            for answer in answers:
+                answer.cancel()
+            self.retire()
+            raise
+        return [await answer for answer in answers[len(questions) :]]
 
     @property
     def usable(self) -> bool:
@@ -181,9 +178,15 @@ class Link(asyncio.Protocol):
         return not self.retired
 
     def request(
-        self, payload: bytes, deadline_s: float, end_s: float, silence_s: float | None = None
+        self,
+        payload: bytes,
+        timeout_s: float,
+        end_s: float,
+        silence_s: float | None = None,
+        expiry: Expiry | None = None,
     ) -> asyncio.Future[Answer]:
-        """Send a request, and return a future for the answer. `Exchange` explains the times."""
+        """Send a request, and return a future for the answer. Give up if no byte comes or goes for `timeout_s`.
+        `Exchange` explains the other arguments."""
         answer: asyncio.Future[Answer] = self._loop.create_future()
         if self.retired:
             answer.set_result(Failed("it closed the connection", sent=False))
@@ -191,19 +194,21 @@ class Link(asyncio.Protocol):
         self._send(payload)
         now_s = time.monotonic()
         unsent = self._transport.get_write_buffer_size()
-        request = Request(answer, self._offered, deadline_s - now_s, end_s, silence_s, unsent, now_s)
+        request = Request(answer, self._offered, timeout_s, end_s, silence_s, unsent, now_s, expiry)
         self._look_later(request, now_s, FIRST_LOOK * self._patience_s(request), False)
         self.waiting.append(request)
         return answer
 
     def _send(self, payload: bytes) -> None:
-        for frame in self.heartbeats.frames(payload):
-            self._offered += len(frame)
-            self._transport.write(frame)
+        frame = wire.frame(payload)
+        self._offered += len(frame)
+        self._transport.write(frame)
 
     def _patience_s(self, request: Request) -> float:
         """How long `request` waits while no byte comes or goes."""
-        return request.silence_s if request.silence_s is not None and self.heartbeats.expected else request.timeout_s
+        if request.silence_s is not None and self.handshake.has_heartbeats:
+            return request.silence_s
+        return request.timeout_s
 
     def _look_later(self, request: Request, now_s: float, wait_s: float, is_last: bool) -> None:
         request.alarm = self._loop.call_later(min(wait_s, request.end_s - now_s), self._look, request, is_last)
@@ -214,7 +219,7 @@ class Link(asyncio.Protocol):
         before = request.unsent
         request.unsent = self._transport.get_write_buffer_size()
         # The kernel takes bytes for a frozen node, too. A node with heartbeats says itself that they arrive.
-        has_sent = request.unsent < before and not self.heartbeats.expected
+        has_sent = request.unsent < before and not self.handshake.has_heartbeats
         moved_s = now_s if has_sent else max(self._received_s, request.moved_s)
         has_moved = moved_s > request.moved_s
         request.moved_s = moved_s
@@ -252,7 +257,9 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Give each complete reply to its request."""
         self._received_s = time.monotonic()
-        for payload in self.heartbeats.others(self._parser.feed(data)):
+        for payload in self._parser.feed(data):
+            if payload == HEARTBEAT:
+                continue
             if self.waiting:
                 self._settle(self.waiting.popleft(), payload)
             else:
@@ -279,8 +286,10 @@ class Link(asyncio.Protocol):
     def _settle(self, request: Request, answer: Answer) -> None:
         if request.alarm is not None:
             request.alarm.cancel()
-        if not request.answer.done():  # else its task was cancelled
+        if not request.answer.done():
             request.answer.set_result(answer)
+        elif request.expiry is not None and is_success(answer):
+            request.expiry.at = -math.inf  # its task was cancelled, but the write is done, so no other must wait for it
 
 
 class Stream(Link):
@@ -292,12 +301,13 @@ class Stream(Link):
         self._changed = asyncio.Event()
 
     @staticmethod
-    async def open(known: Knowledge, address: str, payload: bytes, deadline_s: float) -> Stream:
-        """Connect to `address`, and send the request `payload`. Raises Failed, or the server's refusal."""
+    async def open(known: Knowledge, address: str, payload: bytes, patience_s: float) -> Stream:
+        """Connect to `address`, and send the request `payload`. Each step may take `patience_s`. Raises Failed, or the
+        server's refusal."""
         stream = Stream(known, address)
-        await stream.connect(known, address, deadline_s)
-        if known.is_learnt(address):
-            await stream.check(known, address, deadline_s)
+        await stream.connect(known, address, patience_s, math.inf)
+        questions = stream.handshake.questions(known.is_learnt(address), False, time.monotonic())
+        await stream.shake_hands(questions, (), patience_s, math.inf)
         stream._send(payload)
         return stream
 
@@ -450,28 +460,33 @@ class Connections:
 
     async def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
-        connected_by_s = step.connected_by_s(time.monotonic())
-        link = self._link(step.address, connected_by_s)
+        timeout_s = step.deadline_s - time.monotonic()
+        connect_s = min(step.connect_s, timeout_s)
+        link = self._link(step.address, connect_s, step.end_s)
         link.calls += 1
         try:
             if not link.opening.done():
-                left_s = connected_by_s - time.monotonic() if connected_by_s < link.deadline_s else None
+                left_s = step.end_s - time.monotonic() if step.end_s < link.end_s else None
                 await asyncio.wait([link.opening], timeout=left_s)  # it goes on for others if this call ends
                 if not link.opening.done():
                     raise unconnected(LATE)
                 if link.opening.cancelled():
                     raise Failed("this client was closed", sent=False)
                 link.opening.result()
-            if step.check:
-                await link.check(self.known, step.address, connected_by_s)
-            answers = [link.request(payload, step.deadline_s, step.end_s, step.silence_s) for payload in step.payloads]
+            if questions := link.handshake.questions(step.check, step.expiry is not None, time.monotonic()):
+                if step.ride:
+                    return await link.shake_hands(questions, step.payloads, connect_s, step.end_s)
+                await link.shake_hands(questions, (), connect_s, step.end_s)
+            payloads = link.handshake.dated(step.payloads, step.expiry, time.monotonic())
+            expiry = step.expiry if len(payloads) == 1 else None
+            answers = [link.request(payload, timeout_s, step.end_s, step.silence_s, expiry) for payload in payloads]
             return [await answer for answer in answers]
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
         finally:
             link.calls -= 1
 
-    def _link(self, address: str, deadline_s: float) -> Link:
+    def _link(self, address: str, patience_s: float, end_s: float) -> Link:
         """Return an idle connection to `address`, or a new one, or that with the fewest calls."""
         links = self.links.setdefault(address, [])
         while links:
@@ -486,8 +501,8 @@ class Connections:
             for link in self.links.pop(unknown):
                 link.retire()
         link = Link(self.known, address)
-        link.deadline_s = deadline_s
-        link.opening = asyncio.create_task(link.connect(self.known, address, deadline_s))
+        link.end_s = end_s
+        link.opening = asyncio.create_task(link.connect(self.known, address, patience_s, end_s))
         link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # perhaps nobody waits then
         links.append(link)
         return link

@@ -32,7 +32,7 @@ from ddb.client.retry import ASIDE_S, BACKOFF_FIRST_S, BACKOFF_MAX_S, CLOSED, Fa
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
-CONNECT_S: Final = 1.0
+FAR_S: Final = 0.5  # the round trip that a client allows for, until it has measured one
 HEAD_FIRST_S: Final = 1.0
 HEAD_MAX_S: Final = 8.0
 SILENCE_S: Final = 8.0  # a node says something every 5 s, or every second if it sends heartbeats
@@ -164,12 +164,13 @@ class DirectWatch(Watch):
         leader = feed.known.leader
         if leader is None:
             return await super().start(timeout_s)
-        step_s = min(HEAD_FIRST_S, timeout_s / 4)  # to connect, and again to answer; other nodes may need the rest
+        # For each step of connecting, and again to answer. Other nodes may need the rest.
+        step_s = min(HEAD_FIRST_S + 2 * feed.known.round_trip_s(), timeout_s / 4)
         began_s = time.monotonic()
         self._address = leader
         try:
             with self._trying():
-                stream = await Stream.open(feed.known, leader, feed._payload(HEAD_FIRST_S), began_s + step_s)
+                stream = await Stream.open(feed.known, leader, feed._payload(HEAD_FIRST_S), step_s)
                 self._stream = feed._stream = stream
                 head, *payloads = await stream.receive(step_s)
                 feed._begin(leader, decoded(head))
@@ -331,7 +332,8 @@ class Feed:
         """Ask any node, or the registry, for the addresses of the others, if that seems useful."""
         known = self.known
         if known.learn_due or (known.registry is not None and (again or not known.servers)):
-            timeout_s = ASIDE_S if known.servers else head_s
+            round_trip_s = known.round_trip_s() if known.round_trips_s else FAR_S
+            timeout_s = (ASIDE_S if known.servers else head_s) + 4 * round_trip_s  # TCP, TLS, handshake, question
             if not self.begun:  # leave time to tell the cause
                 timeout_s = min(timeout_s, self._timeout_s / 2)
             try:
@@ -346,13 +348,15 @@ class Feed:
         """Follow at one node until it fails. Returns whether it served the watch at all."""
         served = False
         incomplete: list[tuple[Event, int]] = []  # changes of a revision that has more of them
-        connect_s = doubtful_s(waited_s) if self.known.is_doubtful(address) else CONNECT_S
+        travel_s = 2 * self.known.round_trip_s(address)
+        connect_s = travel_s + (doubtful_s(waited_s) if self.known.is_doubtful(address) else head_s)
+        head_s += travel_s  # a follower asks its leader first
         try:
-            stream = await Stream.open(self.known, address, self._payload(head_s), time.monotonic() + connect_s)
+            stream = await Stream.open(self.known, address, self._payload(head_s), connect_s)
             try:
                 with self.state.lock:
                     self._stream = None if self.closed else stream
-                payloads = [] if self.closed else await stream.receive(head_s)
+                payloads = [] if self.closed else await stream.receive(head_s + travel_s)
                 if payloads:
                     self._begin(address, decoded(payloads.pop(0)))
                     served = True
@@ -388,7 +392,7 @@ class Feed:
 
     def _silence_s(self, stream: Stream) -> float:
         """How long the node at `stream` may be silent."""
-        return self.known.silence_s if stream.heartbeats.expected and self.known.has_choice else SILENCE_S
+        return self.known.silence_s if stream.handshake.has_heartbeats and self.known.has_choice else SILENCE_S
 
     def _begin(self, address: str, head: dict[str, Any]) -> None:
         """Read the first message. The revision in it counts only if the watch had none yet."""

@@ -1,5 +1,5 @@
-"""What both clients decide while they open a connection: which of a name's addresses to try, and whether the server
-may be used. They do the I/O themselves.
+"""What both clients decide while they open a connection: which of a name's addresses to try, and when a new connection
+is the better choice. They do the I/O themselves.
 """
 
 from __future__ import annotations
@@ -7,16 +7,15 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
-from ddb import wire
 from ddb.client.names import Target
-from ddb.client.retry import LATE, Answer, Failed, decoded, error_of
+from ddb.client.retry import LATE, Failed, unconnected
 from ddb.client.servers import Knowledge
 
-UNKNOWN: Final = object()
-WHICH_CLUSTER: Final = wire.encode({"op": "status"})
-"""Nodes of every version answer this, to every user."""
+FIRST_LOOK: Final = 0.75
+"""A client looks for input after this share of its patience, and then waits for the rest. If it was paused itself, for
+however long, the node still gets that rest."""
 
 
 class Tries:
@@ -67,41 +66,6 @@ class Choice:
         if self._known.late_s.get(self._address, 0.0) > self._made_s:
             return True
         return self._target is not None and self._known.failed_s.get(self._target, 0.0) > self._made_s
-
-
-def unconnected(reason: str) -> Failed:
-    """The failure of a request that had no connection."""
-    return Failed(reason, sent=False, connected=False)
-
-
-def check_accepted(address: str, answer: Answer) -> None:
-    """Raise the error of a new connection if the server's `answer` to its introduction is no success."""
-    reply = _reply(answer)
-    if not isinstance(reply, dict) or reply.get("ok") is not True:
-        raise error_of(address, reply)
-
-
-def check_cluster(known: Knowledge, address: str, answer: Answer) -> object:
-    """Read the `answer` to WHICH_CLUSTER. Returns the id of the cluster, or that of a node which waits to join one.
-    Raises Failed unless the client knows that id, or the error of a server that can't serve now."""
-    reply = _reply(answer)
-    if not isinstance(reply, dict) or reply.get("ok") is not True:
-        error = error_of(address, reply)
-        if error.retry:
-            raise error
-        raise unconnected(f"it does not say which cluster it is of: {error.message.rstrip('.')}")
-    id: object = reply.get("cluster") or reply.get("id")
-    if id not in known.ids:
-        raise unconnected("a node of another cluster answers there" if reply.get("cluster") else "it is in no cluster")
-    return id
-
-
-def _reply(answer: Answer) -> Any:
-    """Decode an answer that comes before the call's request is sent."""
-    try:
-        return decoded(answer)
-    except Failed as failure:
-        raise Failed(failure.reason, sent=False) from None
 
 
 def reason_of(error: OSError | UnicodeError) -> str:

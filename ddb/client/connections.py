@@ -21,29 +21,20 @@ import random
 import select
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ddb import wire
 from ddb.client.clock import seconds
-from ddb.client.connecting import (
-    UNKNOWN,
-    WHICH_CLUSTER,
-    Choice,
-    Tries,
-    check_accepted,
-    check_cluster,
-    reason_of,
-    unconnected,
-)
-from ddb.client.heartbeats import FIRST_LOOK, Heartbeats
+from ddb.client.connecting import FIRST_LOOK, Choice, Tries, reason_of
+from ddb.client.handshake import Handshake
 from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.retry import CONNECT_TIMEOUT_S, Answer, Call, Exchange, Failed, Outcome, Steps, run_together
+from ddb.client.retry import Answer, Call, Exchange, Failed, Outcome, Steps, run_together, unconnected
 from ddb.client.runtime import renewed_after_fork
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import DdbError
 from ddb.net.unix_socket import short_name
-from ddb.security.credentials import Credentials
+from ddb.protocol import HEARTBEAT
 
 if TYPE_CHECKING:
     from ddb.client.encryption import Encryption
@@ -57,17 +48,14 @@ RECEIVE_BYTES: Final = 1 << 16
 class Link:
     """A connection in the frames dialect."""
 
-    def __init__(self, known: Knowledge, address: str, deadline_s: float) -> None:
-        """Connect, and say who the client is. Raises Failed, or the error with which the server refuses that."""
+    def __init__(self, known: Knowledge, address: str, patience_s: float, end_s: float) -> None:
+        """Connect. TCP and TLS may each take `patience_s`, until `end_s`. Raises Failed."""
         self.idle = True  # no reply is missing
-        self.heartbeats = Heartbeats(known, address)
+        self.handshake = Handshake(known, address)
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._process = os.getpid()
-        self._cluster: object = UNKNOWN  # until the node has said it
-        credentials = known.credentials_for(address)
-        until_s = min(time.monotonic() + CONNECT_TIMEOUT_S, deadline_s)
         try:
-            self._socket, self._encryption = _dial(known, address, credentials, until_s)
+            self._socket, self._encryption = _dial(known, address, patience_s, end_s)
         except (OSError, UnicodeError) as error:
             raise unconnected(reason_of(error)) from None
         self._choice = Choice(known, address)
@@ -75,24 +63,22 @@ class Link:
         self._poll = select.poll() if hasattr(select, "poll") else None
         if self._poll is not None:
             self._poll.register(self._socket, select.POLLIN)
-        if credentials is not None and credentials.token:
-            try:
-                (answer,) = self.exchange([credentials.introduction], deadline_s, deadline_s)
-                check_accepted(address, answer)
-            except BaseException:
-                self.close()
-                raise
-        self.heartbeats.ask()
 
-    def check(self, known: Knowledge, address: str, deadline_s: float) -> None:
-        """Make sure that the node is of the client's cluster. Else close, and raise Failed or the node's refusal."""
-        if self._cluster not in known.ids:
-            try:
-                (answer,) = self.exchange([WHICH_CLUSTER], deadline_s, deadline_s)
-                self._cluster = check_cluster(known, address, answer)
-            except BaseException:
-                self.close()
-                raise
+    def shake_hands(
+        self, questions: Sequence[bytes], riding: Sequence[bytes], patience_s: float, end_s: float
+    ) -> list[Answer]:
+        """Ask the `questions` of the handshake, and the requests `riding` behind them. Returns the answers to those.
+        Else closes, and raises Failed or the server's refusal."""
+        asked_at = time.monotonic()
+        answers = self.exchange([*questions, *riding], patience_s, end_s)
+        try:
+            first = list(itertools.islice(answers, len(questions)))
+            if not (riding and isinstance(first[0], Failed)):  # else they have failed in the same way
+                self.handshake.learn(questions, first, asked_at, time.monotonic())
+            return list(answers)
+        except BaseException:
+            self.close()
+            raise
 
     def usable(self) -> bool:
         """Whether a new request may be sent: no reply is missing, and the server has neither sent anything nor closed
@@ -115,39 +101,39 @@ class Link:
         raise TimeoutError
 
     def exchange(
-        self, payloads: Sequence[bytes], deadline_s: float, end_s: float, silence_s: float | None = None
-    ) -> list[Answer]:
-        """Send all `payloads`, each as a frame, and return the answer to each. `Exchange` explains the times.
+        self, payloads: Sequence[bytes], timeout_s: float, end_s: float, silence_s: float | None = None
+    ) -> Iterator[Answer]:
+        """Send all `payloads`, each as a frame, and yield the answer to each. Give up if no byte comes or goes for
+        `timeout_s`. `Exchange` explains the other times.
 
         It reads while it writes, because the server stops reading if nobody takes its replies.
         """
         frames = [self._framed(payload) for payload in payloads]
         unsent = memoryview(b"".join(frames))
-        answers: list[Answer] = []
+        missing = len(frames)
         self.idle = False
-        timeout_s = deadline_s - time.monotonic()
         try:
             unsent = unsent[self._send(unsent) :]  # nearly always all
-            while len(answers) < len(frames):
-                patience_s = silence_s if silence_s is not None and self.heartbeats.expected else timeout_s
+            while missing > 0:
+                patience_s = silence_s if silence_s is not None and self.handshake.has_heartbeats else timeout_s
                 readable, writable = self._wait(bool(unsent), patience_s, end_s)
                 if writable:
                     self._check_process()
                     unsent = unsent[self._send(unsent) :]
                 if readable:
-                    answers += self._receive()
+                    received = self._receive()
+                    yield from received[:missing]
+                    missing -= len(received)
         except OSError as error:
             sent_bytes = sum(map(len, frames)) - len(unsent)
-            ends = itertools.accumulate(map(len, frames))
-            missing = [Failed(reason_of(error), sent=end <= sent_bytes) for end in ends]
-            return answers + missing[len(answers) :]
-        self.idle = len(answers) == len(frames) and not unsent and not self._parser  # nobody asked for more
-        return answers[: len(frames)]
+            ends = list(itertools.accumulate(map(len, frames)))
+            yield from [Failed(reason_of(error), sent=end <= sent_bytes) for end in ends[-missing:]]
+        else:
+            self.idle = not missing and not unsent and not self._parser  # nobody asked for more
 
     def _framed(self, payload: bytes) -> bytes:
         """The bytes to send for `payload`."""
-        frames = self.heartbeats.frames(payload)
-        return b"".join(frames if self._encryption is None else map(self._encryption.encrypt, frames))
+        return wire.frame(payload) if self._encryption is None else self._encryption.encrypt(wire.frame(payload))
 
     def _check_process(self) -> None:
         """Raise OSError if the process was forked while this green thread waited."""
@@ -173,7 +159,7 @@ class Link:
         payloads = self._parser.feed(data if self._encryption is None else self._encryption.decrypt(data))
         if self._parser.error is not None:
             raise ConnectionAbortedError("it does not speak ddb's protocol")
-        return self.heartbeats.others(payloads)
+        return [payload for payload in payloads if payload != HEARTBEAT] if HEARTBEAT in payloads else payloads
 
     def close(self) -> None:
         """Close the socket."""
@@ -185,11 +171,12 @@ class Stream(Link):
     """A connection that tells the changes of a watch."""
 
     @classmethod
-    def open(cls, known: Knowledge, address: str, payload: bytes, deadline_s: float) -> Stream:
-        """Connect to `address`, and send the request `payload`. Raises Failed, or the server's refusal."""
-        stream = cls(known, address, deadline_s)
-        if known.is_learnt(address):
-            stream.check(known, address, deadline_s)
+    def open(cls, known: Knowledge, address: str, payload: bytes, patience_s: float) -> Stream:
+        """Connect to `address`, and send the request `payload`. Each step may take `patience_s`. Raises Failed, or the
+        server's refusal."""
+        stream = cls(known, address, patience_s, math.inf)
+        questions = stream.handshake.questions(known.is_learnt(address), False, time.monotonic())
+        stream.shake_hands(questions, (), patience_s, math.inf)
         frame = stream._framed(payload)
         try:
             if stream._send(frame) < len(frame):
@@ -217,10 +204,10 @@ class Stream(Link):
             self._socket.shutdown(socket.SHUT_RDWR)
 
 
-def _dial(
-    known: Knowledge, address: str, credentials: Credentials | None, deadline_s: float
-) -> tuple[socket.socket, Encryption | None]:
-    """Connect to `address`, with TLS if there are `credentials`. Raises Failed, OSError and UnicodeError."""
+def _dial(known: Knowledge, address: str, patience_s: float, end_s: float) -> tuple[socket.socket, Encryption | None]:
+    """Connect to `address`, with TLS if the client has credentials. Raises Failed, OSError and UnicodeError."""
+    credentials = known.credentials_for(address)
+    deadline_s = min(time.monotonic() + patience_s, end_s)
     if is_local(address):
         with short_name(address) as name:
             return _connected(socket.AF_UNIX, name, max(deadline_s - time.monotonic(), 0.001)), None
@@ -236,7 +223,7 @@ def _dial(
                     from ddb.client.encryption import Encryption  # others need no ssl, which takes long to import
 
                     encryption = Encryption(context, wire.parse_address(address)[0])
-                    encryption.shake_hands(sock, deadline_s)
+                    encryption.shake_hands(sock, min(time.monotonic() + patience_s, end_s))
             except OSError as error:
                 tries.failed(target, error)
             else:
@@ -332,19 +319,26 @@ class Connections:
 
     def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
-        connected_by_s = step.connected_by_s(time.monotonic())
+        now_s = time.monotonic()
+        timeout_s = step.deadline_s - now_s
+        connect_s = min(step.connect_s, timeout_s)
+        link = None
         try:
-            link = self._borrow(step.address, connected_by_s)
-            if step.check:
-                link.check(self.known, step.address, connected_by_s)
+            link = self._borrow(step.address, connect_s, step.end_s)
+            if questions := link.handshake.questions(step.check, step.expiry is not None, now_s):
+                if step.ride:
+                    return link.shake_hands(questions, step.payloads, connect_s, step.end_s)
+                link.shake_hands(questions, (), connect_s, step.end_s)
+                now_s = time.monotonic()
+            payloads = link.handshake.dated(step.payloads, step.expiry, now_s)
+            return list(link.exchange(payloads, timeout_s, step.end_s, step.silence_s))
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
-        try:
-            return link.exchange(step.payloads, step.deadline_s, step.end_s, step.silence_s)
         finally:
-            self._give_back(step.address, link)
+            if link is not None:
+                self._give_back(step.address, link)
 
-    def _borrow(self, address: str, deadline_s: float) -> Link:
+    def _borrow(self, address: str, patience_s: float, end_s: float) -> Link:
         """Take an idle connection to `address`, or open one. `list.pop` is atomic and needs no lock."""
         idle = self.idle.get(address)
         while idle:
@@ -357,7 +351,7 @@ class Connections:
             link.close()
             self.known.learn_due = self.known.discover  # the node may be back from a restore
         self._forget([other for other in list(self.idle) if not self.known.is_known(other)])
-        return Link(self.known, address, deadline_s)
+        return Link(self.known, address, patience_s, end_s)
 
     def _give_back(self, address: str, link: Link) -> None:
         """Keep `link` for the next call, unless a reply is missing on it, as after an error or Ctrl-C."""

@@ -4,9 +4,10 @@ Any node takes any request. A call goes to the known leader. If a server does no
 asks the next one. After a round of all servers it pauses for a random time that grows (exponential backoff with full
 jitter).
 
-A call leaves a node that is silent, and waits for one that is busy. Heartbeats tell them apart (heartbeats.py). A call
+A call leaves a node that is silent, and waits for one that is busy. Heartbeats tell them apart (handshake.py). A call
 that may be repeated leaves after READ_ATTEMPT_S, and allows twice as much in each further round. Any other write is
-lost by leaving, so it waits for `Knowledge.silence_s`, or until its deadline if there is no other node.
+lost by leaving, so it waits for `Knowledge.silence_s`, or until its deadline if there is no other node. The measured
+round trip is added to each of these limits.
 
 Nothing here does I/O or reads a clock. A call is a generator: it yields an `Exchange` or a `Sleep`, and gets the
 answers back. connections.py and aio_connections.py carry that out, and so do the simulator and tests.
@@ -16,6 +17,9 @@ Invariants:
   it twice does no harm. An attempt surely did nothing if its last byte was never sent, or if the server's error is
   `definite`.
 - If such a write fails in the end, and any attempt may have been done, the error says so.
+- When a call has ended, none of its attempts can begin any more (deadlines.py). If it is interrupted, the client's next
+  writes wait for that instead.
+- The writes of a session that are sent together take effect in their order, because each names the one before it.
 - A write that can't be repeated only goes to a server that has answered before. A new one is first asked something
   harmless.
 - A request goes to a learnt address only in an `Exchange` with `check` (servers.py says why).
@@ -25,11 +29,13 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import random
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb import wire
+from ddb.client.deadlines import Expiry
 from ddb.client.requests import with_advice
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import (
@@ -51,12 +57,16 @@ from ddb.protocol import Action, Retry, properties
 
 T = TypeVar("T")
 
-CONNECT_TIMEOUT_S: Final = 1.0
 READ_ATTEMPT_S: Final = 1.0
 ASIDE_S: Final = 1.0
 DOUBTFUL_S: Final = 0.2
 EACH_MORE_S: Final = 0.002
 SLOW_BYTES_PER_S: Final = 1_000_000  # an attempt gets time for a large request, because nobody sees how it travels
+RIDING_BYTES_MAX: Final = (
+    4096  # of a read that travels with the handshake; a node takes little before it knows the user
+)
+SWITCH_ROUND_TRIPS: Final = 6  # to connect with TLS, shake hands, and have a write committed
+LOOK_S: Final = 0.005  # between two looks whether an interrupted write has been answered
 BACKOFF_FIRST_S: Final = 0.01
 BACKOFF_MAX_S: Final = 0.5
 CLOSED: Final = "This client is closed; connect again."
@@ -64,18 +74,20 @@ LATE: Final = "no answer in time"
 ANSWER_S: Final = 0.1  # that a server's answer gets to arrive, at least
 LAST_S: Final = 0.5  # before its deadline, a write that was refused is not sent again
 SERVERS_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
+_QUESTIONS: Final = {op: wire.encode({"op": op}) for op in ("ping", "status", "nodes")}
 
 
 class Exchange(NamedTuple):
     """Send `payloads` to `address`, one behind the other on one connection. Give back a list with an `Answer` to each.
 
     If a reply has not come by `deadline_s`, close the connection, so that a late reply is never taken for another
-    request's. While bytes come or go, the deadline moves on, at most until `end_s`. Connecting takes at most
-    CONNECT_TIMEOUT_S. An open connection may be used again if no reply is missing on it.
+    request's. While bytes come or go, the deadline moves on, at most until `end_s`. An open connection may be
+    used again if no reply is missing on it. Each step of opening a new one (TCP, TLS, handshake) may take `connect_s`.
 
     If the node sends heartbeats, `silence_s` replaces `deadline_s`: give up when nothing has come for so long.
 
-    With `check`, send nothing on a connection before its node has said that it is of the client's cluster.
+    With `check`, the node must say in the handshake that it is of the client's cluster. Send the payloads only after
+    the handshake, unless they may `ride` along with it. If there are writes among them, they have an `expiry`.
     """
 
     address: str
@@ -84,10 +96,9 @@ class Exchange(NamedTuple):
     end_s: float
     check: bool = False
     silence_s: float | None = None
-
-    def connected_by_s(self, now_s: float) -> float:
-        """When a new connection must be ready for the payloads."""
-        return self.deadline_s if self.silence_s is None else min(self.deadline_s, now_s + self.silence_s)
+    connect_s: float = math.inf
+    ride: bool = False
+    expiry: Expiry | None = None
 
 
 class Sleep(NamedTuple):
@@ -113,6 +124,11 @@ class Failed(Exception):
     def late(self) -> bool:
         """Whether only the time ran out."""
         return self.reason == LATE
+
+
+def unconnected(reason: str) -> Failed:
+    """The failure of a request that had no connection."""
+    return Failed(reason, sent=False, connected=False)
 
 
 Answer = bytes | Failed | DdbError
@@ -153,12 +169,14 @@ class Call:
         self.deadline_s = self.began_s + timeout_s
         operation = properties(self.request.get("op"))
         self._is_idempotent = operation.retry is Retry.IDEMPOTENT
-        is_in_session = operation.retry is Retry.IN_SESSION and "client" in self.request and "seq" in self.request
+        self.is_query = operation.action is Action.QUERY
+        self.administers = operation.action is Action.ADMINISTER
+        self.is_in_session = operation.retry is Retry.IN_SESSION and "client" in self.request and "seq" in self.request
         self.harmless = operation.retry is Retry.HARMLESS
-        self.repeatable = repeat or self._is_idempotent or is_in_session
+        self.repeatable = repeat or self._is_idempotent or self.is_in_session
         self.again = self.harmless or self.repeatable  # whether it may be sent again after an unknown outcome
-        # A busy leader may take the call's whole time only for a write that does no harm if it is begun late.
-        self.may_linger = is_in_session or (self.harmless and operation.action is Action.WRITE)
+        # At a node without deadlines, only a write that does no harm if it is begun late may wait for a busy leader.
+        self.may_linger = self.is_in_session or (self.harmless and not self.is_query)
         self.local = operation.local or self.request.get("read") == "stale"
         self.tried: set[str] = set()  # in this round
         self.failures: dict[str, DdbError] = {}  # the last one of each server
@@ -167,10 +185,16 @@ class Call:
         self.gave_up = False  # no server has served it in time
         self.pause_s = BACKOFF_FIRST_S
         self.attempt_s = READ_ATTEMPT_S
+        self.window_min_s = 0.0  # grows when a write comes too late
+        self.expiry: Expiry | None = None  # of the latest attempt
+        self.unanswered: list[Expiry] = []  # of the attempts that may be on their way still
 
     def run(self) -> Steps[dict[str, Any]]:
         """Ask one server after another, until one serves the request or time is up. Returns the reply, or raises the
         server's error, `OutcomeUnknown` if a write may have been done, or `Unreachable` if surely nothing was."""
+        return self._attempts() if self.is_query else _leaving_nothing_behind([self], self._attempts())
+
+    def _attempts(self) -> Steps[dict[str, Any]]:
         knowledge = self.knowledge
         if knowledge.registry_due or not (knowledge.given or knowledge.learnt):
             yield from self._ask_registry()
@@ -184,13 +208,17 @@ class Call:
             try:
                 if self.at is None and knowledge.is_doubtful(address):
                     yield from self._greet(address, doubtful_s(self.now() - self.began_s))
-                elif not self.again:
-                    yield from self._greet(address, ASIDE_S)
+                elif address not in knowledge.answering and self._greets:
+                    yield from self._greet(address, max(ASIDE_S, self.attempt_s))
                 (answer,) = yield from self.exchange(together(address, [self]))
                 reply = self.judge(address, answer)
             except DdbError as error:
                 if (last := self.fail(address, error)) is not None:
                     raise last from None
+                if not self.is_in_session:
+                    # Let this attempt expire first, so that the next one's reply covers both. But that must not take
+                    # the time of the next one, which a large write's might.
+                    yield from _outwait(self, self.unanswered, (self.now() + self.deadline_s) / 2)
                 continue
             if knowledge.learn_due and self.at is None:
                 with contextlib.suppress(Failed, DdbError):  # it is useful, but not needed
@@ -199,13 +227,23 @@ class Call:
                 reply["repeated"] = True  # the attempt before may have deleted keys that `deleted` does not count
             return reply
 
+    @property
+    def _greets(self) -> bool:
+        """Whether to ask a new server something harmless first. A write waits for the handshake anyway, so the question
+        for the other members costs nothing there."""
+        return not self.again or (not self.is_query and self.knowledge.learn_due and self.at is None)
+
     def _next(self) -> str | None:
         """Return the next server of this round, or None: first the only possible one, the leader or the last one used.
         Servers that didn't serve lately come last."""
-        if self.now() >= self.deadline_s:
+        left_s = (self._last_attempt_at() if self.failures else self.deadline_s) - self.now()
+        if left_s <= 0:
             return None
         knowledge = self.knowledge
         preferred = self.at or (knowledge.home if self.local else knowledge.leader)
+        may_stay = preferred not in knowledge.answering and self.at is None and knowledge.home in knowledge.answering
+        if may_stay and left_s < SWITCH_ROUND_TRIPS * knowledge.round_trip_s():
+            preferred = knowledge.home  # it passes the request on, and there is no time to connect to the leader
         if preferred is not None and preferred not in self.tried:
             return preferred
         others = () if self.at is not None else (knowledge.home, *knowledge.servers)
@@ -215,15 +253,30 @@ class Call:
             left = [one for one in left if not (knowledge.is_learnt(one) and knowledge.is_shunned(one, self.now()))]
         return min(left, key=lambda address: knowledge.failed_s.get(address, 0.0), default=None)
 
+    def _last_attempt_at(self) -> float:
+        """When it is too late to try again. Without time for an answer, nobody would know whether a write was done, and
+        a node would look dead."""
+        if self.again and self.request.get("op") != "status":
+            return self.deadline_s
+        answer_s = 0.0 if self.expiry is None or not self.expiry.sent_at else 2 * ANSWER_S
+        answer_s += self.knowledge.round_trip_s()
+        return self.deadline_s - max(min(LAST_S, (self.deadline_s - self.began_s) / 10), answer_s)
+
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
         """Carry out `step`. If no answer comes, or the program gives up before, the next call asks another server."""
         answers: list[Answer] = []
         try:
             is_chosen = self.at is not None and self.at not in self.knowledge.learnt  # and not taken from `servers`
             is_learnt = not is_chosen and self.knowledge.is_learnt(step.address)
-            answers += yield step._replace(check=True) if is_learnt else step
+            if is_learnt:  # a stranger there may get the client's own questions, but not the program's
+                step = step._replace(check=True, ride=step.ride and step.payloads[0] in _QUESTIONS.values())
+            answers += yield step
+            if step.expiry is not None and step.expiry.sent_at and is_success(answers[-1]):
+                self.knowledge.pace.answered(step.expiry.size, self.now() - step.expiry.sent_at)
             return answers
         finally:
+            if not answers and step.expiry is not None and not (self.harmless and len(step.payloads) == 1):
+                self.unanswered.append(step.expiry)
             if not answers or isinstance(answers[-1], Failed):
                 late = any(isinstance(answer, Failed) and answer.late for answer in answers)
                 self.knowledge.missed(step.address, self.now(), late)
@@ -232,10 +285,7 @@ class Call:
         """After a round in which nobody served: pause, and learn new addresses. Raises the error of the call if there
         is no time left."""
         pause_s = self.rng.uniform(0, self.pause_s)
-        end_s = self.deadline_s
-        # Without time for an answer, nobody would know whether a write was done, and a node would look dead.
-        if not self.again or self.request.get("op") == "status":
-            end_s -= min(LAST_S, (end_s - self.began_s) / 10)
+        end_s = self._last_attempt_at()
         if not any(_has_answered(self.failures[address]) for address in self.tried):
             end_s = min(end_s, self.began_s + (0 if self.at is not None else self.knowledge.unreachable_s))
         self.gave_up = self.now() + pause_s >= end_s
@@ -295,16 +345,22 @@ class Call:
             raise error
         knowledge.heard(address)
         knowledge.failed_s.pop(address, None)
+        now_s = self.now()
+        knowledge.answered(address, now_s - self.began_s)
+        if self.is_in_session:
+            self.unanswered.clear()  # they would be repetitions now, which do nothing
         if self.tells_state:
             knowledge.turn("connected")
             knowledge.home = knowledge.home or address
             if not self.local:
-                knowledge.follow(reply.get("leader"), address, self.now())
+                knowledge.follow(reply.get("leader"), address, now_s)
         return reply
 
     def fail(self, address: str, error: DdbError) -> DdbError | None:
         """Note the `error` of an attempt at `address`. Returns the error with which the call ends, or None if it should
         be tried again."""
+        if self.expiry is not None and not error.definite:
+            self.unanswered.append(self.expiry)
         if self.repeatable and not error.definite:
             self.doubt = self.doubt or error
         elif self.doubt is not None:
@@ -321,12 +377,23 @@ class Call:
                 self.knowledge.turn("suspended")
             return error
         knowledge = self.knowledge
-        self.tried.add(address)
         self.failures[address] = self._clearer(self.failures.get(address), error)
+        if error.fields.get("resend") and self._allow_more_time():
+            return None  # nothing is wrong with the node
+        self.tried.add(address)
         knowledge.learn_due = knowledge.discover
         knowledge.avoid(address, self.now())
         knowledge.follow(error.fields.get("leader"), knowledge.leader, self.now())
         return None
+
+    def _allow_more_time(self) -> bool:
+        """The latest attempt came too late. Give the next one twice as much time, and return whether there is more."""
+        expiry = self.expiry
+        if expiry is None or not expiry.sent_at:
+            return False
+        self.knowledge.refused_late_at = self.now()
+        self.window_min_s = 2 * max(expiry.window_s, self.now() - expiry.sent_at)
+        return expiry.at < expiry.latest_at
 
     def _clearer(self, earlier: DdbError | None, latest: DdbError) -> DdbError:
         """Which of two failures of a server to tell. The last attempt has little time, and must not hide the cause."""
@@ -336,9 +403,10 @@ class Call:
     # ------------------------------------------------- questions of its own
 
     def _ask(self, address: str, op: str, timeout_s: float) -> Steps[Answer]:
-        """Ask something that the call itself does not need."""
-        until_s = min((self.now() + self.deadline_s) / 2, self.now() + timeout_s)
-        (answer,) = yield from self.exchange(Exchange(address, [wire.encode({"op": op})], until_s, until_s))
+        """Ask something that the call itself does not need. The server may be silent for `timeout_s`."""
+        silence_s = min((self.deadline_s - self.now()) / 2, timeout_s + 2 * self.knowledge.round_trip_s(address))
+        step = Exchange(address, [_QUESTIONS[op]], self.now() + silence_s, self.deadline_s, ride=True)
+        (answer,) = yield from self.exchange(step)
         return answer
 
     def _greet(self, address: str, timeout_s: float) -> Steps[None]:
@@ -383,7 +451,7 @@ class Call:
         knowledge.registry_due = False
         name = f"the registry at {knowledge.registry}"
         try:
-            reply = decoded((yield from self._ask(knowledge.registry, "nodes", ASIDE_S)))
+            reply = decoded((yield from self._ask(knowledge.registry, "nodes", max(ASIDE_S, self.attempt_s))))
         except Failed as failure:
             self.registry_failure = self._clearer(self.registry_failure, _unreachable(name, failure))
             return
@@ -408,23 +476,55 @@ def doubtful_s(waited_s: float) -> float:
 def together(address: str, calls: Sequence[Call]) -> Exchange:
     """The next attempt of `calls`, which began together, at one server."""
     first = calls[0]
+    knowledge = first.knowledge
     now_s = first.now()
-    until_s = first.deadline_s
+    round_trip_s = knowledge.round_trip_s(address)
+    left_s = max(first.deadline_s - now_s - round_trip_s, (first.deadline_s - now_s) / 2)  # for the server's work
+    patience_s = first.attempt_s + round_trip_s
+    writes = [call for call in calls if not call.is_query]
+    attempt_s = left_s
     silence_s = None
     if all(call.again for call in calls):
-        until_s = min(until_s, now_s + first.attempt_s + EACH_MORE_S * (len(calls) - 1))
-        silence_s = first.attempt_s
-    elif first.at is None and first.knowledge.has_choice:
-        silence_s = first.knowledge.silence_s
-    timeout_s = _servers_s(until_s - now_s)
+        # A follower passes the request on, which takes as long again as it took to come, or as recent writes took.
+        passing_s = max(2 * round_trip_s, 2 * knowledge.pace.write_s - first.attempt_s if writes else 0.0)
+        attempt_s = min(left_s, first.attempt_s + passing_s + EACH_MORE_S * (len(calls) - 1))
+        silence_s = patience_s
+    elif first.at is None and knowledge.has_choice:
+        silence_s = knowledge.silence_s + round_trip_s
+    payloads = _encoded(calls, _servers_s(attempt_s), left_s)
+    size = sum(map(len, payloads))
+    until_s = first.deadline_s
+    if attempt_s < left_s:
+        until_s = min(until_s, now_s + attempt_s + round_trip_s + size // SLOW_BYTES_PER_S)
+    if not writes:
+        ride = first.harmless and len(calls) == 1 and size < RIDING_BYTES_MAX
+        return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s, patience_s, ride)
+    window_s = max(first.window_min_s, knowledge.pace.window_s(len(calls), size, round_trip_s))
+    if first.administers:  # the node also stops waiting for the outcome at its deadline
+        window_s = math.inf
+    expiry = Expiry(window_s, min(first.deadline_s, now_s + SERVERS_MAX_S), size)
+    if attempt_s < left_s and not first.may_linger:
+        expiry.fields = b',"timeout_max":%r' % _servers_s(left_s)
+    for call in writes:
+        call.expiry = expiry
+    return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s, patience_s, False, expiry)
+
+
+def _encoded(calls: Sequence[Call], timeout_s: float, left_s: float) -> list[bytes]:
+    """The requests of `calls`, for which the server has `timeout_s`. A busy leader may take `left_s` for some."""
     payloads = []
+    before = None  # the latest write of a session
     for call in calls:
-        call.request["timeout"] = timeout_s
+        request = call.request
+        request["timeout"] = timeout_s
         if call.may_linger:
-            call.request["timeout_max"] = _servers_s(first.deadline_s - now_s)
-        payloads.append(wire.encode(call.request))
-    until_s = min(first.deadline_s, until_s + sum(map(len, payloads)) // SLOW_BYTES_PER_S)
-    return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s)
+            request["timeout_max"] = _servers_s(left_s)
+        if call.is_in_session:
+            if before is not None:
+                request = {**request, "after": (before["client"], before["seq"])}
+            before = request
+        payloads.append(wire.encode(request))
+    return payloads
 
 
 def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome]]:
@@ -434,6 +534,11 @@ def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome
     does, as any call, and the others follow it. The first `optional` calls are only sent along with the first attempt,
     so they never keep the others waiting.
     """
+    steps = _attempts_together(calls, optional)
+    return steps if all(call.is_query for call in calls) else _leaving_nothing_behind(calls, steps)
+
+
+def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outcome]]:
     outcomes: dict[Call, Outcome] = {}
     left = list(calls)
     while left:
@@ -441,19 +546,23 @@ def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome
         knowledge = first.knowledge
         address = first.at or knowledge.leader
         if address in knowledge.answering and not knowledge.closed and first.now() < first.deadline_s:
-            answers = yield from first.exchange(together(address, left))
-            left = _settle(address, dict(zip(left, answers, strict=True)), outcomes)
+            sent = left
+            answers = yield from first.exchange(together(address, sent))
+            left = _settle(address, dict(zip(sent, answers, strict=True)), outcomes)
+            # A write that is not repeated must not come after the later ones, which go to another node now.
+            yield from _outwait(first, [one for call in sent if not call.again for one in call.unanswered])
         while left and left[0] in calls[:optional]:
             outcomes.setdefault(left.pop(0), Unreachable("No leader is known, so this was not sent."))
         if left:
             first = left.pop(0)
             try:
-                outcomes[first] = yield from first.run()
+                outcomes[first] = yield from first._attempts()
             except DdbError as error:
                 outcomes[first] = error
                 if first.gave_up or isinstance(error, Unauthorized):  # nobody serves the others, either
                     reason = error if error.definite else first.verdict()
                     return [outcomes.get(call, reason) for call in calls]
+                yield from _outwait(first, first.unanswered)
     return [outcomes[call] for call in calls]
 
 
@@ -463,6 +572,9 @@ def _settle(address: str, answers: Mapping[Call, Answer], outcomes: dict[Call, O
     for call, answer in answers.items():
         try:
             outcomes[call] = call.judge(address, answer)
+            if again and call.is_query and call.harmless:  # it has to see what the calls before it will do
+                again.append(call)
+                continue
         except DdbError as error:
             last = call.fail(address, error)
             outcomes[call] = last or call.doubt or error
@@ -473,6 +585,52 @@ def _settle(address: str, answers: Mapping[Call, Answer], outcomes: dict[Call, O
         # It took effect, or may have. So nothing before it may come after it, unless that is in doubt, too.
         again = [early for early in again if early.doubt is not None]
     return again
+
+
+# ----------------------------------------- writes that were given up (deadlines.py)
+
+
+def _leaving_nothing_behind(calls: Sequence[Call], steps: Steps[T]) -> Steps[T]:
+    """Carry out the `steps` of `calls`, and end only when their unanswered attempts have expired. An interrupt must end
+    them at once, so it leaves that wait to the client's next writes."""
+    first = calls[0]
+    if first.knowledge.interrupted:
+        yield from _outwait_interrupted(first)
+    try:
+        try:
+            result = yield from steps
+        except DdbError:
+            yield from _outwait(first, _unanswered(calls))
+            raise
+        if unanswered := _unanswered(calls):
+            yield from _outwait(first, unanswered)
+        return result
+    except BaseException:
+        first.knowledge.interrupted.update([one for one in _unanswered(calls) if one.at > first.now()])
+        raise
+
+
+def _unanswered(calls: Sequence[Call]) -> list[Expiry]:
+    return [expiry for call in calls for expiry in call.unanswered]
+
+
+def _outwait(call: Call, expiries: Sequence[Expiry], unless_after: float = math.inf) -> Steps[None]:
+    """Wait until all `expiries` have passed. Don't wait at all if that is after `unless_after`."""
+    at = max([expiry.at for expiry in expiries], default=-math.inf)
+    if call.now() < at <= unless_after:
+        yield Sleep(at - call.now())
+
+
+def _outwait_interrupted(call: Call) -> Steps[None]:
+    """Wait until the writes that were interrupted so far have expired, or have been answered after all. Raises
+    Overloaded if `call` has no time for that."""
+    interrupted = call.knowledge.interrupted
+    for expiry in list(interrupted):
+        while call.now() < expiry.at:
+            if call.now() + LOOK_S >= call.deadline_s:
+                raise Overloaded("An interrupted write may still be on its way, so this one was not sent; try again.")
+            yield Sleep(LOOK_S)
+        interrupted.discard(expiry)
 
 
 def error_of(address: str, reply: Any) -> DdbError:
@@ -501,6 +659,11 @@ def _servers_s(timeout_s: float) -> float:
     answer still arrives."""
     left_s = max(timeout_s / 10, min(ANSWER_S, timeout_s / 2))
     return min(max(round(timeout_s - left_s, 3), 0.001), SERVERS_MAX_S)
+
+
+def is_success(answer: Answer) -> bool:
+    """Whether `answer` is a reply that says "ok". It need not be decoded for that."""
+    return isinstance(answer, bytes) and answer.startswith(b'{"ok":true')
 
 
 def decoded(answer: Answer) -> Any:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -20,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from ddb import wire
+from ddb.client.deadlines import Expiry, Pace
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
 
@@ -62,6 +64,9 @@ class Knowledge:
     late_s: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
     own_addresses: dict[str, str] = field(default_factory=dict, repr=False)  # what the node at an address calls itself
     round_trips_s: dict[str, float] = field(default_factory=dict, repr=False)  # to each server, as measured
+    pace: Pace = field(default_factory=Pace, repr=False)
+    refused_late_at: float = field(default=-math.inf, repr=False)  # a node's clock may have been misread before that
+    interrupted: set[Expiry] = field(default_factory=set, repr=False)  # of writes that the program has given up
     members: int = field(default=0, repr=False)  # of the cluster, as a node said last
     silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)  # after which a node with heartbeats is silent
     closed: bool = False  # the client was closed: nothing more is sent
@@ -125,6 +130,11 @@ class Knowledge:
         as far away as the nearest one. It is 0 before the first answer."""
         measured = self.round_trips_s.get(address or self.leader or "")
         return min(list(self.round_trips_s.values()), default=0.0) if measured is None else measured
+
+    def answered(self, address: str, took_s: float) -> None:
+        """A whole call to `address` took `took_s`. A pause may have made its round trip look longer than that."""
+        if took_s < self.round_trips_s.get(address, 0.0):
+            self.round_trips_s[address] = took_s
 
     @property
     def has_choice(self) -> bool:

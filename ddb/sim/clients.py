@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ddb import wire
-from ddb.client.retry import CONNECT_TIMEOUT_S, Answer, Call, Exchange, Failed, Sleep, Steps
+from ddb.client.handshake import PING, Handshake
+from ddb.client.retry import Answer, Call, Exchange, Failed, Sleep, Steps
 from ddb.client.servers import Knowledge
 from ddb.errors import DdbError, OutcomeUnknown, Timeout
 from ddb.sim.host import Host, SimAlarm, SimLoop
@@ -62,45 +63,64 @@ class Caller:
                 return
             link = self._links.get(step.address)
             if link is None or link.over:
-                link = self._links[step.address] = _Link(self._loop, step)
+                link = self._links[step.address] = _Link(self._loop, self._knowledge, step)
             link.ask(step, self._continue)
 
 
 class _Link:
-    """A connection to a server, with one request under way at a time."""
+    """A connection to a server, with one request under way at a time. It asks for no heartbeats, but reads the node's
+    clock for the deadlines of writes."""
 
-    def __init__(self, loop: SimLoop, step: Exchange) -> None:
+    def __init__(self, loop: SimLoop, knowledge: Knowledge, step: Exchange) -> None:
         self.over = False
         self._loop = loop
+        self._handshake = Handshake(knowledge, step.address)
         self._open = False
         self._sent = False
-        self._payload: bytes | None = None
+        self._step: Exchange | None = None  # until it is sent
+        self._pinged_at: float | None = None  # while the reply is missing
         self._answer: Callable[[Answer], None] | None = None
         self._alarm: SimAlarm | None = None
-        timeout_s = max(min(CONNECT_TIMEOUT_S, step.deadline_s - loop.now()), 0.001)
+        timeout_s = max(min(step.connect_s, step.deadline_s - loop.now()), 0.001)
         self._channel = loop.connect(wire.parse_address(step.address), timeout_s)
         self._channel.on_open = self._opened
         self._channel.on_close = self._closed
-        self._channel.on_payload = self._tell
+        self._channel.on_payload = self._received
 
     def ask(self, step: Exchange, answer: Callable[[Answer], None]) -> None:
         """Send the request as soon as the connection is open. `answer` gets the reply."""
         self._answer = answer
         self._sent = False
-        self._payload = wire.frame(step.payloads[0])
+        self._step = step
         self._alarm = self._loop.call_later(max(step.deadline_s - self._loop.now(), 0.0), self._late)
         if self._open:
-            self._send()
-
-    def _send(self) -> None:
-        if self._payload is not None:
-            self._channel.send(self._payload)
-            self._payload = None
-            self._sent = True
+            self._begin()
 
     def _opened(self) -> None:
         self._open = True
-        self._send()
+        self._begin()
+
+    def _begin(self) -> None:
+        if self._step is not None and self._step.expiry and self._handshake.questions(False, True, self._loop.now()):
+            self._pinged_at = self._loop.now()
+            self._channel.send(wire.frame(wire.encode({"op": "ping"})))
+        else:
+            self._send()
+
+    def _send(self) -> None:
+        if self._step is not None:
+            (payload,) = self._handshake.dated(self._step.payloads, self._step.expiry, self._loop.now())
+            self._channel.send(wire.frame(payload))
+            self._step = None
+            self._sent = True
+
+    def _received(self, payload: bytes) -> None:
+        if self._pinged_at is None:
+            self._tell(payload)
+        else:
+            self._handshake.learn([PING], [payload], self._pinged_at, self._loop.now())
+            self._pinged_at = None
+            self._send()
 
     def _closed(self) -> None:
         self.over = True

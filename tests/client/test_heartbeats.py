@@ -89,7 +89,6 @@ def beats(first_s: float, last_s: float) -> Script:
 
 
 SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
-    "frozen before the connection": ([], None, 1.6),
     "frozen at once": ([(0.1, PROMISE)], None, 1.7),
     "frozen later": ([(0.1, PROMISE), *beats(0.25, 2.0)], None, 3.6),
     "busy": ([(0.1, PROMISE), *beats(0.25, 4.5), (4.6, REPLY)], REPLY, 4.6),
@@ -99,7 +98,6 @@ SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
     "its loop stalls": ([(0.1, PROMISE), (1.6, REPLY)], REPLY, 1.6),
     "paused with the client": ([(0.1, PROMISE), (0.2, 3.0), (3.4, HEARTBEAT), (3.9, REPLY)], REPLY, 3.9),
     "busy, of 5.0.0": ([(0.1, OLD_PONG), (4.6, REPLY)], REPLY, 4.6),
-    "full": ([(0.1, wire.encode(no("overloaded")))], wire.encode(no("overloaded")), 0.1),
     "a server that knows no ping": ([(0.1, wire.encode(no("bad_request"))), (3.0, REPLY)], REPLY, 3.0),
 }
 
@@ -113,6 +111,22 @@ def test_a_write_waits_as_long_as_heartbeats_come(client: Callable[..., tuple[An
         answer, took_s = client(script, near, far)
     assert took_s == pytest.approx(ends_s, abs=0.01)
     assert answer == reply if reply else isinstance(answer, Failed) and answer.late and answer.sent
+
+
+@pytest.mark.parametrize("client", [with_threads, with_asyncio])
+@pytest.mark.parametrize(
+    ("script", "failure", "ends_s"),
+    [([], Failed, 1.0), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
+)
+def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
+    client: Callable[..., tuple[Answer, float]], script: Script, failure: type, ends_s: float
+) -> None:
+    near, far = socket.socketpair()
+    with near, far:
+        answer, took_s = client(script, near, far)
+        assert b'"put"' not in far.recv(1000)
+    assert took_s == pytest.approx(ends_s, abs=0.01)
+    assert isinstance(answer, failure) and not getattr(answer, "sent", False)
 
 
 @pytest.mark.parametrize(

@@ -688,7 +688,7 @@ def test_with_tls_nobody_knows_how_much_of_a_request_was_sent(secured: bool) -> 
         link._transport = mock.Mock()
         link._transport.get_write_buffer_size.return_value = 100  # after encryption, if there is any
         link._transport.get_extra_info = {"sslcontext": object()}.get if secured else {}.get
-        return await link.request(b"{}", time.monotonic(), time.monotonic())
+        return await link.request(b"{}", 0.0, time.monotonic())
 
     assert asyncio.run(work()).sent == secured
 

@@ -344,9 +344,8 @@ def test_a_server_is_given_less_time_than_the_client_takes() -> None:
     world = World(a=[ok(rev=1)])
     began_s = world.now_s
     world.call(knowing(A), PUT, timeout_s=2.0)
-    assert world.exchanges == [
-        Exchange(A, [b'{"op":"put","key":"k","value":1,"timeout":1.8}'], began_s + 2.0, began_s + 2.0)
-    ]
+    (exchange,) = world.exchanges
+    assert exchange[:4] == (A, [b'{"op":"put","key":"k","value":1,"timeout":1.8}'], began_s + 2.0, began_s + 2.0)
 
 
 def test_what_the_request_says_of_time_is_the_calls_to_say_and_the_callers_object_is_left_alone() -> None:

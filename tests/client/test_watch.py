@@ -74,7 +74,7 @@ class Nodes:
 
             def __init__(self, messages: list[Message | bytes | Failed]) -> None:
                 self.messages = messages
-                self.heartbeats = mock.Mock(expected=nodes.have_heartbeats)
+                self.handshake = mock.Mock(has_heartbeats=nodes.have_heartbeats)
 
             @staticmethod
             async def open(known: object, address: str, payload: bytes, deadline_s: float) -> Stream:

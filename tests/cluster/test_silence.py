@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import socket
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -118,17 +120,16 @@ def test_a_node_sends_heartbeats_while_a_request_arrives_and_none_when_it_is_idl
             idle.socket.recv(1)
 
 
-def test_a_node_sends_heartbeats_while_a_tls_record_arrives(
-    cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ddb.client.connections.CONNECT_TIMEOUT_S", HANG_S)
+def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..., Cluster]) -> None:
     db = cluster(1, secure=True).client(timeout_s=HANG_S)
     db.put("ready", True, repeat=True)
-    link = Link(db._known, db.given[0], time.monotonic() + HANG_S)
+    link = Link(db._known, db.given[0], HANG_S, math.inf)
     with contextlib.closing(link):
+        link.shake_hands(link.handshake.questions(False, False, 0.0), (), HANG_S, math.inf)
         unsent = link._framed(wire.encode({"op": "put", "key": "slow", "value": "x" * 10_000}))
         heard = []
-        link.heartbeats.others = heard.extend
+        feed = link._parser.feed
+        link._parser = mock.Mock(feed=lambda data: heard.extend(feed(data)) or [], error=None)
         link._socket.sendall(unsent[:200])
         trickle = iter(unsent[200:-1])
 

@@ -47,9 +47,9 @@ LEASES: list[Mutant] = [
     mutant(
         "client retries with a new seq",
         "the client gives each attempt at a write its own seq",
-        "ddb.client.retry:together",
-        'call.request["timeout"] = timeout_s',
-        'call.request["timeout"] = timeout_s\n        if "seq" in call.request:\n            call.request["seq"] += 1000',
+        "ddb.client.retry:_encoded",
+        'request["timeout"] = timeout_s',
+        'request["timeout"] = timeout_s\n        if "seq" in call.request:\n            call.request["seq"] += 1000',
         claim="state/test_sessions.py::test_the_client_repeats_an_open_write_elsewhere_with_its_seq",
     ),
     mutant(
