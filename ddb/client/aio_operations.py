@@ -249,7 +249,7 @@ class Operations(Dictionary):
 
         It works in steps, from the first key to the last. If it fails, call it again to delete the rest. `timeout_s`
         applies to each step. A step that gets no reply is retried, and the count misses any keys that its first attempt
-        deleted.
+        deleted. Nothing is deleted after the call has returned.
 
         >>> _ = await db.put("a/1", "x"), await db.put("a/2", "y"), await db.put("b", "z")
         >>> await db.delete_prefix("a/"), await db.count()

@@ -252,7 +252,7 @@ class Operations(Dictionary):
 
         It works in steps, from the first key to the last. If it fails, call it again to delete the rest. `timeout_s`
         applies to each step. A step that gets no reply is retried, and the count misses any keys that its first attempt
-        deleted.
+        deleted. Nothing is deleted after the call has returned.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> db.delete_prefix("a/"), db.count()
