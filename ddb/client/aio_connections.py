@@ -461,7 +461,7 @@ class Connections:
     async def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
         timeout_s = step.deadline_s - time.monotonic()
-        connect_s = min(step.connect_s, timeout_s)
+        connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
         link = self._link(step.address, connect_s, step.end_s)
         link.calls += 1
         try:

@@ -352,7 +352,7 @@ class Feed:
         connect_s = travel_s + (doubtful_s(waited_s) if self.known.is_doubtful(address) else head_s)
         head_s += travel_s  # a follower asks its leader first
         try:
-            stream = await Stream.open(self.known, address, self._payload(head_s), connect_s)
+            stream = await Stream.open(self.known, address, self._payload(head_s), self.known.connecting_s(connect_s))
             try:
                 with self.state.lock:
                     self._stream = None if self.closed else stream

@@ -321,7 +321,7 @@ class Connections:
         """Return the answer to each request."""
         now_s = time.monotonic()
         timeout_s = step.deadline_s - now_s
-        connect_s = min(step.connect_s, timeout_s)
+        connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
         link = None
         try:
             link = self._borrow(step.address, connect_s, step.end_s)

@@ -29,6 +29,7 @@ _log = logging.getLogger("ddb.client")
 VARIABLE: Final = "DDB_CREDENTIALS"
 """The environment variable with the path of the credentials file."""
 OF_REGISTRY: Final = "registry="
+FIRST_CONTACT: Final = 1.2
 SHUN_FIRST_S: Final = 5.0
 SHUN_MAX_S: Final = 120.0
 NO_HEARTBEAT_S: Final = 1.6
@@ -130,6 +131,11 @@ class Knowledge:
         as far away as the nearest one. It is 0 before the first answer."""
         measured = self.round_trips_s.get(address or self.leader or "")
         return min(list(self.round_trips_s.values()), default=0.0) if measured is None else measured
+
+    def connecting_s(self, patience_s: float) -> float:
+        """How long each step of a new connection may take. The client's first gets a little more than `patience_s`: a
+        tunnel accepts at once and connects afterwards, so its first answer takes two round trips of unknown length."""
+        return patience_s if self.round_trips_s else FIRST_CONTACT * patience_s
 
     def answered(self, address: str, took_s: float) -> None:
         """A whole call to `address` took `took_s`. A pause may have made its round trip look longer than that."""

@@ -116,7 +116,7 @@ def test_a_write_waits_as_long_as_heartbeats_come(client: Callable[..., tuple[An
 @pytest.mark.parametrize("client", [with_threads, with_asyncio])
 @pytest.mark.parametrize(
     ("script", "failure", "ends_s"),
-    [([], Failed, 1.0), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
+    [([], Failed, 1.2), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
 )
 def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
     client: Callable[..., tuple[Answer, float]], script: Script, failure: type, ends_s: float
