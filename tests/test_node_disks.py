@@ -105,6 +105,8 @@ class Accident:
         self.term = sim.raft(sim.leader).term
         self.revisions = [sim.put(self.witness, f"lost/{n}")["rev"] for n in range(writes)]
         sim.run(0.2)
+        if "policy" in plan:  # the witness's disk must have dropped the log of the first write
+            sim.wait(lambda: sim.node(self.witness).engine.log.base[0] >= self.revisions[0])
         for name in (self.witness, self.forgetful):
             hosts[name].die(power=True)
         if loss.startswith("copy"):
@@ -174,6 +176,7 @@ def test_an_old_copy_that_lacks_no_write_is_taken_in_without_a_warning(monkeypat
 
 @pytest.mark.parametrize("later_writes", [0, 60])
 def test_lost_writes_are_noticed_if_the_logs_no_longer_reach_back_to_them(monkeypatch, later_writes) -> None:
+    monkeypatch.setattr("ddb.engine.log_retention.CATCH_UP_TIMEOUT_S", 0.0)  # a member may have joined by a snapshot
     policy = CheckpointPolicy(entries=3, retain_entries=0)
     accident = Accident(monkeypatch, "copy", "forgetful", writes=40, policy=policy, segment_bytes_max=1 << 10)
     for _ in range(later_writes):

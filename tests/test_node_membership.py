@@ -62,6 +62,7 @@ def test_a_repeated_change_is_confirmed_only_once_it_is_committed() -> None:
     for name in followers:
         sim.cluster.hosts[name].pause()
     config, responder = replace(sim.config, secured=True), Mock(deadline=1e6)
+    sim.cluster.hosts[sim.leader].busy = 0.0  # so that the first change is not put off
     sim.cluster.hosts[sim.leader].happens(change, (config, responder))
     with pytest.raises(Overloaded, match="under way; try again"):
         change(config, responder)
