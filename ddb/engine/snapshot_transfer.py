@@ -3,7 +3,7 @@
 A member whose log ends before the leader's log begins, or whose data proved wrong, gets a copy of the leader's last
 checkpoint, and then the log behind it (Raft §7). The copy travels in chunks. Each is acknowledged with the offset up to
 which the receiver has written the file; a smaller offset than before asks to begin anew. If no acknowledgement comes,
-chunks are sent again.
+the sender asks with an empty chunk. It sends chunks again only if the answer shows that they are lost.
 
 Invariants:
 - A snapshot replaces nothing before its SHA-256, every row's checksum and the digest of all rows have been verified.
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 CHUNKS_IN_FLIGHT: Final = 48  # while the receiver's worker is at an fdatasync
 CHUNKS_AT_ONCE: Final = 2  # in a turn: more would keep the loop from its other work
 SEND_TIMEOUT_S: Final = 60.0  # without an acknowledgement
-RESEND_S: Final = 1.0  # a chunk, or its acknowledgement, may have found no connection to leave by
+ASK_AFTER_S: Final = 0.25  # a chunk, or its acknowledgement, may have found no connection to leave by
 REQUEST_EVERY_S: Final = 2.0
 SYNC_EVERY_BYTES: Final = 32 << 20  # of a file that arrives: the disk would need long for all of it at the end
 
@@ -50,7 +50,8 @@ class _Sending:
     next: int  # offset of the next chunk
     acknowledged: int
     deadline: float
-    resend_at: float
+    ask_at: float
+    has_asked: bool = False  # since the last acknowledgement
 
 
 class SnapshotTransfer:
@@ -118,9 +119,11 @@ class SnapshotTransfer:
                 self._give_up(peer, "this node does not lead any more")
             elif now >= sending.deadline:
                 self._give_up(peer, "it has not answered")
-            elif now >= sending.resend_at and self._copy is not None:
-                sending.resend_at = now + RESEND_S  # ask it how far it is: at least with the last byte
-                sending.next = min(sending.acknowledged, self._copy.size_bytes - 1)
+            elif now >= sending.ask_at and self._copy is not None:
+                # The chunks may only be slow. To send them again would make a slow link even slower.
+                sending.ask_at = now + ASK_AFTER_S
+                sending.has_asked = True
+                self._send_chunk(peer, self._copy, sending.next, b"")
         if not self._state.is_leader:
             self._wanted_by.clear()
         if not self._sendings and not self._wanted_by:
@@ -158,7 +161,7 @@ class SnapshotTransfer:
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
                 log.info("%r: sending the snapshot of %d to %s", self._replica, self._copy.meta.applied, peer)
-                self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + RESEND_S)
+                self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + ASK_AFTER_S)
             self._wanted_by.clear()
         elif not (self._copying or self._store.checkpointing or self._state.corrupt or now < self._copy_retry_at):
             if self._store.meta.applied < max(self._wanted_index, 1) and now >= self._checkpoints.retry_at:
@@ -183,25 +186,29 @@ class SnapshotTransfer:
         copy = self._copy
         if copy is None or not self._state.is_leader:
             return  # a chunk that is sent in another leader's term would pass for that leader's
-        raft = self._raft
-        meta = copy.meta
         window_end = min(sending.acknowledged + CHUNKS_IN_FLIGHT * self._chunk_bytes, copy.size_bytes)
         for _ in range(CHUNKS_AT_ONCE):
             if sending.next >= window_end:
                 return
             data = read_file(self._disk, copy.path, sending.next, self._chunk_bytes)
-            chunk = InstallSnapshot(
-                raft.id, peer, raft.term, meta.applied, meta.term, sending.next, copy.size_bytes, copy.sha256, data
-            )
-            self._state.send(chunk)
+            self._send_chunk(peer, copy, sending.next, data)
             sending.next += len(data)
+
+    def _send_chunk(self, peer: str, copy: Copy, offset: int, data: bytes) -> None:
+        raft = self._raft
+        meta = copy.meta
+        self._state.send(
+            InstallSnapshot(
+                raft.id, peer, raft.term, meta.applied, meta.term, offset, copy.size_bytes, copy.sha256, data
+            )
+        )
 
     def _on_acknowledged(self, m: SnapshotReply, now: float) -> None:
         sending = self._sendings.get(m.src)
         copy = self._copy
         if sending is None or copy is None or m.index != copy.meta.applied:
             return
-        sending.resend_at = now + RESEND_S
+        sending.ask_at = now + ASK_AFTER_S
         if m.offset > sending.acknowledged or m.offset >= copy.size_bytes:  # else it may have no space for more
             sending.deadline = now + SEND_TIMEOUT_S
         if m.installed:
@@ -218,6 +225,9 @@ class SnapshotTransfer:
             return
         if m.offset < sending.acknowledged:
             sending.next = m.offset  # it begins anew
+        elif m.offset == sending.acknowledged and sending.has_asked:
+            sending.next = m.offset  # the question has arrived, and the chunks before it have not
+        sending.has_asked = False
         sending.acknowledged = m.offset
 
     def _give_up(self, peer: str, why: str) -> None:

@@ -215,7 +215,7 @@ class Recorder(Observer):
         self._dropped = first, self._raft.log.last_index
 
     def _message(self, event: str, m: Any, peer: str, **more: Any) -> None:
-        if type(m) is InstallSnapshot and 0 < m.offset < m.size - len(m.data):
+        if type(m) is InstallSnapshot and (not m.data or 0 < m.offset < m.size - len(m.data)):
             return  # the first chunk and the last one are enough
         if isinstance(m, ElectionRequest | ElectionReply):
             place = event, type(m).__name__, peer
