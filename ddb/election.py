@@ -97,12 +97,23 @@ class Election(ABC):
     ROUND_TIMEOUTS: Final = 3.0
     """After so many timeouts, the answers to a pre-vote are too old to be counted together."""
 
+    STEPS: Final = 5
+    """An election takes two saves and two round trips, and the waits of its rivals must differ by more than one."""
+
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self.due_at = 0.0  # `tick` does nothing before this time
+        self.save_s = 0.0  # how long this member's last save took
+        self._round_trip_s = 0.0  # to a majority, if the strategy measures it
         self._timeout_s = timeout_s
         self._rng = rng
         self._pre_vote_at = 0.0
         self._answers: dict[str, Answer] = {}
+
+    @property
+    def _election_s(self) -> float:
+        """How long to wait for the outcome of an election. If that were fixed, slow disks or long distances would let
+        each election be overtaken by the next (§5.6)."""
+        return max(self._timeout_s, self.STEPS * (self.save_s + self._round_trip_s))
 
     @abstractmethod
     def heard_leader(self, now: float) -> None:
@@ -212,7 +223,7 @@ class Bully(Election):
         self._await(now, {candidate})
 
     def lost(self, now: float) -> None:
-        self._enter(_Phase.BACKING_OFF, now + self._timeout_s * (0.5 + 0.5 * self._rng.random()))
+        self._enter(_Phase.BACKING_OFF, now + self._election_s * (0.5 + 0.5 * self._rng.random()))
 
     def _decide(self, now: float, view: View) -> Move | None:
         """Campaign, defer, or wait for more answers."""
@@ -227,13 +238,13 @@ class Bully(Election):
         all_answered = view.reachable.intersection(view.voters) <= answers.keys()
         time_is_up = now >= self._pre_vote_at + self._timeout_s / 5
         if view.is_quorum(set(answers)) and (all_answered or time_is_up):
-            self._enter(_Phase.CAMPAIGNING, now + self._timeout_s)
+            self._enter(_Phase.CAMPAIGNING, now + self._election_s)
             return Move.CAMPAIGN
         return None
 
     def _await(self, now: float, victors: set[str]) -> None:
         self._awaited = victors
-        self._enter(_Phase.WAITING, now + self._timeout_s * (0.5 + 0.5 * self._rng.random()))
+        self._enter(_Phase.WAITING, now + self._election_s * (0.5 + 0.5 * self._rng.random()))
 
     def _enter(self, phase: _Phase, until: float) -> None:
         self._phase = phase
@@ -252,6 +263,7 @@ class RandomTimeouts(Election):
 
     def heard_leader(self, now: float) -> None:
         self._pre_voting = False
+        self._round_trip_s = 0.0
         self.due_at = now + self._timeout_s * (1.0 + self._rng.random())
 
     def suspect_leader(self, now: float) -> None:
@@ -281,17 +293,19 @@ class RandomTimeouts(Election):
         return self._decide(now, view)
 
     def voted(self, now: float, candidate: str) -> None:
-        self.heard_leader(now)
+        self._pre_voting = False
+        self.due_at = now + self._election_s * (1.0 + self._rng.random())
 
     def lost(self, now: float) -> None:
         # The votes were split. The next timeout may be short, because a pre-vote changes no term.
-        self.due_at = now + self._timeout_s / 2 * self._rng.random()
+        self.due_at = now + self._election_s / 2 * self._rng.random()
 
     def _decide(self, now: float, view: View) -> Move | None:
         if not view.is_quorum({id for id, answer in self._answers.items() if answer is Answer.YIELD}):
             return None
         self._pre_voting = False
-        self.due_at = now + self._timeout_s / 2 * (1.0 + self._rng.random())
+        self._round_trip_s = min(now - self._pre_vote_at, self._timeout_s)  # any more was a wait for a connection
+        self.due_at = now + self._election_s / 2 * (1.0 + self._rng.random())
         return Move.CAMPAIGN
 
 

@@ -183,6 +183,7 @@ class Replica:
     def saved(self, save_id: int, now: float) -> None:
         """The log's writer reports that all saves up to `save_id` are durable."""
         self._saved_at = now
+        self.raft.election.save_s = 0.0 if self.state.stalled else self._waited_s  # a stall is not the disk's pace
         self._waited_s = 0.0
         if self.state.stalled:
             log.warning("%r: the disk here answers again", self)
@@ -250,6 +251,14 @@ class Replica:
         elif self.state.read_only:
             self.state.report_disk()
         self.state.expire_disk_reports(now)
+
+    def loop_held_up(self) -> None:
+        """A save in place is slow, and heartbeats wait unread. The log writer's thread answers in the place of the
+        loop, and acknowledges nothing. Otherwise the leader would step down when a majority of disks turns slow."""
+        raft = self.raft
+        if raft.leader is not None and raft.term_is_durable:
+            self.state.send(AppendReply(raft.id, raft.leader, raft.term, True, 0, 0))
+            self._callbacks.push()
 
     def loop_stalled(self) -> None:
         """A save in place has stalled, in the middle of `flush`. The log writer's thread calls this in the place of

@@ -130,6 +130,7 @@ class Engine:
         )
         first_request_id = system.rng.getrandbits(48)
         self.replica = Replica(state, machine, self.log_writer, callbacks, system.wall_ms, self._now, first_request_id)
+        self.log_writer.on_loop_held_up = self.replica.loop_held_up
         self.log_writer.on_loop_stalled = self.replica.loop_stalled
 
     def _start_upkeep(self, data: DataDirectory, opened: ExitStack) -> None:

@@ -2,8 +2,8 @@
 
 A thread takes all that was saved during one fdatasync and makes it durable with the next. So the busier a node is, the
 less a save costs. A follower that has nothing else to do may save in place, on the loop's thread: that is quicker than
-to hand the work over and to be woken. If the disk stalls just then, it holds up the loop, and the writer's thread tells
-the other members in its place.
+to hand the work over and to be woken. If the disk is slow or stalls just then, it holds up the loop, and the writer's
+thread tells the other members in its place.
 
 A leader's save mostly ends before the first follower answers, and commits nothing by itself. Then the loop is not
 woken, and hears of the save together with that answer.
@@ -54,8 +54,9 @@ class LogWriter:
         self.failed = False
         self.sync_times = Histogram()
         self.free_up_space: Callable[[], bool] = lambda: False  # called on a full disk: whether to try again at once
-        # Called on the writer's thread, again and again while a save in place has stalled. The loop's thread can't go
-        # on before this returns, so this may touch what belongs to the loop.
+        # These two are called on the writer's thread, again and again while a save in place is slow, or has stalled.
+        # The loop's thread can't go on before they return, so they may touch what belongs to the loop.
+        self.on_loop_held_up: Callable[[], None] = lambda: None
         self.on_loop_stalled: Callable[[], None] = lambda: None
         self.is_awaited = True  # the loop sets this: whether it must be woken when a save ends
         self.post_saved: Callable[..., None] = post  # for `on_saved` alone, so that it can heed `is_awaited`
@@ -131,6 +132,8 @@ class LogWriter:
                 self._in_place_s += WATCH_EVERY_S
                 if self._in_place_s >= STALLED_S:
                     self.on_loop_stalled()
+                elif self._in_place_s > WATCH_EVERY_S:  # a quick save may meet one look
+                    self.on_loop_held_up()
 
     def _sync_timed(self) -> None:
         began_s = time.monotonic()

@@ -277,3 +277,17 @@ def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, mo
     finally:
         writer.close()
     assert told >= 3 and threads == ["log-writer"] * told
+
+
+def test_the_thread_speaks_for_the_loop_long_before_a_slow_save_counts_as_stalled(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("ddb.storage.log_writer.WATCH_EVERY_S", 0.01)
+    disk, calls = GatedDisk(), []
+    writer = Loop().writer(Log(tmp_path, disk))
+    writer.on_loop_held_up = lambda: (calls.append("held up"), disk.gate.set())
+    writer.on_loop_stalled = lambda: (calls.append("stalled"), disk.gate.set())
+    disk.gate.clear()
+    try:
+        writer.save(HardState(1), in_place=True)
+    finally:
+        writer.close()
+    assert calls[0] == "held up"
