@@ -174,6 +174,8 @@ class Append(RaftMessage):
     acknowledged: int = 0  # up to here, the member has said that its disk has the log; sent after a new connection
     spare: bool = False  # a majority does without this member
     prev_at_ms: int | None = None  # of the batch that ends at `prev_index`; sent until the logs have met
+    # It builds on nothing that is still on its way, so it may overtake earlier messages. Only the sender knows this.
+    urgent: bool = field(default=False, compare=False, repr=False)
 
 
 @_immutable
@@ -238,8 +240,8 @@ class ReadRequest(RaftMessage):
 
 @_immutable
 class ReadReply(RaftMessage):
-    """The reads under `ticket` may be answered from any state that has applied `index`. The leader was asked at
-    `steady_ms` of its monotonic clock."""
+    """The reads under `ticket` may be answered from any state that has applied `index`. The leader replied at
+    `steady_ms` of its monotonic clock, or a little later."""
 
     ticket: int
     index: int

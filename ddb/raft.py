@@ -204,7 +204,7 @@ class Raft(RaftState):
         elif type(m) is TimeoutNow:
             self._on_timeout_now(now)
         elif type(m) is ReadRequest and self._leadership is not None:
-            self._leadership.reads.ask(m.src, m.ticket, now)
+            self._leadership.reads.ask(m.src, m.ticket)
         elif type(m) is ReadReply:
             self.read_confirmed(m.ticket, m.index)
         elif type(m) is InstallSnapshot:
@@ -263,9 +263,10 @@ class Raft(RaftState):
             self._move(self.election.tick(now, self._view(now)), now)
 
     def receiving(self, peer: str, now: float) -> None:
-        """A part of a long message has arrived from `peer`. Its heartbeats, or its answers to them, wait behind it."""
+        """A part of a long message has arrived from `peer`. If there is no urgent connection (net/peers.py), its
+        heartbeats or its answers to them wait behind it."""
         if progress := self.progress.get(peer):
-            progress.busy_until = max(progress.busy_until, now)
+            progress.receiving_at = now
         elif peer == self.leader:
             self.election.heard_leader(now)
 
@@ -423,7 +424,7 @@ class Raft(RaftState):
 
     def _hand_over(self, leadership: Leadership) -> None:
         """Tell the voter with the longest log to campaign, and step down."""
-        leadership.send_appends(float("inf"))  # the commit index, a last time
+        leadership.send_last_appends()
         best = leadership.most_advanced()
         if best is not None:
             self.send(TimeoutNow(self.id, best, self.term))
@@ -656,7 +657,7 @@ class Raft(RaftState):
     def read(self, request_id: int) -> bool:
         """Ask for a read index. `Ready.reads` will have the answer under `request_id`. False if no leader is known."""
         if self._leadership is not None:
-            self._leadership.reads.ask(self.id, request_id, self._ticked_at)
+            self._leadership.reads.ask(self.id, request_id)
         elif self.leader is not None:
             self.send(ReadRequest(self.id, self.leader, self.term, request_id))
         else:

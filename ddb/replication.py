@@ -9,6 +9,9 @@ back to what the member needs, the member must install a *snapshot* first.
 
 Appends also confirm that the leader still leads, which linearizable reads wait for (`ReadIndex`).
 
+On a slow link, entries can take minutes to arrive. So each member regularly gets an *urgent* heartbeat, which overtakes
+them (net/peers.py). It claims only what the member has acknowledged, as all heartbeats of etcd do.
+
 Invariants:
 - Only entries of the leader's own term are committed by counting, and those before them with them (Raft §5.4.2).
 - Only voters count, the leader itself only if it is one, and only for what is on their disks.
@@ -29,8 +32,8 @@ from ddb.messages import Append, AppendReply, Batch, ReadReply, TimeoutNow
 from ddb.raft_state import RaftState
 
 LARGE_BYTES: Final = 1 << 20
-LARGE_BYTES_PER_S: Final = 8 << 20
-"""A member gets this much time to receive, decode and save a large entry. Meanwhile it may not answer heartbeats."""
+DECODED_BYTES_PER_S: Final = 8 << 20
+"""A member answers no heartbeat while it decodes a large entry. It may be this slow, however late the entry arrives."""
 
 APPLIED_ENTRIES: Final = 10_000  # a member this close to the end of the log applies the rest in a moment
 
@@ -51,15 +54,23 @@ class Progress:
     match: int = 0  # up to here, the member has the same log on its disk (matchIndex in the paper)
     sending: Sending = Sending.PROBE
     in_flight: deque[int] = field(default_factory=deque)  # the last index of each append that is not acknowledged yet
-    commit_sent: int = 0  # the newest commit index that it was told
+    commit_sent: int = 0  # the newest commit index that it was told behind all entries
     round: int = 0  # the latest round of read confirmations that it answered (`ReadIndex`)
     round_sent: int = 0
     sent_at: float = float("-inf")
+    urgent_sent_at: float = 0.0  # when it was last sent an urgent heartbeat, or when this leader was elected
     heard_at: float = 0.0  # when it last answered, or when this leader was elected
     saved_at: float = 0.0  # when it last had everything on disk, or more than before
     has_answered: bool = False  # this leader
     has_applied: bool = False  # on this connection, it has told its digest at an index near the end of the log
-    busy_until: float = 0.0  # it may be silent until then, because it was sent a large entry
+    receiving_at: float = 0.0  # when a part of a long message last came from it
+    large_index: int = 0  # the last large entry that it was sent
+    large_bytes: int = 0  # the size of the largest one that it has not acknowledged
+
+    @property
+    def excused_until(self) -> float:
+        """Until when this member counts as heard, because a long message may keep it from answering."""
+        return max(self.heard_at, self.receiving_at) + self.large_bytes / DECODED_BYTES_PER_S
 
 
 class ReadIndex:
@@ -73,14 +84,14 @@ class ReadIndex:
     def __init__(self, waiting_max: int) -> None:
         self.round = 0
         self.index = 0  # the commit index when the round began
-        self.waiting: list[tuple[str, int, float]] = []  # the member that asks, its request id, and when it asked
-        self.confirming: list[tuple[str, int, float]] = []  # those that the present round answers
+        self.waiting: list[tuple[str, int]] = []  # the member that asks, and its request id
+        self.confirming: list[tuple[str, int]] = []  # those that the present round answers
         self._waiting_max = waiting_max
 
-    def ask(self, member: str, request_id: int, now: float) -> None:
+    def ask(self, member: str, request_id: int) -> None:
         """`member` asks for a read index, for its reads under `request_id`."""
         if len(self.waiting) < self._waiting_max:
-            self.waiting.append((member, request_id, now))
+            self.waiting.append((member, request_id))
 
     def start_round(self, commit: int) -> None:
         """Begin a round for all that wait. If a majority confirms it, their read index is `commit`."""
@@ -89,7 +100,7 @@ class ReadIndex:
         self.confirming = self.waiting
         self.waiting = []
 
-    def finish_round(self) -> list[tuple[str, int, float]]:
+    def finish_round(self) -> list[tuple[str, int]]:
         """A majority has confirmed the round. Returns the requests that it answers."""
         confirmed = self.confirming
         self.confirming = []
@@ -105,7 +116,7 @@ class Leadership:
         self.transfer_to: str | None = None
         self.term_begin = raft.log.last_index + 1  # the first entry of this leader's own term
         self._raft = raft
-        self._now = now
+        self._now = now  # never ahead of the clock, because followers set their deadlines by it
         self._transfer_deadline = 0.0
         self._told_to_campaign = False
         self._spread_commit = False
@@ -129,7 +140,7 @@ class Leadership:
         for gone in self.progress.keys() - members:
             del self.progress[gone]
         for new in members - self.progress.keys():
-            self.progress[new] = Progress(self._raft.log.last_index + 1, heard_at=now)
+            self.progress[new] = Progress(self._raft.log.last_index + 1, urgent_sent_at=now, heard_at=now)
         self.progress = dict(sorted(self.progress.items()))  # the same order in every process
         self._finish_read_round()  # which may have waited for a member that is gone now
 
@@ -165,7 +176,7 @@ class Leadership:
 
     def may_be_followed(self, since: float) -> bool:
         """The same, but a member that is busy with a large entry counts as if it had answered."""
-        return self.is_majority(lambda _, progress: max(progress.heard_at, progress.busy_until) > since)
+        return self.is_majority(lambda _, progress: progress.excused_until > since)
 
     def advance_commit(self) -> None:
         """Commit what a majority has on disk. An older term's entry is not safe even then, because a later leader may
@@ -206,7 +217,16 @@ class Leadership:
                 sent = True
             if sent:
                 progress.sent_at = now
+            if now - progress.urgent_sent_at >= self._raft.timing.heartbeat_s:
+                # All that was sent meanwhile may wait behind entries. Without this, the member would hold an election.
+                self._send_empty(peer, progress, progress.match)
         self._spread_commit = False
+
+    def send_last_appends(self) -> None:
+        """This leader steps down. Tell every member the commit index a last time."""
+        for progress in self.progress.values():
+            progress.sent_at = float("-inf")
+        self.send_appends(self._now)
 
     def _may_send(self, progress: Progress) -> bool:
         if progress.sending is Sending.REPLICATE:
@@ -222,17 +242,22 @@ class Leadership:
             return False
         batches = tuple(self._raft.log.after(prev, self._raft.bounds.append_bytes_max))
         self._raft.send(self._append_message(peer, progress, prev, prev_term, batches))
+        progress.commit_sent = self._raft.commit
         progress.in_flight.append(batches[-1].last)
         if len(batches[-1].data) > LARGE_BYTES:
-            needed_s = len(progress.in_flight) * len(batches[-1].data) / LARGE_BYTES_PER_S
-            progress.busy_until = max(progress.busy_until, self._now + needed_s)
+            progress.large_index = batches[-1].last
+            progress.large_bytes = max(progress.large_bytes, len(batches[-1].data))
         if progress.sending is Sending.REPLICATE:
             progress.next = batches[-1].last + 1
         return True
 
     def _send_heartbeat(self, peer: str, progress: Progress) -> None:
-        """Send an append without entries."""
-        prev = progress.next - 1
+        """Send an append without entries behind those that are on their way. It is rejected if one of them is lost."""
+        self._send_empty(peer, progress, progress.next - 1)
+        progress.commit_sent = self._raft.commit
+
+    def _send_empty(self, peer: str, progress: Progress, prev: int) -> None:
+        """Send an append without entries, which claims that the member has the log up to `prev`."""
         prev_term = None if progress.sending is Sending.SNAPSHOT else self._raft.log.term_at(prev)
         if prev_term is None:
             prev = prev_term = 0  # nothing is known of what the member has, so claim nothing
@@ -243,7 +268,9 @@ class Leadership:
     ) -> Append:
         raft = self._raft
         progress.round_sent = self.reads.round
-        progress.commit_sent = raft.commit
+        urgent = not batches and prev <= progress.match
+        if urgent:
+            progress.urgent_sent_at = self._now
         digest = None
         if not batches and peer in self._digest_due:
             self._digest_due.remove(peer)
@@ -266,6 +293,7 @@ class Leadership:
             acknowledged,
             spare,
             prev_at_ms,
+            urgent,
         )
 
     # --- answers ------------------------------------------------------------------------------------------------
@@ -286,6 +314,7 @@ class Leadership:
             )
         if m.round > self.reads.round:
             raise BadRequest(f"{m.src} answers the confirmation {m.round}, and only {self.reads.round} were asked for")
+        self._now = now
         progress = self.heard(m.src, now)
         if progress is None:
             return
@@ -298,8 +327,8 @@ class Leadership:
             return
         while progress.in_flight and progress.in_flight[0] <= m.match:
             progress.in_flight.popleft()
-            if not progress.in_flight:
-                progress.busy_until = 0.0
+        if m.match >= progress.large_index:
+            progress.large_bytes = 0
         if m.match > progress.match or m.match == self._raft.log.last_index:
             progress.saved_at = now
         if m.match > progress.match:
@@ -352,14 +381,14 @@ class Leadership:
         if not reads.confirming or not self.is_majority(lambda _, progress: progress.round >= reads.round):
             return
         raft = self._raft
-        for member, request_id, asked_at in reads.finish_round():
+        for member, request_id in reads.finish_round():
             if member == raft.id:
                 raft.read_confirmed(request_id, reads.index)
                 continue
             progress = self.progress.get(member)
             if progress is not None and progress.commit_sent < reads.index:
                 self._send_heartbeat(member, progress)  # so that it applies the log up to the index now
-            raft.send(ReadReply(raft.id, member, raft.term, request_id, reads.index, int(1000 * asked_at)))
+            raft.send(ReadReply(raft.id, member, raft.term, request_id, reads.index, int(1000 * self._now)))
 
     # --- snapshots (§7) -----------------------------------------------------------------------------------------
 
@@ -383,7 +412,8 @@ class Leadership:
     # --- transfer of the leadership (dissertation §3.10) --------------------------------------------------------
 
     def transfer(self, to: str, now: float) -> None:
-        """Bring the voter `to` up to date, then tell it to campaign. Give up after an election timeout."""
+        """Bring the voter `to` up to date, then tell it to campaign. Each step may take an election timeout."""
+        self._now = now
         self.transfer_to = to
         self._transfer_deadline = now + self._raft.timing.election_timeout_s
         self._told_to_campaign = False
@@ -394,6 +424,8 @@ class Leadership:
             return
         if self.progress[self.transfer_to].match == self._raft.log.last_index:
             self._told_to_campaign = True
+            # An entry that is proposed before the votes are cast would cost the successor its election.
+            self._transfer_deadline = self._now + self._raft.timing.election_timeout_s
             self._raft.send(TimeoutNow(self._raft.id, self.transfer_to, self._raft.term))
 
     def most_advanced(self) -> str | None:

@@ -7,16 +7,22 @@ repeats what matters.
 The first frame introduces the member that connects: who it is, whom it expects, of which cluster, and its own address.
 So members that have moved find each other even if the registry is down. If the other side refuses, it replies with the
 reason and closes. After that, each frame is a message of codec.py.
+
+On a slow link, a message waits behind all data that was sent before it, in buffers that the sender can't see. A
+heartbeat that waits there causes an election. So a member that was welcomed opens a second, *urgent* connection, for
+the short messages that need no order. If one of the two breaks, the other is closed, too. Versions before 5.2.0 neither
+ask for a welcome nor give one, and all messages to and from them share one connection.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Any, Final, NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
 
 from ddb import codec, wire
 from ddb.errors import BadRequest, DdbError, IdentityInUse
-from ddb.messages import Append, Call, CallReply, Contact, Message
+from ddb.messages import Append, Call, CallReply, Contact, Forward, ForwardReply, InstallSnapshot, Message, TimeoutNow
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
@@ -27,6 +33,12 @@ RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the last one is repeated
 SETTLED_S: Final = 1.0  # a connection that has been open for so long was not refused
 OUTPUT_BYTES_MAX: Final = 128 << 20
 COPIED_BYTES_MAX: Final = 256 << 10  # to copy more takes longer than two more system calls
+URGENT_BYTES_MAX: Final = 1 << 10  # a longer message would itself hold up the heartbeats
+IDLE_S: Final = 10.0  # a proxy may close a connection that carries nothing for much longer
+OK: Final = b'{"ok":true}'  # the welcome, and what keeps a connection from being idle
+
+_IN_ORDER: Final = frozenset({Forward, ForwardReply, InstallSnapshot, TimeoutNow})
+"""These must not overtake what was sent before them. An Append says itself whether it may."""
 
 
 class PeerEvents(Protocol):
@@ -57,10 +69,22 @@ class PeerEvents(Protocol):
         """`peer`, or another node at its `address`, refuses our connection."""
 
 
-class _Inbound(NamedTuple):
+@dataclass(slots=True)
+class _Inbound:
+    """The connections from one member."""
+
     channel: Connection
     contact: Contact
     introduction: dict[str, Any]
+    urgent: Connection | None = None
+
+    @property
+    def channels(self) -> list[Connection]:
+        return [self.channel] if self.urgent is None else [self.channel, self.urgent]
+
+    def close(self) -> None:
+        for channel in self.channels:
+            channel.close()
 
 
 class Peers:
@@ -127,12 +151,13 @@ class Peers:
     def send(self, message: Message) -> None:
         """Send `message` to its `dst`, or drop it if there is no connection."""
         outbound = self._outbound.get(message.dst)
-        if outbound is None or not outbound.open or outbound.channel.output_bytes > OUTPUT_BYTES_MAX:
+        if outbound is None or not outbound.open or (self.isolated and not _passes_isolation(message)):
             return
-        if self.isolated and not _passes_isolation(message):
-            return
-        for piece in self._encode(message):
-            outbound.channel.send(piece)
+        pieces = self._encode(message)
+        channel = outbound.urgent if outbound.urgent is not None and _is_urgent(message, pieces) else outbound.channel
+        if channel.output_bytes <= OUTPUT_BYTES_MAX:
+            for piece in pieces:
+                channel.send(piece)
 
     def _encode(self, m: Message) -> tuple[bytes, ...]:
         """Followers at the same index get the same bytes, which are encoded once."""
@@ -148,27 +173,45 @@ class Peers:
     def accept(self, channel: Connection, contact: Contact, introduction: dict[str, Any]) -> None:
         """Listen to the member that has introduced itself on `channel`."""
         peer = contact.id
+        if introduction.get("urgent") is True:
+            self._accept_urgent(peer, channel)
+            return
+        if introduction.get("welcome") is True:  # an older version would take any reply for a refusal
+            channel.send(wire.frame(OK))
         self.heard_of(contact)
         old = self._inbound.get(peer)
         self._inbound[peer] = _Inbound(channel, contact, introduction)
         channel.on_payload = lambda payload: self._receive(peer, channel, payload)
         channel.on_close = lambda: self._inbound_closed(peer, channel)
         if old is not None:  # the member has seen it break, and this node has not
-            old.channel.close()
+            old.close()
             self._lost(peer)
         self.events.greeted(peer)
         if outbound := self._outbound.get(peer):
             outbound.move(contact.address)
             outbound.connect_now()
 
+    def _accept_urgent(self, peer: str, channel: Connection) -> None:
+        inbound = self._inbound.get(peer)
+        if inbound is None or inbound.urgent is not None:  # it belongs to a connection that has ended
+            channel.close()
+            return
+        inbound.urgent = channel
+        channel.on_payload = lambda payload: self._receive(peer, channel, payload)
+        channel.on_close = lambda: inbound.channel.end(channel.reason)
+        channel.send(wire.frame(OK))
+
     def refuse(self, id: str, error: DdbError) -> None:
-        """Tell the member `id` why we no longer listen to it, and close its connection."""
+        """Tell the member `id` why we no longer listen to it, and close its connections."""
         if found := self._inbound.get(id):
-            found.channel.send(wire.frame(wire.failure(error)))
-            found.channel.close_when_flushed()
+            for channel in found.channels:  # the member stops reading when the first of them ends
+                channel.send(wire.frame(wire.failure(error)))
+                channel.close_when_flushed()
             self._inbound_closed(id, found.channel)
 
     def _receive(self, peer: str, channel: Connection, payload: bytes) -> None:
+        if payload == OK:
+            return
         try:
             message = codec.decode_message(payload, peer, self._own_id)
             if not self.isolated or _passes_isolation(message):
@@ -181,7 +224,8 @@ class Peers:
 
     def _inbound_closed(self, peer: str, channel: Connection) -> None:
         if peer in self._inbound and self._inbound[peer].channel is channel:
-            del self._inbound[peer]
+            if urgent := self._inbound.pop(peer).urgent:
+                urgent.close_when_flushed()
             if channel.reason != "closed by the other side":
                 self.events.vanished(peer)
             self._lost(peer)
@@ -200,7 +244,7 @@ class Peers:
         for outbound in self._outbound.values():
             outbound.open = False
         for inbound in list(self._inbound.values()):
-            inbound.channel.close()
+            inbound.close()
 
     def close(self) -> None:
         """Close all connections. May be called twice."""
@@ -209,14 +253,15 @@ class Peers:
             outbound.close()
         self._outbound.clear()
         for inbound in list(self._inbound.values()):
-            inbound.channel.close()
+            inbound.close()
 
 
 class _Outbound:
-    """The connection to one member, opened again whenever it breaks."""
+    """The connections to one member, opened again whenever one breaks."""
 
     def __init__(self, peers: Peers, peer: str, address: str) -> None:
         self.open = False
+        self.urgent: Connection | None = None  # once the member has welcomed it
         self.refusal: dict[str, Any] = {}  # the last one
         self._peers = peers
         self._peer = peer
@@ -226,12 +271,14 @@ class _Outbound:
         self._logged: set[str] = set()  # such reasons, since a connection last worked
         self._closed = False
         self._retry: Timer | None = None
+        self._opened_at = 0.0
+        self._second: Connection | None = None  # the urgent connection, from the moment when it is dialled
         self._connect()
 
     @property
     def is_settled(self) -> bool:
         """Whether the connection has been open so long that it was surely not refused."""
-        return self.open and self._peers.loop.now() - self._began_at > SETTLED_S
+        return self.open and self._peers.loop.now() - self._opened_at > SETTLED_S
 
     @property
     def finds_member(self) -> bool:
@@ -242,25 +289,73 @@ class _Outbound:
         self._retry = None
         if self._closed:
             return
-        self._began_at = self._peers.loop.now()
-        self.channel = channel = self._peers.loop.connect(
+        self.channel = channel = self._dial()
+        channel.on_open = self._on_open
+        channel.on_close = self._on_close
+        channel.on_payload = self._on_reply
+
+    def _dial(self) -> Connection:
+        return self._peers.loop.connect(
             wire.parse_address(self._address),
             bind_host=self._peers.bind_host,
             encrypt=self._peers.events.encryption(self._peer, self.failure),
         )
-        channel.on_open = self._on_open
-        channel.on_close = self._on_close
-        channel.on_payload = self._on_refused
+
+    def _introduce(self, channel: Connection, **more: bool) -> None:
+        channel.send(wire.frame(wire.encode({**self._peers.events.introduction(self._peer), **more})))
 
     def _on_open(self) -> None:
-        events = self._peers.events
-        self.channel.send(wire.frame(wire.encode(events.introduction(self._peer))))
+        self._opened_at = self._peers.loop.now()
+        self._introduce(self.channel, welcome=True)
         if not self._peers.silent:
             self.open = True
-            events.connected(self._peer)
+            self._peers.events.connected(self._peer)
+
+    def _on_reply(self, payload: bytes) -> None:
+        """The other side only sends something here to welcome us, or to refuse us."""
+        if payload == OK:
+            self._connect_urgent(self.channel)
+            self._keep_busy(self.channel)
+        else:
+            self._on_refused(payload)
+
+    def _keep_busy(self, channel: Connection) -> None:
+        """Without writes, only the urgent connection has traffic. If a proxy closed the idle one, the leader would
+        seem dead."""
+        if not channel.closed:
+            channel.send(wire.frame(OK))
+            self._peers.loop.call_later(IDLE_S, lambda: self._keep_busy(channel))
+
+    def _connect_urgent(self, first: Connection) -> None:
+        """Open the urgent connection beside `first`. Until it is welcomed, `first` carries all messages."""
+        if first.closed or not self.open or self._second is not None:
+            return
+        self._second = second = self._dial()
+
+        def on_reply(payload: bytes) -> None:
+            if payload == OK:
+                self.urgent = second
+                second.on_payload = self._on_refused
+                second.on_close = lambda: first.end(second.reason)  # messages may be lost, and the owner must know
+            else:
+                second.close()
+
+        def try_again() -> None:
+            if self._second is second:
+                self._second = None
+                self._peers.loop.call_later(RETRY_S[-1], lambda: self._connect_urgent(first))
+
+        second.on_open = lambda: self._introduce(second, urgent=True)
+        second.on_payload = on_reply
+        second.on_close = try_again
+
+    def _close_urgent(self) -> None:
+        if self._second is not None:
+            self._second.close()
+        self._second = None
+        self.urgent = None
 
     def _on_refused(self, payload: bytes) -> None:
-        """The other side only sends something here to refuse us."""
         self._failures = max(self._failures, len(RETRY_S))
         self.channel.close()
         try:
@@ -275,6 +370,7 @@ class _Outbound:
         was_open = self.open
         was_settled = self.is_settled
         self.open = False
+        self._close_urgent()
         if self._closed:
             return
         if was_settled:
@@ -312,6 +408,7 @@ class _Outbound:
         if self._retry is not None:
             self._retry.cancel()
         self.channel.close()
+        self._close_urgent()
 
 
 def _frame(payload: bytes) -> tuple[bytes, ...]:
@@ -319,6 +416,13 @@ def _frame(payload: bytes) -> tuple[bytes, ...]:
     if len(payload) <= COPIED_BYTES_MAX:
         return (wire.frame(payload),)
     return b"%d\n" % len(payload), payload, b"\n"
+
+
+def _is_urgent(message: Message, pieces: tuple[bytes, ...]) -> bool:
+    """Whether `message`, whose frame is `pieces`, takes the urgent connection."""
+    if type(message) is Append:
+        return message.urgent
+    return type(message) not in _IN_ORDER and len(pieces) == 1 and len(pieces[0]) <= URGENT_BYTES_MAX
 
 
 def _passes_isolation(message: Message) -> bool:

@@ -87,6 +87,7 @@ class Network:
         self.hosts: dict[str, Endpoint] = {}
         self.chances = Chances()
         self.slow: dict[tuple[str, str], float] = {}  # link -> additional latency
+        self.bytes_per_s: dict[tuple[str, str], float] = {}  # link -> how fast each connection over it is
         self._blocked: Counter[tuple[str, str]] = Counter()
         self._rng = rng
         self._on_fault = on_fault
@@ -190,6 +191,8 @@ class Network:
 
     def _carry(self, end: Connection, pieces: list[bytes], fin: bool, delay_s: float) -> None:
         due = max(self.clock.now + delay_s, end.due)
+        if bytes_per_s := self.bytes_per_s.get((end.host.name, end.far.host.name)):
+            due += sum(map(len, pieces)) / bytes_per_s  # the sender sees nothing of this, as behind a proxy
         end.due = due
         if self.chances.loss or self.chances.repeat or self.chances.reorder:
             pieces = self._by_chance(end, pieces)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -35,3 +36,23 @@ def test_a_cluster_whose_messages_are_late_is_slow_and_nothing_worse(
             leader.start()
             load.wait_for(20, since_s=time.monotonic())
             network.heal()
+
+
+def test_keepalives_and_reads_overtake_a_large_put_on_a_narrow_link(cluster: Clusters) -> None:
+    three = cluster(3, start=False, hosts=HOSTS)
+    with Network(three) as network, ThreadPoolExecutor(1) as thread:
+        three.start()
+        leader = three.leader()
+        lease = leader.ask(60, op="lease_grant", ttl=3600, timeout=60)["lease"]
+        three.wait_equal()
+        last = leader.status()["log"]["last"]
+        network.throttle(20_000)  # the put would take ten minutes
+        put = thread.submit(leader.ask, 120, op="put", key="large", value="x" * 12_000_000, timeout=120)
+        try:
+            three.wait(lambda: leader.status()["log"]["last"] > last, what="the put is on its way")
+            for node in three.nodes * 4:
+                assert node.ask(30, op="lease_keepalive", lease=lease, timeout=20)["ok"]
+                assert node.ask(30, op="count", timeout=20)["count"] == 0
+        finally:
+            network.heal()
+        assert put.result()["ok"]

@@ -63,8 +63,8 @@ READS: list[Mutant] = [
         "a read joins the round that is under way",
         "a read that came later is confirmed by what was asked before",
         INDEX + "ask",
-        "self.waiting.append((member, request_id, now))",
-        "(self.confirming or self.waiting).append((member, request_id, now))",
+        "self.waiting.append((member, request_id))",
+        "(self.confirming or self.waiting).append((member, request_id))",
         claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
     ),
     mutant(

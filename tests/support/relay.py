@@ -10,6 +10,9 @@ TCP's own retransmissions would.
 
 `slow` makes the way long: what arrives is passed on only after a while, in its order. Where a kernel can't delay
 (netem), that is how it is done.
+
+`throttle` makes the way narrow. The connections between two nodes share it evenly, and the rest of their bytes
+wait in the buffers here and in the kernel.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ class _Flow:
     under_way: deque[tuple[float, bytes]] = field(default_factory=deque)  # with the time at which each arrives
     held: bytearray = field(default_factory=bytearray)
     ended: bool = False
+    sent_at: float = field(default_factory=time.monotonic)  # when it last had its share of a narrow way
 
     @property
     def full(self) -> bool:
@@ -61,6 +65,7 @@ class Network:
         self._changed = threading.Condition()
         self._closing = False
         self._delay_s = (0.0, 0.0)
+        self._bytes_per_s = 0.0
         self._lot = random.Random(1)
         for node in cluster.nodes:
             listener = socket.create_server(("127.0.0.1", 0))
@@ -80,8 +85,13 @@ class Network:
         first."""
         self._delay_s = (least_s, most_s)
 
+    def throttle(self, bytes_per_s: float) -> None:
+        """From now on so much passes between each two nodes."""
+        self._bytes_per_s = bytes_per_s
+
     def heal(self) -> None:
         """Let everything pass again, without delay."""
+        self._bytes_per_s = 0.0
         self._delay_s = (0.0, 0.0)
         self.cut()
 
@@ -149,10 +159,18 @@ class Network:
             arrives_at = max(arrives_at, flow.under_way[-1][0])
         flow.under_way.append((arrives_at, data))
 
+    def _share(self, flow: _Flow) -> int:
+        """How many of its bytes `flow` may pass on now."""
+        before, flow.sent_at = flow.sent_at, time.monotonic()
+        if not self._bytes_per_s or not flow.held:
+            return len(flow.held)
+        rivals = sum(other.ends == flow.ends and bool(other.held) for other in self._flows.values())
+        return int((flow.sent_at - before) * self._bytes_per_s / rivals)
+
     def _send(self, flow: _Flow) -> None:
         try:
-            while flow.held:
-                del flow.held[: flow.sink.send(flow.held)]
+            if share := self._share(flow):
+                del flow.held[: flow.sink.send(flow.held[:share])]
         except BlockingIOError:
             return
         except OSError:

@@ -95,6 +95,11 @@ class Simulated:
         """The names of the learners."""
         return " ".join(sorted(m.name for m in self.config.members if not m.voter))
 
+    @property
+    def links(self) -> list[tuple[str, str]]:
+        """All links between the nodes."""
+        return [(a, b) for a in self.cluster.nodes for b in self.cluster.nodes if a != b]
+
     def cut_off(self, *names: str) -> None:
         """Block all links between `names` and the other nodes."""
         others = [name for name in self.cluster.nodes if name not in names]
