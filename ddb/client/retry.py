@@ -74,6 +74,9 @@ LATE: Final = "no answer in time"
 ANSWER_S: Final = 0.1  # that a server's answer gets to arrive, at least
 LAST_S: Final = 0.5  # before its deadline, a write that was refused is not sent again
 SERVERS_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
+# Each call looks at these, and looking up a member of an enum is slow.
+_HARMLESS, _IDEMPOTENT, _IN_SESSION = Retry.HARMLESS, Retry.IDEMPOTENT, Retry.IN_SESSION
+_QUERY, _ADMINISTER = Action.QUERY, Action.ADMINISTER
 _QUESTIONS: Final = {op: wire.encode({"op": op}) for op in ("ping", "status", "nodes")}
 
 
@@ -168,11 +171,11 @@ class Call:
         self.began_s = now()
         self.deadline_s = self.began_s + timeout_s
         operation = properties(self.request.get("op"))
-        self._is_idempotent = operation.retry is Retry.IDEMPOTENT
-        self.is_query = operation.action is Action.QUERY
-        self.administers = operation.action is Action.ADMINISTER
-        self.is_in_session = operation.retry is Retry.IN_SESSION and "client" in self.request and "seq" in self.request
-        self.harmless = operation.retry is Retry.HARMLESS
+        self._is_idempotent = operation.retry is _IDEMPOTENT
+        self.is_query = operation.action is _QUERY
+        self.administers = operation.action is _ADMINISTER
+        self.is_in_session = operation.retry is _IN_SESSION and "client" in self.request and "seq" in self.request
+        self.harmless = operation.retry is _HARMLESS
         self.repeatable = repeat or self._is_idempotent or self.is_in_session
         self.again = self.harmless or self.repeatable  # whether it may be sent again after an unknown outcome
         # At a node without deadlines, only a write that does no harm if it is begun late may wait for a busy leader.
@@ -484,7 +487,7 @@ def together(address: str, calls: Sequence[Call]) -> Exchange:
     writes = [call for call in calls if not call.is_query]
     attempt_s = left_s
     silence_s = None
-    if all(call.again for call in calls):
+    if first.again and (len(calls) == 1 or all(call.again for call in calls)):
         # A follower passes the request on, which takes as long again as it took to come, or as recent writes took.
         passing_s = max(2 * round_trip_s, 2 * knowledge.pace.write_s - first.attempt_s if writes else 0.0)
         attempt_s = min(left_s, first.attempt_s + passing_s + EACH_MORE_S * (len(calls) - 1))
@@ -657,6 +660,8 @@ def _has_answered(error: DdbError) -> bool:
 def _servers_s(timeout_s: float) -> float:
     """The `timeout` that the server gets if the client waits for `timeout_s`. It is shorter, so that the server's
     answer still arrives."""
+    if 10 * ANSWER_S <= timeout_s <= SERVERS_MAX_S:  # as nearly always
+        return round(900 * timeout_s) / 1000
     left_s = max(timeout_s / 10, min(ANSWER_S, timeout_s / 2))
     return min(max(round(timeout_s - left_s, 3), 0.001), SERVERS_MAX_S)
 
