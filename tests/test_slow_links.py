@@ -104,7 +104,7 @@ def test_a_snapshot_crosses_a_narrow_link_once_and_its_receiver_keeps_hearing_th
     assert sum(len(chunk.data) for chunk in chunks) == chunks[0].size
 
 
-def test_a_leader_that_freezes_during_a_large_put_is_replaced_within_a_second() -> None:
+def test_a_leader_that_freezes_during_a_large_put_is_replaced_as_quickly_as_ever() -> None:
     sim = settled()
     throttle(sim)
     old = sim.leader
@@ -156,7 +156,7 @@ def test_no_connection_with_the_leader_is_idle_for_long() -> None:
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_distant_members_need_few_terms_to_replace_their_leader(election: str, fault: str) -> None:
+def test_distant_members_keep_their_leader_and_replace_it_in_time(election: str, fault: str) -> None:
     for seed in range(6):
         sim = settled(seed=seed, election=election)
         (term,), old = terms(sim), sim.leader
