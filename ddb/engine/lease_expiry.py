@@ -39,14 +39,13 @@ from ddb.messages import Command, FreeSpace
 from ddb.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
-from ddb.state.sessions import SESSIONS_MAX
 from ddb.waiter import Waiter
 from ddb.wire import encode, splice
 
 log = logging.getLogger(__name__)
 
 SESSION_UNUSED_S: Final = 3600.0
-SESSION_UNUSED_CROWDED_S: Final = 60.0  # the same when more than nine tenths of SESSIONS_MAX are taken
+SESSION_UNUSED_CROWDED_S: Final = 60.0  # the same when the cluster, or the session's user, is running out of sessions
 SESSIONS_EVERY_S: Final = 10.0  # between two searches for unused sessions
 EXPIRED_AT_ONCE_MAX: Final = 1000  # leases or sessions in one entry
 LOOK_EVERY_S: Final = 2e-5  # for each lease: so much time is between two looks at all deadlines
@@ -289,10 +288,12 @@ class LeaseExpiry:
             known = self._used.get(client)
             used[client] = known if known is not None and known[0] == rev else (rev, now)
         self._used = used
-        unused_s = self._session_unused_s
-        if len(sessions) > SESSIONS_MAX * 9 // 10:
-            unused_s = min(unused_s, SESSION_UNUSED_CROWDED_S)
-        unused = ((client, rev) for client, (rev, since) in used.items() if now - since >= unused_s)
+        crowded_s = min(self._session_unused_s, SESSION_UNUSED_CROWDED_S)
+        unused = (
+            (client, rev)
+            for client, (rev, since) in used.items()
+            if now - since >= self._session_unused_s or (now - since >= crowded_s and sessions.is_crowded(client))
+        )
         ending = sorted(islice(unused, EXPIRED_AT_ONCE_MAX))
         if ending:
             log.info("%r: %d sessions were not used for long", self._replica, len(ending))

@@ -78,6 +78,13 @@ class Sessions:
         """Each session's id, with the last revision that used it."""
         return ((client, session.rev) for client, session in self._sessions.items())
 
+    def is_crowded(self, client: int) -> bool:
+        """Whether over nine tenths of all sessions are open, or of the share of the user who owns `client`. A user's
+        share is half of what the others leave."""
+        owner = self._sessions[client].owner
+        share = (self._counts[owner] + SESSIONS_MAX - len(self._sessions)) // 2
+        return len(self._sessions) > SESSIONS_MAX * 9 // 10 or bool(owner and self._counts[owner] > share * 9 // 10)
+
     def open(self, rev: int, owner: int = 0) -> None:
         """Open the session `rev`. Raises Overloaded."""
         if owner and self._counts[owner] > SESSIONS_MAX - len(self._sessions):

@@ -309,8 +309,7 @@ def test_an_unused_session_ends_after_an_hour_of_the_leaders_time() -> None:
 
 
 def test_when_sessions_run_short_less_time_without_use_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (sessions, lease_expiry):
-        monkeypatch.setattr(module, "SESSIONS_MAX", 10)
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 10)
     monkeypatch.setattr(lease_expiry, "SESSION_UNUSED_CROWDED_S", 6.0)
     monkeypatch.setattr(lease_expiry, "SESSIONS_EVERY_S", 1.0)
     cluster = LeaseCluster()
@@ -324,6 +323,29 @@ def test_when_sessions_run_short_less_time_without_use_is_enough(monkeypatch: py
     assert [reply["ok"] for reply in opened] == [True, False]
     cluster.wait(1.5)
     assert len(there) == 1, "the new one was used a moment ago"
+
+
+def test_the_sessions_of_a_user_whose_share_is_nearly_full_expire_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 100)
+    monkeypatch.setattr(lease_expiry, "SESSION_UNUSED_CROWDED_S", 2.0)
+    monkeypatch.setattr(lease_expiry, "SESSIONS_EVERY_S", 0.5)
+    cluster = LeaseCluster()
+    leader = cluster.leads()
+    there, open_ = cluster.replicas[leader].machine.sessions, sessions.Sessions.open
+
+    def open_for(user: int, count: int) -> list[object]:
+        monkeypatch.setattr(sessions.Sessions, "open", lambda self, rev, *_: open_(self, rev, user))
+        opened = [cluster.answer(cluster.write(leader, "session_open"))["client"] for _ in range(count)]
+        cluster.wait(0.5)  # for the followers
+        return opened
+
+    modest = open_for(1, 10)
+    open_for(2, 40)
+    cluster.wait(4.0)
+    assert len(there) == 50, "the second user's share is 45"
+    latest = open_for(2, 1)
+    cluster.wait(0.5)
+    assert list(dict(there.last_uses())) == modest + latest
 
 
 def test_a_new_leader_gives_every_session_its_hour_again() -> None:
