@@ -39,7 +39,7 @@ NAMES = {
     r"(?m)^ *@opening\n": "",
     r"\bCoroutine\[Any, Any, (\w+)\]": r"\1",
     r"\b(Awaitable|Coroutine|opening), |, (Awaitable|Coroutine|opening)\b": "",
-    r"(?m)^from \S+ import opening\n": "",
+    r"(?m)^(from \S+ import opening|    opening,)\n": "",
 }
 """Regular expressions and their replacements, applied in this order."""
 

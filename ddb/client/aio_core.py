@@ -6,23 +6,33 @@ It adds sessions and watches to the operations and leases. Its `close` ends all 
 from __future__ import annotations
 
 import itertools
+import logging
+import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
+from ddb.client import exiting
+from ddb.client.aio_cleanup import finish_undos, try_undo
 from ddb.client.aio_connections import Connections
-from ddb.client.aio_leases import CLOSE_S, LeaseOwner
+from ddb.client.aio_leases import LeaseOwner
 from ddb.client.aio_numbering import OF_LEASES, Numbering, Request, end, is_write
-from ddb.client.aio_runtime import opening
+from ddb.client.aio_runtime import Background, opening
 from ddb.client.aio_session_pool import SessionPool
 from ddb.client.aio_sessions import Session, current
 from ddb.client.aio_watch import Feed, Watch
 from ddb.client.clock import countdown, seconds
 from ddb.client.requests import given
 from ddb.client.results import Event
-from ddb.client.retry import Outcome
+from ddb.client.retry import CLOSED, Outcome
+from ddb.client.runtime import renewed_after_fork
 from ddb.client.servers import OF_REGISTRY, State
+from ddb.client.undo import Undo, pending
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError
+
+_log = logging.getLogger("ddb.client")
+UNDO_PAUSE_S: Final = 0.5  # between two tries at an undo
+UNDO_MAX_S: Final = 3600.0  # then the cluster has forgotten the session that knows what to undo
 
 
 class Core(LeaseOwner):
@@ -32,6 +42,11 @@ class Core(LeaseOwner):
         super().__init__(connections)
         self._exactly_once = exactly_once
         self._pool = SessionPool(connections)
+        self._risky: set[object] = set()  # the writes under way that need an undo if they fail
+        self._undoing: weakref.WeakSet[Background] = weakref.WeakSet()
+        self._calling: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
+        self._has_lost_callbacks = False  # in a fork, and nobody was told yet
+        renewed_after_fork.add(self)
 
     # ------------------------------------------------ requests and sessions
 
@@ -46,6 +61,7 @@ class Core(LeaseOwner):
         >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
         1
         """
+        self._warn_of_lost_callbacks()
         if not self._exactly_once and current(self) is None:
             return await self._connections.call(request, at, timeout_s, repeat)
         begun: list[Request] = []
@@ -77,6 +93,7 @@ class Core(LeaseOwner):
     ) -> dict[str, Any]:
         """Send `request`, with a number if `_numbering` has one for it. The numbered write is added to `begun`, which
         the caller must `end`. Until then, the cluster gives the same reply to it again."""
+        self._warn_of_lost_callbacks()
         if once and _only_reads(request):
             return await self._connections.call(request, at, timeout_s, True)
         began_s = now()
@@ -109,6 +126,7 @@ class Core(LeaseOwner):
 
     async def _call_many(self, wanted: Sequence[Request], timeout_s: float | None) -> list[Outcome]:
         """Send the requests of a pipeline. If its writes get numbers, send as many at a time as the sessions allow."""
+        self._warn_of_lost_callbacks()
         if not self._exactly_once and current(self) is None:
             return await self._connections.call_many(wanted, timeout_s)
         left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
@@ -179,6 +197,7 @@ class Core(LeaseOwner):
         self, kind: type[Watch], key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None
     ) -> Watch:
         """Like `watch`, but the watch is of this `kind`."""
+        self._warn_of_lost_callbacks()
         if key is not None and prefix is not None:
             raise BadRequest("Watch a key or a prefix, not both.")
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
@@ -213,8 +232,63 @@ class Core(LeaseOwner):
         ...     await called.wait()
         True
         """
+        self._has_lost_callbacks = False  # the program does what the warning would ask for
         watch = await self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
+        self._calling.add(watch)
         return watch.tell(callback, on_end)
+
+    # ----------------------------------------------------------- forks
+
+    def _renew(self) -> None:
+        """After a fork, forget what the tasks of the parent were doing."""
+        self._has_lost_callbacks |= any(not watch._feed.closed for watch in self._calling)
+        self._calling.clear()
+        self._risky.clear()
+
+    def _warn_of_lost_callbacks(self) -> None:
+        """Tell a forked process once that `on_change` has ended. Else its copy of the keys would silently grow old."""
+        if self._has_lost_callbacks:
+            with self._state.lock:
+                is_first, self._has_lost_callbacks = self._has_lost_callbacks, False
+            if is_first:
+                _log.warning(
+                    "on_change has ended in this process, because it was forked: the callback gets no more changes "
+                    "here. Call on_change again after the fork, for example in gunicorn's post_fork hook."
+                )
+
+    # ------------------------------------------- undoing what a call has left
+
+    def _begin_risk(self, write: object) -> None:
+        """Let `close` wait for a `write` that needs an undo if it fails. Raises BadRequest if the client is closed."""
+        with self._state.lock:
+            if self._closing:
+                raise BadRequest(CLOSED)
+            self._risky.add(write)
+
+    def _end_risk(self, write: object) -> None:
+        """The `write` has its outcome, or its undo."""
+        with self._state.lock:
+            self._risky.discard(write)
+            self._state.notify()
+
+    def _undo(self, requests: Sequence[Request], risk: str) -> Background:
+        """Send the `requests` of an `Undo` in a background task, until they are answered."""
+        undo = Undo(self._known, self.timeout_s, requests, risk)
+        exiting.register()
+        left_s = countdown(UNDO_MAX_S)
+
+        async def work(background: Background) -> None:
+            await try_undo(self._connections, undo)
+            while undo.is_pending and left_s():
+                await background.sleep(UNDO_PAUSE_S)
+                await try_undo(self._connections, undo)
+            undo.give_up("No node has served it in time.")
+            end(requests)
+
+        background = Background(work, "ddb-undo", cleans_up=True)
+        with self._state.lock:
+            self._undoing.add(background)
+        return background
 
     # ------------------------------------------------------- its own state
 
@@ -253,7 +327,8 @@ class Core(LeaseOwner):
 
     async def close(self) -> None:
         """Close this client's watches, tasks and connections. Also revoke its leases, so that its locks are released at
-        once. Safe to call more than once.
+        once. It waits for a slow cluster as any call does, but gives up after about two seconds if no node answers.
+        Safe to call more than once.
 
         >>> other = connect(servers)
         >>> await other.lock("printer").acquire()
@@ -264,12 +339,19 @@ class Core(LeaseOwner):
         """
         closables = self._begin_closing()
         try:
+            with self._state.lock:
+                await self._state.wait_for(lambda: not self._risky, self.timeout_s)
+            await finish_undos(self._connections, pending(self._known))
             await self._end_leases()
-            await self._pool.close(CLOSE_S)
+            await self._pool.close()
         finally:
             self._known.closed = True
             for closable in closables:
                 await closable.close()
+            with self._state.lock:
+                undoing = list(self._undoing)
+            for background in undoing:
+                await background.stop()
             await self._starter.close()
             await self._connections.close()
 

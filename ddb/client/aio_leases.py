@@ -1,22 +1,36 @@
 """Leases: keys that are deleted when their owner is gone.
 
-A background task keeps each lease alive. A lease counts as lost before the cluster can end it: the client counts from
-the moment before it sent a keep-alive, and the cluster from a moment after it arrived.
+A background task keeps each lease alive, even if the program has dropped the lease and its client.
+
+A lease counts as lost before the cluster can end it: the client counts from the moment before it sent a keep-alive, and
+the cluster from a moment after it arrived.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
 import os
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
+from ddb.client.aio_cleanup import send_last
 from ddb.client.aio_connections import Connections
 from ddb.client.aio_operations import Operations
-from ddb.client.aio_runtime import Background, Closing, Ending, Monitor, Starter, close_with, opening, surely, tell
+from ddb.client.aio_runtime import (
+    INTERRUPTS,
+    Background,
+    Closing,
+    Ending,
+    Monitor,
+    Starter,
+    close_with,
+    opening,
+    surely,
+    tell,
+)
+from ddb.client.clock import brief_s, countdown
 from ddb.client.retry import CLOSED, Outcome
 from ddb.client.spares import Spare, Spares
 from ddb.clock import now
@@ -25,9 +39,7 @@ from ddb.errors import BadRequest, DdbError
 _log = logging.getLogger("ddb.client")
 KEEPALIVES_PER_TTL: Final = 3
 TRIES_PER_TTL: Final = 20
-KEEPALIVE_S: Final = 2.0  # for one keep-alive; then another node is asked
-CLOSE_S: Final = 2.0  # for ending the leases of a client that is closed
-CLOSE_SPARES_S: Final = 0.5  # if it has only spares
+ENDED: Final = "This lease has been closed or lost; get a new one."
 
 
 class Closable(Protocol):
@@ -65,9 +77,19 @@ class LeaseOwner(Operations):
         >>> await db.get("here")
         """
         asked_s = now()
+        left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
         request = {"op": "lease_grant", "ttl": ttl_s}
         lease = await self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
+        granted_s = now()
+        if granted_s > asked_s + ttl_s / KEEPALIVES_PER_TTL and left_s():  # a slow grant must not use up the lease
+            with contextlib.suppress(DdbError):
+                await self.lease_keepalive(lease, timeout_s=left_s())
+                asked_s = granted_s
         return Lease(self, lease, ttl_s, asked_s, on_lost)
+
+    @property
+    def _brief_s(self) -> float:
+        return brief_s(self._known.round_trip_s())
 
     def _take_spare(self, ttl_s: float) -> Spare | None:
         """Return a lease for a lock, if one was granted ahead."""
@@ -93,10 +115,10 @@ class LeaseOwner(Operations):
         with self._state.lock:
             along = [_revoke(spare.id) for spare in self._spares.remove(now(), young_too=True)]
         if self._kept:
-            await end_all(self, list(self._kept), CLOSE_S, along)
+            await end_all(self, list(self._kept), None, along, is_last=True)
         elif along:
             with contextlib.suppress(DdbError):
-                await self._connections.call_many(along, CLOSE_SPARES_S, len(along))
+                await self._connections.call_many(along, None, len(along))
 
     def enter(self, closable: Closable) -> None:
         """Close `closable` together with the client. Raises BadRequest if the client is closed."""
@@ -119,8 +141,15 @@ class Lease:
     the clock `ddb.clock.now`."""
 
     def __init__(
-        self, db: LeaseOwner, lease: int, ttl_s: float, asked_s: float, on_lost: Callable[[], object] | None
+        self,
+        db: LeaseOwner,
+        lease: int,
+        ttl_s: float,
+        asked_s: float,
+        on_lost: Callable[[], object] | None,
+        is_brief: bool = False,
     ) -> None:
+        """A lease that `is_brief` will probably end before it needs a keep-alive, and a task for that."""
         self.id = lease
         self.ttl_s = ttl_s
         self.until_s = asked_s + ttl_s
@@ -129,6 +158,8 @@ class Lease:
         self._due_s = asked_s + ttl_s / KEEPALIVES_PER_TTL
         self._on_lost = on_lost
         self._background: Background | None = None
+        self._is_brief = is_brief
+        self._is_let_go = False
         self._state = Monitor()
 
     @property
@@ -189,24 +220,19 @@ class Lease:
     def keep(self) -> Lease:
         """Keep the lease alive, until `close`, `revoke` or the end of an `async with` block. Raises BadRequest if
         called again after that."""
-        return self._keep_alive(is_brief=False)
-
-    def _keep_alive(self, is_brief: bool) -> Lease:
-        """Like `keep`. A lease that `is_brief` will probably end before it needs a keep-alive, and a task for that."""
         if self._is_parents:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
             if self._background is None:
                 self._db.enter(self)
                 self._db._kept.add(self)
-                work = functools.partial(_keep, weakref.ref(self))
                 name = f"ddb-lease-{self.id}"
-                if is_brief:
-                    self._background = self._db._starter.start(work, name, self._due_s)
+                if self._is_brief:
+                    self._background = self._db._starter.start(self._keep, name, self._due_s)
                 else:
-                    self._background = Background(work, name)
+                    self._background = Background(self._keep, name)
             elif self._background.gone or self not in self._db._kept:
-                raise BadRequest("This lease has been closed or lost; get a new one.")
+                raise BadRequest(ENDED)
         return self
 
     def close(self) -> Closing:
@@ -226,12 +252,20 @@ class Lease:
         self._let_go()  # first, because perhaps no other thread can start
         return Background(end, "ddb-lease-ends", cleans_up=True)
 
+    async def _abandon(self) -> None:
+        """End the lease for a call that must not wait long for that. The background task goes on, and `close` of the
+        client repeats it."""
+        await self._give_back().wait(self._db._brief_s)
+
     def _let_go(self) -> None:
         """Stop the keep-alives, so that the lease expires even if it can't be revoked."""
+        self._is_let_go = True
         if self._background is not None and not self.lost:
             self._background.end()
 
     async def __aenter__(self) -> Lease:
+        if self.lost and not self._is_parents:  # `keep` has a better message for that
+            raise BadRequest(ENDED)
         return self.keep()
 
     @surely
@@ -245,14 +279,29 @@ class Lease:
     def _taken(self) -> object:
         return self._background if self.until_s else None
 
+    async def _keep(self, background: Background) -> None:
+        """Keep the lease alive until it is lost, or the task is ended."""
+        pause_s: float | None = 0.0
+        try:
+            while pause_s is not None:
+                await background.sleep(pause_s)
+                pause_s = await self._renew(background)
+        except INTERRUPTS:
+            if self in self._db._kept and not (self._is_let_go or self._is_parents):  # as when an event loop ends
+                _log.warning(
+                    "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
+                )
+            raise
+
     async def _renew(self, background: Background) -> float | None:
         """Send a keep-alive if it is due. Returns when to call this again, in seconds, or None after the end."""
         with self._state.lock:
             if self._background is not background:
                 return None  # `keep` was interrupted
         if not self.lost and now() >= self._due_s:
-            try:
-                await self.keepalive(timeout_s=min(self.remaining_s, KEEPALIVE_S))
+            left_s = self.remaining_s
+            try:  # a long call bears ever longer with a silent node, so leave time for a second call
+                await self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
             except DdbError as error:
                 _log.debug("lease %d is not kept alive: %s", self.id, error)
         await background.sleep(0)  # it may have been ended meanwhile
@@ -266,25 +315,22 @@ class Lease:
         return None
 
 
-async def _keep(forgettable: weakref.ref[Lease], background: Background) -> None:
-    """Keep a lease alive until it is lost, or the program has forgotten its client without closing it."""
-    pause_s: float | None = 0.0
-    while pause_s is not None:
-        await background.sleep(pause_s)
-        lease = forgettable()
-        pause_s = None if lease is None else await lease._renew(background)
-        del lease
-
-
 def _revoke(lease: int) -> dict[str, Any]:
     return {"op": "lease_revoke", "lease": lease}
 
 
 async def end_all(
-    db: LeaseOwner, leases: Sequence[Lease], timeout_s: float | None, along: Sequence[dict[str, Any]] = ()
+    db: LeaseOwner,
+    leases: Sequence[Lease],
+    timeout_s: float | None,
+    along: Sequence[dict[str, Any]] = (),
+    is_last: bool = False,
 ) -> list[Outcome]:
     """End `leases` together. If no node can be reached, they are left to expire. A forked process leaves them to its
-    parent. The requests `along` get one attempt in the same round trip. Returns their outcomes, or none."""
+    parent. The requests `along` get one attempt in the same round trip. Returns their outcomes, or none.
+
+    `is_last` says that the client is closing. It then waits for the tasks of the leases itself.
+    """
     own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]
     if not own or db._known.closed:  # `close` has ended them
         return []
@@ -293,13 +339,16 @@ async def end_all(
         lease._let_go()
     requests = [*along, *(_revoke(lease.id) for lease in own)]
     try:
-        outcomes = await db._connections.call_many(requests, timeout_s, len(along))
+        if is_last:
+            outcomes = await send_last(db._connections, requests, len(along))
+        else:
+            outcomes = await db._connections.call_many(requests, timeout_s, len(along))
     except DdbError as error:
         outcomes = [error] * len(requests)
     for lease, outcome in zip(own, outcomes[len(along) :], strict=True):
         lease.until_s = 0.0
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
             _log.warning("lease %d, with its keys and locks, ends only when its time is over: %s", lease.id, outcome)
-    for lease in kept:
+    for lease in () if is_last else kept:
         await lease.close()
     return outcomes[: len(along)]

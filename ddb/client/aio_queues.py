@@ -2,20 +2,25 @@
 
 An item is a key below `item/`. Its name is the priority, followed by a sequence number. A consumer claims an item by
 putting a key below `claim/` with a lease. The consumer that deletes the item's key owns the item.
+
+Invariants:
+- If `get` fails after it may have deleted an item, the item is put back once (undo.py), or a warning is logged.
+- The block of `take` never begins with a claim that is known to be lost.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final, Self, TypeVar
 
 from ddb.client import requests, results
 from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease
-from ddb.client.aio_numbering import Request, end
-from ddb.client.aio_recipes import CLEAN_UP_S, Recipe
+from ddb.client.aio_numbering import Numbered, Request, end
+from ddb.client.aio_recipes import Recipe
 from ddb.client.aio_runtime import INTERRUPTS, Background, surely
 from ddb.client.clock import Deadline
 from ddb.client.recipe_keys import is_numbered
@@ -23,6 +28,7 @@ from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
 
+_log = logging.getLogger("ddb.client")
 T = TypeVar("T")
 PAGE: Final = 16
 PRIORITY: Final = 100
@@ -53,6 +59,15 @@ class Sessional(Recipe):
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         pass
+
+
+@dataclass(slots=True, eq=False)
+class _Removal:
+    """How far `Queue.get` has got with deleting an `item`: the attempts that have `begun`, and the `reply`."""
+
+    item: Item | None = None
+    begun: list[Request] = field(default_factory=list)
+    reply: dict[str, Any] | None = None
 
 
 class Queue(Sessional):
@@ -92,45 +107,48 @@ class Queue(Sessional):
     async def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
         consumer then dies, the item is lost; `take` prevents that."""
-        deadline = Deadline(wait_s, self._db.timeout_s)
-        undo: list[Callable[[Background], Any]] = []
+        removal = _Removal()
         try:
-            return (await self._first(lambda item: self._remove(item, deadline, undo), deadline, wait_s)).value
+            return (await self._first(lambda item: self._remove(item, removal), Deadline(wait_s), wait_s)).value
         except (DdbError, *INTERRUPTS) as error:
-            if undo and not getattr(error, "definite", False):
-                # An item may be gone. In the background, no second interrupt ends what puts it back.
-                putting = Background(undo[0], "ddb-put-back", cleans_up=True)
-                if not isinstance(error, DdbError):  # else this call has no time left
-                    await putting.wait()
+            putting = None if getattr(error, "definite", False) else self._put_back(removal)
+            self._db._end_risk(removal)
+            if putting is None:
+                end(removal.begun)
+            elif not isinstance(error, DdbError):  # else this call has no time left
+                await putting.wait(self._db.timeout_s)
             raise
 
-    async def _remove(self, item: Item, deadline: Deadline, undo: list[Callable[..., Any]]) -> bool:
-        """Delete `item`, unless somebody else has it. `undo` is then what puts it back."""
+    async def _remove(self, item: Item, removal: _Removal) -> bool:
+        """Delete `item`, unless somebody else has it. Notes each step in `removal`."""
         free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": self._claim(item), "exists": False}]
         delete = requests.txn(free, requests.delete(item.key), ())  # a delete with conditions may reply with the value
-        begun: list[Request] = []
-        reply: dict[str, Any] = {}
+        removal.begun = []
+        removal.reply = None
+        removal.item = item
+        self._db._begin_risk(removal)
+        removal.reply = await self._db._send(delete, removal.begun, True, self._db.timeout_s)
+        self._db._end_risk(removal)
+        end(removal.begun)
+        return bool(removal.reply["succeeded"])
 
-        async def put_back(background: Background) -> None:
-            with contextlib.suppress(DdbError):
-                try:  # the cluster gives the first answer, however often it is asked
-                    removed = begun and (reply or await self._db.call(begun[-1]))["succeeded"]
-                finally:
-                    end(begun)
-                if removed:
-                    await self._db.call_once(requests.put(item.key, item.value))
-
-        undo[:] = [put_back]
-        try:
-            reply = await self._db._send(delete, begun, True, deadline.timeout_s)
-        except DdbError as error:
-            if error.definite:
-                end(begun)
-            raise
-        end(begun)
-        if not reply["succeeded"]:
-            undo.clear()
-        return bool(undo)
+    def _put_back(self, removal: _Removal) -> Background | None:
+        """Put back the item that `removal` may have deleted, in a background task. Returns None if there is none."""
+        item = removal.item
+        if item is None or not removal.begun or (removal.reply and not removal.reply["succeeded"]):
+            return None
+        risk = f"the item {item.key} of the queue {self.name!r} may be lost"
+        delete = removal.begun[-1]
+        if not isinstance(delete, Numbered):
+            _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
+            return None
+        with delete.window.monitor.lock:
+            put = delete.window.number(requests.put(item.key, item.value))
+        if removal.reply:
+            end([delete])
+            return self._db._undo([put], risk)
+        # The session gives the first reply to the delete, however often it is asked.
+        return self._db._undo([delete, put], risk)
 
     def take(self, wait_s: float | None = None, ttl_s: float = 10.0) -> Task:
         """Return a `Task` for an `async with` block, which gets the first free item. Raises NotInTime if there is none
@@ -168,7 +186,7 @@ class Queue(Sessional):
             return event.kind == ("put" if event.key.startswith(f"{self.prefix}item/") else "delete")
 
         while True:
-            items, rev = await self._unclaimed(deadline)
+            items, rev = await self._unclaimed()
             for item in _in_turn(items):
                 if await take(item):
                     return item
@@ -177,13 +195,13 @@ class Queue(Sessional):
                     raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
                 await self._until(offers, rev, deadline)
 
-    async def _unclaimed(self, deadline: Deadline) -> tuple[list[Item], int]:
+    async def _unclaimed(self) -> tuple[list[Item], int]:
         """Return the first free items, and the revision from which to wait if there are none."""
-        claims, rev = await self._line(deadline.timeout_s, "claim/")
+        claims, rev = await self._line("claim/")
         claimed = {claim.key[-16:] for claim in claims}
         prefix = f"{self.prefix}item/"
         wanted = requests.ranged("scan", prefix, limit=PAGE + 2 * len(claimed))
-        async for page in self._db._pages(wanted, deadline.timeout_s):  # large items fill one, and all may be claimed
+        async for page in self._db._pages(wanted, self._db.timeout_s):  # large items fill one, and all may be claimed
             free = [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]
             if free:
                 return free, rev
@@ -252,28 +270,42 @@ class Task:
         self._writes.append({"op": "delete", "key": key})
 
     async def __aenter__(self) -> Task:
-        deadline = Deadline(self._wait_s, self._db.timeout_s)
-        lease = await self._db.lease(self._ttl_s, timeout_s=deadline.timeout_s)
-        try:
+        deadline = Deadline(self._wait_s)
+
+        async def claim(lease: Lease) -> bool:
+            lease._on_lost = lambda: self._lost(lease)
             lease.keep()
-            await self._queue._first(lambda item: self._take(item, lease, deadline), deadline, self._wait_s)
-        finally:
-            if self._claimed is None:
-                await lease.give_back(CLEAN_UP_S)
+            await self._queue._first(lambda item: self._take(item, lease), deadline, self._wait_s)
+            return True
+
+        await self._queue._with_lease(self._ttl_s, deadline, claim)
         return self
 
-    async def _take(self, item: Item, lease: Lease, deadline: Deadline) -> bool:
-        """Claim `item`, unless another consumer was faster. Raises LockLost if the lease has ended."""
+    async def _take(self, item: Item, lease: Lease) -> bool:
+        """Claim `item`, unless another consumer was faster. Raises LockLost if the lease may have ended."""
         key = self._queue._claim(item)
-        done = await self._queue._put_own(key, lease.id, lease, deadline.timeout_s)
+        self._check(lease)
+        done = await self._queue._put_own(key, lease.id, lease)
         if not done and done.value != lease.id:
             return False
-        claimed = await self._db.get(item.key, timeout_s=deadline.timeout_s)  # with a new `rev` if it was put back
+        claimed = await self._db.get(item.key, timeout_s=self._db.timeout_s)  # with a new `rev` if it was put back
         if claimed is None:  # it was done meanwhile
-            await self._db.delete(key, repeat=True, timeout_s=deadline.timeout_s)
+            unclaim = requests.delete(key, {"value": lease.id})  # a repetition must not delete another's claim
+            await self._db.call(unclaim, repeat=True, timeout_s=self._db.timeout_s)
             return False
+        self._check(lease)
         self._claimed = (claimed, lease, done.rev)
         return True
+
+    def _check(self, lease: Lease) -> None:
+        if lease.lost:
+            raise LockLost(f"The lease for an item of the queue {self._queue.name!r} ran out; give it more `ttl_s`.")
+
+    def _lost(self, lease: Lease) -> None:
+        """Log the loss of a claim. A lease that is lost while it waits for an item is just replaced."""
+        claimed = self._claimed
+        if claimed is not None and claimed[1] is lease:
+            _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed[0].key)
 
     def _taken(self) -> object:
         return self._claimed

@@ -11,6 +11,8 @@ Invariants:
 - Each task that acquires a lock has its own place in the line, even if tasks share the object.
 - `release` ends the caller's own hold, or else that of another task, but never that of another's running block.
 - An interrupt leaves nothing held: a background task gives back what was taken.
+- A waiter whose lease is lost begins anew with another one. Nobody gets a hold that is known to be lost.
+- `wait_s` limits only the wait for other programs. Each request has the client's `timeout_s`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
+import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -26,7 +29,7 @@ from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 from ddb.client import requests, results
 from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease, end_all
-from ddb.client.aio_runtime import INTERRUPTS, Monitor, has_ended, share_thread, surely, tell, this_task
+from ddb.client.aio_runtime import INTERRUPTS, Monitor, has_ended, share_thread, sleep, surely, tell, this_task
 from ddb.client.aio_watch import DirectWatch, Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
 from ddb.client.recipe_keys import (
@@ -42,14 +45,13 @@ from ddb.client.recipe_keys import (
 )
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item, PutResult
-from ddb.client.spares import Spare
 from ddb.clock import now
-from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime, Timeout
 
 T = TypeVar("T")
 LOOK_AGAIN_S: Final = 15.0
-CLEAN_UP_S: Final = 1.0
-GLANCE_S: Final = 1.0
+OUTAGE_S: Final = 15.0  # that a waiter outlasts, which is more than the default `ttl_s`
+OUTAGE_PAUSE_S: Final = 0.1
 SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
 
 
@@ -64,6 +66,20 @@ def _putting(key: str) -> Iterator[None]:
         raise LockLost(f"The lease of {key} has ended.") from None
 
 
+async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
+    """Wait until the cluster serves a read below `prefix`. Call it when a wait has brought no news, because an outage
+    may be the reason. Raises the last error after OUTAGE_S, or at the `deadline`."""
+    end_s = now() + OUTAGE_S
+    while deadline.wait_s:
+        try:
+            await db.get(prefix)
+            return
+        except DdbError as error:
+            if not (error.retry or isinstance(error, Timeout)) or now() >= end_s or not deadline.wait_s:
+                raise
+        await sleep(OUTAGE_PAUSE_S)
+
+
 class Recipe:
     """What locks, barriers and queues have in common: a name, and the keys below their prefix."""
 
@@ -76,18 +92,43 @@ class Recipe:
         self._state = Monitor()
         self._waiting: dict[Deadline, Watch | None] = {}  # what `cancel` ends
 
-    async def _line(self, timeout_s: float, below: str = "") -> tuple[list[Item], int]:
+    async def _line(self, below: str = "") -> tuple[list[Item], int]:
         """Return the items of all holders and waiters, in order, and the revision of that state."""
         prefix = self.prefix + below
-        items, rev = await self._db._read(prefix, timeout_s)  # a watch from `rev` on tells what changed meanwhile
+        items, rev = await self._db._read(prefix, self._db.timeout_s)  # a watch from `rev` on tells the rest
         return line_of(items, prefix), rev
 
-    async def _put_own(self, key: str, value: Any, lease: Lease, timeout_s: float, exists: bool = False) -> PutResult:
+    async def _put_own(self, key: str, value: Any, lease: Lease, exists: bool = False) -> PutResult:
         """Put a key that ends with `lease`, if there is none, or if it `exists`. Only this program writes it, so the
         put may be repeated. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
         with _putting(key):
-            return await self._db._ask(request, results.put_result, timeout_s, repeat=True)
+            return await self._db._ask(request, results.put_result, self._db.timeout_s, repeat=True)
+
+    async def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], Awaitable[bool]]) -> bool:
+        """Let `take` get something with a new lease. Returns whether it did, and else gives the lease back.
+
+        If `take` raises LockLost, it begins anew with another lease. This raises LockLost only if that goes on beyond
+        the `deadline` and for `timeout_s`, as with a `ttl_s` that is shorter than a round trip.
+        """
+        end_s = math.inf
+        while True:
+            lease = await self._new_lease(ttl_s)
+            try:
+                if await take(lease):
+                    return True
+                await lease.give_back()
+                return False
+            except BaseException as error:
+                await lease._abandon()
+                if not deadline.wait_s:
+                    end_s = min(end_s, now() + self._db.timeout_s)
+                if not isinstance(error, LockLost) or now() > end_s:
+                    raise
+
+    async def _new_lease(self, ttl_s: float) -> Lease:
+        """A lease for `_with_lease`."""
+        return await self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
 
     async def _until(
         self,
@@ -104,7 +145,7 @@ class Recipe:
         end_s = now() + LOOK_AGAIN_S
         try:
             prefix = self.prefix if key is None else None
-            async with await self._db._watch(kind, key, prefix, rev + 1, deadline.timeout_s) as watch:
+            async with await self._db._watch(kind, key, prefix, rev + 1, None) as watch:
                 if deadline in self._waiting:
                     self._waiting[deadline] = watch
                 while not watch.closed:
@@ -113,10 +154,11 @@ class Recipe:
                     if event is None and left_s <= 0:
                         break
                     if event is not None and wanted(event):
-                        break
-            return True
+                        return True
         except Compacted:
             return False
+        await outlast_outage(self._db, self.prefix, deadline)
+        return True
 
     async def _until_left(
         self, keys: Iterable[str], rev: int, deadline: Deadline, count: int = 0, lease: Lease | None = None
@@ -200,7 +242,7 @@ class Shared(Recipe):
         if hold is not None:
             if hold.lease is None or not hold.lost:
                 raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
-            await hold.lease.give_back(CLEAN_UP_S)  # the cluster may end it later than the client says
+            await hold.lease._abandon()  # the cluster may end it later than the client says
         return hold
 
     def _take(self, hold: Hold, lost: Hold | None) -> bool:
@@ -323,40 +365,32 @@ class Semaphore(Shared):
         if wait_s == 0 and mine is not None and not mine.lost:
             return False
         lost = await self._lost_before(owner)
-        deadline = Deadline(wait_s, self._db.timeout_s)
+        deadline = Deadline(wait_s)
         self._waiting[deadline] = None
         try:
-            while True:
-                spare = self._db._take_spare(self.ttl_s)
-                try:
-                    return await self._join(spare, deadline, owner, lost)
-                except LockLost:  # while it waited: begin anew, at the end of the line
-                    if not deadline.wait_s and spare is None:  # a spare may have been revoked before this call
-                        return False
+            return await self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, owner, lost))
+        except LockLost:
+            return False
         finally:
             self._waiting.pop(deadline, None)
 
-    async def _join(self, spare: Spare | None, deadline: Deadline, owner: object, lost: Hold | None) -> bool:
-        """Join the line, and wait for the turn. Returns whether it came in time."""
-        got = False
+    async def _new_lease(self, ttl_s: float) -> Lease:
+        spare = self._db._take_spare(ttl_s)
         if spare is None:
-            lease = await self._db.lease(self.ttl_s, timeout_s=deadline.timeout_s)
-        else:
-            lease = Lease(self._db, spare.id, spare.ttl_s, spare.asked_s, None)
-        try:
-            lease._on_lost = lambda: self._lost(lease)
-            lease._keep_alive(is_brief=spare is not None)
-            key = f"{self.prefix}{self.mark}{lease.id:016x}"
-            token = await self._turn(key, lease, deadline, lost)
-            got = token is not None and self._take(Hold(owner, key, token, lease), lost)
-        finally:
-            if not got:
-                await lease.give_back(CLEAN_UP_S)
-        return got
+            return await super()._new_lease(ttl_s)
+        return Lease(self._db, spare.id, spare.ttl_s, spare.asked_s, None, is_brief=True)
+
+    async def _join(self, lease: Lease, deadline: Deadline, owner: object, lost: Hold | None) -> bool:
+        """Join the line at its end, and wait for the turn. Returns whether it came in time."""
+        lease._on_lost = lambda: self._lost(lease)
+        lease.keep()
+        key = f"{self.prefix}{self.mark}{lease.id:016x}"
+        token = await self._turn(key, lease, deadline, lost)
+        return token is not None and self._take(Hold(owner, key, token, lease), lost)
 
     async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
         """Put `key`, and return the token when fewer than `limit` are before it. Raises LockLost if the lease ended."""
-        items, rev = await self._stand_in_line(key, lease, deadline.timeout_s) or await self._look(deadline)
+        items, rev = await self._stand_in_line(key, lease) or await self._look()
         while True:
             line = line_of(items, self.prefix)
             mine = next((item for item in line if item.key == key), None)
@@ -372,10 +406,10 @@ class Semaphore(Shared):
                 return None
             awaited = before[-1:] if self.limit == 1 else before
             has_moved = await self._until_left(awaited, rev, deadline, self.limit - 1, lease)
-            glance = await self._glance(max(key, *before), rev, deadline) if has_moved else None
-            items, rev = glance or await self._look(deadline)
+            glance = await self._glance(max(key, *before), rev) if has_moved else None
+            items, rev = glance or await self._look()
 
-    async def _stand_in_line(self, key: str, lease: Lease, timeout_s: float) -> tuple[list[Item], int] | None:
+    async def _stand_in_line(self, key: str, lease: Lease) -> tuple[list[Item], int] | None:
         """Put `key`. Returns what `_look` would, unless the line is long, or an earlier attempt has put the key."""
         puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
         scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
@@ -391,14 +425,14 @@ class Semaphore(Shared):
             return [item for page in pages for item in page.items], reply["rev"]
 
         with _putting(key):  # in no session: it may be repeated anyway, and a session would keep the whole reply
-            reply = await self._db._connections.call(request, None, timeout_s, True)
+            reply = await self._db._connections.call(request, None, self._db.timeout_s, True)
         return results.read(request, read, reply)
 
-    async def _look(self, deadline: Deadline) -> tuple[list[Item], int]:
+    async def _look(self) -> tuple[list[Item], int]:
         """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
-        return await self._db._read(self.prefix, deadline.timeout_s, keys_only=self.kind != Semaphore.kind)
+        return await self._db._read(self.prefix, self._db.timeout_s, keys_only=self.kind != Semaphore.kind)
 
-    async def _glance(self, last: str, after: int, deadline: Deadline) -> tuple[list[Item], int] | None:
+    async def _glance(self, last: str, after: int) -> tuple[list[Item], int] | None:
         """Like `_look`, but the leader answers without asking the others. Returns None if it has no state that is newer
         than the revision `after`. Nobody can get ahead of a key that is in line. So any such state will do, and the
         keys after `last` don't matter."""
@@ -409,7 +443,7 @@ class Semaphore(Shared):
         if self.kind != Semaphore.kind:  # that one needs the limits, too
             request |= {"end": last + "\0", "keys_only": True}
         try:
-            page = await self._db._ask(request, results.scan_result, min(deadline.timeout_s, GLANCE_S), leader)
+            page = await self._db._ask(request, results.scan_result, min(self._db.timeout_s, self._db._brief_s), leader)
         except DdbError:
             return None
         return None if page.more or page.rev <= after else (list(page.items), page.rev)
@@ -434,7 +468,7 @@ class Semaphore(Shared):
 
     async def contenders(self) -> list[Leader]:
         """Return the values and tokens of all holders and waiters, in order of arrival."""
-        line, _ = await self._line(self._db.timeout_s)
+        line, _ = await self._line()
         return [leader_of(item) for item in line]
 
     @property
@@ -526,7 +560,7 @@ class WriteLock(Lock):
         ...     [holder.value for holder in await db.write_lock("ledger").holders()]
         ['Ada', 'Bob']
         """
-        line, _ = await self._line(self._db.timeout_s)
+        line, _ = await self._line()
         readers = itertools.takewhile(lambda item: item.key[len(self.prefix)] == ReadLock.mark, line)
         return [leader_of(item) for item in readers] or [leader_of(item) for item in line[:1]]
 
@@ -571,7 +605,7 @@ class Election(Lock):
         ...     (await election.leader()).value
         'Ada, for the people'
         """
-        if not await self._put_own(self.key, value, self.lease, self._db.timeout_s, exists=True):
+        if not await self._put_own(self.key, value, self.lease, exists=True):
             raise LockLost("This candidate leads no more; campaign again.")
         self.value = value
 
@@ -655,7 +689,7 @@ class Party(Semaphore):
 async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:
     """All holders and waiters, in order, now and after each change."""
     while True:
-        line, rev = await recipe._line(recipe._db.timeout_s)
+        line, rev = await recipe._line()
         standing = {item.key: leader_of(item) for item in line}
         try:
             async with recipe._db.watch(prefix=recipe.prefix, from_rev=rev + 1) as watch:

@@ -170,7 +170,9 @@ class Follower(Generic[S]):
                 "function `convert`, so that no data is lost by mistake."
             )
         # Without the pause, the calls of older programs could overtake every attempt.
-        async with await self._log.pause(view):
+        lease = await self._log.pause_lease()
+        try:
+            await self._log.pause(view, lease)
             view = await self._log.view()
             contents = await self._log.load(head, view) if view.head == head else None
             if contents is None:
@@ -178,6 +180,8 @@ class Follower(Generic[S]):
             state = contents.replay(old).state
             state = self._kind.decode(old.encode(state)) if migration.convert is None else migration.convert(state)
             await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view)
+        finally:
+            await lease.give_back()
 
 
 def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:

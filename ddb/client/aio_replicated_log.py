@@ -29,12 +29,13 @@ from ddb.client.replicated_class import ReplicatedClass
 from ddb.client.replicated_copy import Copy, Snapshot
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
-from ddb.errors import Compacted, DdbError, Diverged, OutcomeUnknown
+from ddb.errors import BadRequest, Compacted, DdbError, Diverged, OutcomeUnknown
 
 S = TypeVar("S")
 
 PAGE_CHANGES: Final = 1000
 PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program has died
+PAUSE_ROUND_TRIPS: Final = 20  # or for so many round trips, if that is longer
 COVERED_MAX: Final = 9000
 """A new snapshot covers at most this many more calls, because its transaction must delete each."""
 
@@ -194,11 +195,18 @@ class CallLog:
             new_head = head._replace(calls=snapshot.calls, digest=snapshot.digest)
             await self._write([self._has_head(view)], [*self._puts(new_head, snapshot), *deletes])
 
-    async def pause(self, view: View) -> Lease:
-        """Refuse calls, unless the head has changed. Returns a lease. The pause ends with it, or with the epoch."""
-        lease = await self._db.lease(PAUSE_TTL_S, timeout_s=self.timeout_s)
-        await self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
-        return lease
+    async def pause_lease(self) -> Lease:
+        """A lease for `pause`, which is kept alive."""
+        ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._known.round_trip_s())
+        return (await self._db.lease(ttl_s, timeout_s=self.timeout_s)).keep()
+
+    async def pause(self, view: View, lease: Lease) -> None:
+        """Refuse calls, unless the head has changed. The pause ends with `lease`, or with the epoch."""
+        try:
+            await self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
+        except BadRequest as error:
+            if "lease" not in error.fields:  # else the pause has ended before it began, which loses no call
+                raise
 
     async def begin_epoch(self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None) -> None:
         """Put the state `text` in place of the object. With a `view`, only if the object is still exactly that."""

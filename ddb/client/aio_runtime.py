@@ -117,9 +117,9 @@ class Background:
         if self.gone:
             raise asyncio.CancelledError
 
-    async def wait(self) -> None:
-        """Wait until the work has ended by itself."""
-        await asyncio.wait([self._task])
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until the work has ended by itself, at most `timeout_s`."""
+        await asyncio.wait([self._task], timeout=timeout_s)
 
     def end(self) -> None:
         """Let the work end soon. It may call this itself."""

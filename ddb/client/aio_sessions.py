@@ -58,7 +58,8 @@ class Session(Numbering):
             if window is None:
                 return
             self._state.notify()
-            await self._state.wait_for(lambda: not window.under_way, self.db.timeout_s)
+            if not await self._state.wait_for(lambda: not window.under_way, self.db.timeout_s):
+                return  # a write still needs it, for example to put an item back
         try:
             await self.db.call({"op": "session_close", "client": window.client}, timeout_s=self._timeout_s)
         except DdbError as error:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final
 
 from ddb.clock import now
 from ddb.errors import BadRequest
 
-LAST_S: Final = 2.0
+BRIEF_S: Final = 1.0
+BRIEF_ROUND_TRIPS: Final = 4  # a new secured connection takes about as many
 SECONDS_MAX: Final = 1e6  # eleven days: systems count milliseconds in 31 bits
 
 
@@ -29,17 +31,20 @@ def countdown(timeout_s: float | None) -> Callable[[], float | None]:
     return lambda: max(end_s - now(), 0.0)
 
 
-class Deadline:
-    """When a call that waits for others must end. It begins now.
+def brief_s(round_trip_s: float) -> float:
+    """How long to wait for a step whose lateness ends no call, because there is another way to go on."""
+    return BRIEF_S + BRIEF_ROUND_TRIPS * round_trip_s
 
-    `wait_s` limits how long it waits for other programs (None: for ever). The cluster has LAST_S more to answer, and
-    `timeout_s` for each request.
+
+class Deadline:
+    """Until when a call waits for other programs: for `wait_s` from now on, or for ever if that is None.
+
+    It does not limit the call's requests. Each of them has the client's `timeout_s`.
     """
 
-    def __init__(self, wait_s: float | None, timeout_s: float) -> None:
+    def __init__(self, wait_s: float | None) -> None:
         for_ever = wait_s is None or seconds(wait_s, "wait_s") >= SECONDS_MAX
-        self._timeout_s = timeout_s
-        self._until_s = None if for_ever else now() + max(wait_s or 0.0, 0.0)
+        self._until_s = math.inf if for_ever else now() + max(wait_s or 0.0, 0.0)
 
     def end(self) -> None:
         """Wait for others no longer."""
@@ -48,11 +53,4 @@ class Deadline:
     @property
     def wait_s(self) -> float:
         """How long to wait for others from now on."""
-        return SECONDS_MAX if self._until_s is None else max(self._until_s - now(), 0.0)
-
-    @property
-    def timeout_s(self) -> float:
-        """How long the next request may take."""
-        if self._until_s is None:
-            return self._timeout_s
-        return max(min(self._until_s + LAST_S - now(), self._timeout_s), 0.0)
+        return min(max(self._until_s - now(), 0.0), SECONDS_MAX)

@@ -8,8 +8,10 @@ slow name server only slows calls down, and a silent one costs one thread for ea
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -34,15 +36,24 @@ class Target(NamedTuple):
         return wire.format_address(*self.address[:2])
 
 
+@functools.cache
+def _future_class() -> type[Future[Any]]:
+    """Cached, because nothing can be imported at the end of the program."""
+    from concurrent.futures import Future  # slow to load, and many clients have only IP addresses
+
+    return Future
+
+
 class LookUp:
     """One question to the system. `future` gets the targets, or an OSError or a UnicodeError."""
 
     def __init__(self, host: str, port: int) -> None:
-        from concurrent.futures import Future  # slow to load, and many clients have only IP addresses
-
-        self.future: Future[list[Target]] = Future()
+        self.future: Future[list[Target]] = _future_class()()
         self.future.set_running_or_notify_cancel()  # so that one who gives up does not cancel it for the others
         self.useful_until_s = float("inf")
+        if sys.is_finalizing():  # Python 3.11 would wait for ever for a new thread
+            self._ask(host, port)
+            return
         try:
             threading.Thread(target=self._ask, args=(host, port), name="ddb-look-up", daemon=True).start()
         except RuntimeError:  # no thread can start, as at the end of the program

@@ -10,6 +10,7 @@ time that it needs them.
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import itertools
 import logging
@@ -181,7 +182,8 @@ class Background:
     """Work that goes on beside the program until it ends or is stopped."""
 
     def __init__(self, work: Callable[[Background], None], name: str, cleans_up: bool = False) -> None:
-        """If the start is interrupted, the work is not done, unless it `cleans_up`."""
+        """If the start is interrupted, the work is not done, unless it `cleans_up`. If no thread can start, as at the
+        end of the program, the caller does such work itself, up to its first pause."""
         self._work = work
         self._name = name
         self._pid = os.getpid()
@@ -189,12 +191,21 @@ class Background:
         self._thread: threading.Thread | None = None
         try:
             self._begin()
+        except RuntimeError:
+            self._ended.set()
+            if not cleans_up:
+                raise
+            self._thread = None
+            with contextlib.suppress(Stopped):
+                work(self)
         except BaseException:  # an interrupt, whether it runs already or not: nobody will have it
             if not cleans_up:
                 self._ended.set()
             raise
 
     def _begin(self) -> None:
+        if sys.is_finalizing():  # Python 3.11 would wait for ever for the new thread
+            raise RuntimeError("can't create new thread at interpreter shutdown")
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
 
@@ -217,10 +228,10 @@ class Background:
         if self._ended.wait(min(seconds, threading.TIMEOUT_MAX)) or self.gone:
             raise Stopped
 
-    def wait(self) -> None:
-        """Wait until the work has ended by itself."""
-        assert self._thread is not None, "postponed work is stopped, and never awaited"
-        self._thread.join()
+    def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until the work has ended by itself, at most `timeout_s`."""
+        if self._thread is not None and not sys.is_finalizing():  # then no other thread runs any more
+            self._thread.join(timeout_s)
 
     def end(self) -> None:
         """Let the work end at its next pause. It may call this itself."""
@@ -232,7 +243,7 @@ class Background:
         self.end()
         thread = self._thread
         if thread is not None and not self.gone and thread.is_alive() and thread is not threading.current_thread():
-            thread.join(STOP_S)
+            self.wait(STOP_S)
 
 
 class _Postponed(Background):
@@ -261,8 +272,7 @@ class Starter:
 
     def __init__(self) -> None:
         self._state = Monitor()
-        # Weak, because an interrupt may keep the caller from storing the work, and then nobody would end it.
-        self._due_s: weakref.WeakKeyDictionary[_Postponed, float] = weakref.WeakKeyDictionary()
+        self._due_s: dict[_Postponed, float] = {}
         self._looking: Background | None = None
 
     def start(self, work: Callable[[Background], None], name: str, due_s: float) -> Background:
@@ -298,6 +308,8 @@ class Starter:
         looking = self._looking
         if looking is not None:
             looking.stop()
+        with self._state.lock:
+            self._due_s.clear()
 
 
 class Ending:

@@ -106,8 +106,6 @@ class Relay(FakeServer):
 def relay(alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Relay]:
     """On a slow machine, too, the client repeats a request only if the test wants that."""
     monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
-    for module in (session_pool, aio_session_pool):
-        monkeypatch.setattr(module, "SPARE_S", HOUR_S)
     with Relay(alone.nodes[0]) as one:
         yield one
 
@@ -389,14 +387,11 @@ def test_writes_wait_in_order_if_the_cluster_gives_no_more_sessions(do: Program,
 def test_a_long_pipeline_keeps_its_order_in_few_rounds(
     do: Program, alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (session_pool, aio_session_pool):
-        monkeypatch.setattr(module, "SPARE_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
     db = do.connect(alone.addresses)
     rounds = []
     call_many = db._connections.call_many
-    db._connections.call_many = lambda requests, timeout_s: (
-        rounds.append(len(requests)) or call_many(requests, timeout_s)
-    )
+    db._connections.call_many = lambda requests, *rest: rounds.append(len(requests)) or call_many(requests, *rest)
     pipe = db.pipeline()
     calls = [pipe.put(KEY, n, if_={"version": n} if 0 < n < 200 else None) for n in range(2000)]
     do(pipe.send())
@@ -492,10 +487,9 @@ async def main():
     kept = ddb.aio.connect(sys.argv[1], exactly_once=True, timeout_s=60)
     await kept.incr("n")
 
-ddb.client.aio_session_pool.FORGOTTEN_S = 60
 asyncio.run(main())
 db = ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60)
-ddb.client.generated.session_pool.FORGOTTEN_S = 60
+ddb.client.clock.BRIEF_S = 60
 db.incr("n")
 ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60).incr("n")  # this one is collected before the end
 """

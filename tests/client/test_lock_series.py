@@ -36,7 +36,6 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     have ended in it, and the client has only one attempt at getting or ending a spare."""
     monkeypatch.setattr(retry, "READ_ATTEMPT_S", HOUR_S)
     monkeypatch.setattr(retry, "ASIDE_S", HOUR_S)
-    monkeypatch.setattr(leases, "CLOSE_SPARES_S", HANG_S)
 
 
 @pytest.fixture

@@ -257,15 +257,15 @@ def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(
     assert {t for t in threading.enumerate() if t.name.startswith("ddb")} <= before
 
 
-def test_a_lease_does_not_outlive_its_block_for_long_if_no_thread_can_start(
+def test_a_lease_ends_with_its_block_though_no_thread_can_start(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Leases(server)
     with client_of(server) as db:
-        with pytest.raises(RuntimeError), db.lease(0.3) as lease:
+        with db.lease(HOUR_S) as lease:
             monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError("no more threads")))
         monkeypatch.undo()
-        wait(lambda: lease.lost)
+        assert lease.lost and "lease_revoke" in server.ops
 
 
 def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
@@ -296,7 +296,8 @@ def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
 def test_a_lease_that_can_not_be_kept_alive_is_lost_and_tells_once(server: FakeServer) -> None:
     leases = Leases(server)
     told: list[str] = []
-    with client_of(server) as db, db.lease(0.2, on_lost=lambda: told.append("lost")) as lease:
+    with client_of(server) as db:
+        lease = db.lease(0.2, on_lost=lambda: told.append("lost")).keep()
         leases.willing = False
         wait(lambda: lease.lost)
         wait(lambda: told)
@@ -308,7 +309,8 @@ def test_a_lease_that_can_not_be_kept_alive_is_lost_and_tells_once(server: FakeS
 
 def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(server: FakeServer) -> None:
     leases = Leases(server)
-    with client_of(server) as db, db.lease(0.6) as lease:
+    with client_of(server) as db:
+        lease = db.lease(0.6).keep()
         leases.known = False
         wait(lambda: lease.lost)
         with pytest.raises(errors.BadRequest):
@@ -318,8 +320,7 @@ def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(ser
 def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.generated.core.CLOSE_S", 0.1)
-    monkeypatch.setattr("ddb.client.generated.leases.KEEPALIVE_S", 0.3)
+    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.1)
     monkeypatch.setattr("ddb.client.runtime.STOP_S", HOUR_S)
     Leases(server)
     db = client_of(server, timeout_s=HOUR_S)
@@ -334,7 +335,8 @@ def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
 
 def test_a_callback_that_fails_harms_nobody(server: FakeServer, caplog: pytest.LogCaptureFixture) -> None:
     leases = Leases(server)
-    with client_of(server) as db, db.lease(0.2, on_lost=lambda: 1 / 0) as lease:
+    with client_of(server) as db:
+        lease = db.lease(0.2, on_lost=lambda: 1 / 0).keep()
         db.on_state(lambda state: 1 / 0)
         leases.willing = False
         wait(lambda: "a callback of on_lost failed" in caplog.text and lease.lost)

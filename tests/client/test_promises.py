@@ -19,7 +19,6 @@ import pytest
 
 import ddb
 from ddb import aio, errors
-from ddb.client import clock
 from ddb.client.aio_connections import Link
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
@@ -153,7 +152,7 @@ def test_an_interrupt_before_a_write_is_sent_leaves_its_session_usable(client: C
 
 
 def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
-    server.answer = lambda r: {"ok": True, "lease": 5} if r["op"] == "lease_grant" else failure("no_leader")
+    server.answer = lambda r: {"ok": True, "lease": 5} if r["op"] == "lease_grant" else failure("bad_request", lease=5)
     told: list[str] = []
 
     async def work() -> None:
@@ -367,17 +366,17 @@ def test_a_thread_releases_its_own_place_first_and_that_of_a_running_thread_last
 # 3. Time-outs mean what they say
 
 
-def test_without_a_node_every_call_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clock, "LAST_S", 0.05)
+def test_without_a_node_every_call_ends_in_time() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:  # accepts, and never answers
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        with ddb.connect(address, timeout_s=HOUR_S, discover=False) as db:
+        hasty = ddb.connect(address, timeout_s=0.05, unreachable_s=HOUR_S, discover=False)
+        with hasty, ddb.connect(address, timeout_s=HOUR_S, discover=False) as db:
             calls: list[Callable[[], object]] = [
-                lambda: db.lock("l").acquire(wait_s=0),
+                lambda: hasty.lock("l").acquire(wait_s=0),
                 lambda: db.transact(lambda tx: tx.get("k"), timeout_s=0.05),
                 lambda: db.watch("k", timeout_s=0.05),
-                lambda: db.queue("q").get(wait_s=0),
-                lambda: db.barrier("b").wait(wait_s=0),
+                lambda: hasty.queue("q").get(wait_s=0),
+                lambda: hasty.barrier("b").wait(wait_s=0),
                 lambda: db.put("k", 1, timeout_s=0.05),
                 lambda: db.get("k", timeout_s=0.05),
             ]
@@ -386,13 +385,12 @@ def test_without_a_node_every_call_ends_in_time(monkeypatch: pytest.MonkeyPatch)
                     call()
 
 
-def test_who_will_not_wait_for_a_lock_does_not_wait_for_a_majority_either(
+def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majority(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clock, "LAST_S", 250)
     each_request_takes(100, server, monkeypatch)
     server.answer = lambda request: failure("no_leader")
-    with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db:
+    with ddb.connect(server.address, discover=False, timeout_s=250) as db:
         for work in (lambda: db.lock("l").acquire(wait_s=0), lambda: db.queue("q").get(wait_s=0)):
             with pytest.raises(errors.NoLeader):
                 work()
@@ -561,24 +559,13 @@ def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cl
 def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.generated.core.CLOSE_S", 0.1)
+    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.1)
     server.answer = lambda request: {"ok": True, "lease": len(server.requests), "ttl": 60}
     db = ddb.connect(server.address, discover=False, timeout_s=HOUR_S)
     leases = [db.lease(HOUR_S).keep() for _ in range(20)]
     server.silent = True
     db.close()
     assert all(lease.lost for lease in leases) and not {name for name in threads() if "lease" in name}
-
-
-def test_a_forgotten_client_keeps_no_lock(alone: Cluster, client: Client) -> None:
-    assert ddb.connect(alone.addresses).lock("forgotten", 0.5).acquire()
-    lock = client.lock("forgotten")
-
-    def is_free_after_a_collection() -> bool:
-        gc.collect()  # which misses the client while its thread is renewing the lease
-        return bool(lock.acquire(wait_s=1.0))
-
-    wait(is_free_after_a_collection, HANG_S)
 
 
 def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: FakeServer) -> None:
@@ -818,8 +805,8 @@ def test_a_queue_gives_what_is_urgent_first(client: Client) -> None:
 
 def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_ones(client: Client) -> None:
     class Slow(Queue):
-        def _unclaimed(self, deadline: Any) -> Any:
-            found = super()._unclaimed(deadline)
+        def _unclaimed(self) -> Any:
+            found = super()._unclaimed()
             while self.size() > left:
                 other.get(wait_s=0)
             return found

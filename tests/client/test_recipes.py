@@ -140,8 +140,10 @@ def test_what_did_not_come_in_time_is_no_unknown_outcome() -> None:
 
 def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client) -> None:
     class Interrupted(Client):
-        def put(self, *arguments: Any, **named: Any) -> Any:
-            raise KeyboardInterrupt
+        def call(self, request: Any, **named: Any) -> Any:
+            if request["op"] == "put":
+                raise KeyboardInterrupt
+            return super().call(request, **named)
 
     with Interrupted(Knowledge(client.servers), 5.0) as other:
         barrier = other.barrier("b", ttl_s=60)

@@ -109,7 +109,7 @@ class _Connections:
 class _Stream:
     """Tells the changes of the cluster `of`, as a node would."""
 
-    heartbeats = mock.Mock(expected=False)
+    handshake = mock.Mock(has_heartbeats=False)
     of: Cluster
 
     def __init__(self, request: dict[str, Any]) -> None:
@@ -840,7 +840,7 @@ def test_a_block_writes_nothing_of_an_earlier_block_of_the_same_task() -> None:
     play(lambda: Cluster(1), game)
 
 
-def test_a_worker_that_waits_longer_than_its_lease_lives_is_told_that_it_lost_it() -> None:
+def test_a_worker_that_waits_longer_than_its_lease_lives_takes_another_one() -> None:
     async def game(cluster: Cluster) -> None:
         queue = cluster.client().queue("q")
         task = asyncio.create_task(queue.take().__aenter__())
@@ -848,8 +848,9 @@ def test_a_worker_that_waits_longer_than_its_lease_lives_is_told_that_it_lost_it
         (lease,) = cluster.database.machine.leases.ttl_ms
         cluster.end(lease)
         await queue.put("letter")
-        with pytest.raises(errors.LockLost):
-            await task
+        taken = await task
+        assert taken.value == "letter" and not taken.lost
+        await taken.__aexit__(None)
 
     play(lambda: Cluster(1), game)
 

@@ -491,7 +491,9 @@ def test_calls_go_on_if_the_migrating_program_dies(db, monkeypatch):
     monkeypatch.setattr(replicated_log, "PAUSE_TTL_S", 0.3)
     old = journal(db)
     old.call(Journal.add, "a")
-    old._log.pause(old._log.view())
+    lease = old._log.pause_lease()
+    old._log.pause(old._log.view(), lease)
+    lease.close()
     assert old.call(Journal.add, "b") == 2
 
 

@@ -5,20 +5,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import weakref
 from collections.abc import Coroutine
 from typing import Any
 
+from ddb.client import requests
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
-from ddb.client.generated.recipes import CLEAN_UP_S, Hold, Semaphore, Shared
-from ddb.client.runtime import Background, surely
+from ddb.client.generated.recipes import Hold, Semaphore, Shared
+from ddb.client.runtime import surely
 from ddb.client.clock import Deadline
 from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
-from ddb.errors import BadRequest, DdbError, LockLost
+from ddb.errors import BadRequest, LockLost
 
 
 class Barrier(Shared):
@@ -38,41 +38,48 @@ class Barrier(Shared):
         lost = None if again else self._taken(owner)
         if lost is not None and not lost.lost:
             return
-        lease = None if self.ttl_s is None else self._db.lease(self.ttl_s)
-        number = int.from_bytes(os.urandom(8), "big") if lease is None else lease.id
-        key = f"{self.prefix}{number:016x}"
-        held = False
-        try:
-            if lease is not None:
-                lease.keep()
-            with self._db.session():  # so that a first attempt that arrives late does not put the key again
-                done = self._db.put(key, whoami(), lease=lease)
-            held = self._take(Hold(owner, key, done.rev, lease), lost)
-        finally:
-            if not held:
-                if lease is not None:
-                    ending = lease._give_back(CLEAN_UP_S)
-                else:
-                    ending = Background(lambda _: self._drop(key), "ddb-drop", cleans_up=True)
-                ending.wait()
+        if self.ttl_s is None:
+            self._hold_for_ever(owner, lost)
+        else:
+            self._with_lease(self.ttl_s, Deadline(0), lambda lease: self._hold_with(lease, owner, lost))
 
-    def _drop(self, key: str) -> None:
-        """Delete the key of a hold without a lease that may have been put."""
-        with contextlib.suppress(DdbError):
-            self._db.delete(key, repeat=True, timeout_s=CLEAN_UP_S)
+    def _hold_with(self, lease: Lease, owner: object, lost: Hold | None) -> bool:
+        """Put a key with `lease`. Raises LockLost if the lease has ended."""
+        key = f"{self.prefix}{lease.id:016x}"
+        done = self._put_own(key, whoami(), lease.keep())
+        if lease.lost:
+            raise LockLost(f"The lease of {key} ran out before the barrier was held.")
+        return self._take(Hold(owner, key, done.rev, lease), lost)
+
+    def _hold_for_ever(self, owner: object, lost: Hold | None) -> None:
+        """Put a key without a lease. If that fails, delete it, because nothing else would."""
+        key = f"{self.prefix}{os.urandom(8).hex()}"
+        is_sent = is_held = False
+        try:
+            with self._db.session():  # so that a first attempt that arrives late does not put the key again
+                self._db._begin_risk(key)
+                is_sent = True
+                done = self._db.put(key, whoami())
+            is_held = self._take(Hold(owner, key, done.rev, None), lost)
+        finally:
+            risk = f"the barrier {self.name!r} may stay held until somebody clears it"
+            dropping = self._db._undo([requests.delete(key)], risk) if is_sent and not is_held else None
+            self._db._end_risk(key)
+            if dropping is not None:
+                dropping.wait(self._db._brief_s)
 
     def wait(self, wait_s: float | None = None) -> bool:
         """Wait up to `wait_s` seconds for the barrier to open. Returns whether it did."""
-        deadline = Deadline(wait_s, self._db.timeout_s)
+        deadline = Deadline(wait_s)
         while True:
-            line, rev = self._line(deadline.timeout_s)
+            line, rev = self._line()
             if not line or not deadline.wait_s:
                 return not line
             self._until_left([item.key for item in line], rev, deadline)
 
     def clear(self) -> None:
         """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died."""
-        line, _ = self._line(self._db.timeout_s)
+        line, _ = self._line()
         for item in line:
             self._db.delete(item.key, repeat=True)
 
@@ -115,8 +122,8 @@ class DoubleBarrier(Semaphore):
 
         It follows the changes since before its own put, so that it does not miss the moment if others have left again.
         """
-        line, rev = self._line(deadline.timeout_s)
-        token = self._put_own(key, None, lease, deadline.timeout_s).rev
+        line, rev = self._line()
+        token = self._put_own(key, None, lease).rev
         met: set[str] = set()
         while not met and deadline.wait_s and not lease.lost:
             here = {item.key for item in line}
@@ -131,9 +138,9 @@ class DoubleBarrier(Semaphore):
                 return bool(met)
 
             if not (complete() or self._until(complete, rev, deadline, lease)):  # the changes are no longer kept
-                line, rev = self._line(deadline.timeout_s)
+                line, rev = self._line()
         if not met:  # those who came at the last moment count, too
-            line, _ = self._line(deadline.timeout_s)
+            line, _ = self._line()
             here = {item.key for item in line}
             if key in here and len(here) >= self.limit:
                 met = here
@@ -153,9 +160,9 @@ class DoubleBarrier(Semaphore):
         mine = self._releasable(owner)
         if mine is None or mine.lease is None:
             raise BadRequest(f"The barrier {self.name!r} was not entered.")
-        deadline = Deadline(wait_s, self._db.timeout_s)
+        deadline = Deadline(wait_s)
         try:
-            line, rev = self._line(deadline.timeout_s)
+            line, rev = self._line()
         finally:
             self._release(owner)
         if mine.is_parents:
@@ -165,7 +172,7 @@ class DoubleBarrier(Semaphore):
         others = self._met[mine.lease] - {mine.key}
         while (left := {item.key for item in line} & others) and deadline.wait_s:
             self._until_left(left, rev, deadline)
-            line, rev = self._line(deadline.timeout_s)
+            line, rev = self._line()
         return not left
 
     @surely

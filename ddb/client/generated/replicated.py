@@ -27,7 +27,7 @@ from copy import deepcopy
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from ddb.client.generated.core import Core
-from ddb.client.generated.recipes import LOOK_AGAIN_S
+from ddb.client.generated.recipes import LOOK_AGAIN_S, outlast_outage
 from ddb.client.generated.replicated_follower import Attempts, Follower
 from ddb.client.generated.replicated_log import Call, CallLog, End, Head, View
 from ddb.client.runtime import Monitor
@@ -104,13 +104,14 @@ class Replicated(Generic[S]):
     def wait_for(self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
         """Wait until `condition(state)` is true, and return a copy of that result. Raises NotInTime after `wait_s`. The
         condition sees only the latest state, so it may miss one that lasts briefly."""
-        deadline = Deadline(wait_s, self._log.timeout_s)
+        deadline = Deadline(wait_s)
         result = self.read(condition)
         while not result and deadline.wait_s:
             with contextlib.suppress(Compacted):  # the watch has fallen behind, so open another one
                 with self._db.watch(self._log.count_key, timeout_s=self._log.timeout_s) as watch:
                     while not (result := self.read(condition)) and deadline.wait_s:
-                        watch.wait(min(deadline.wait_s, LOOK_AGAIN_S))
+                        if watch.wait(min(deadline.wait_s, LOOK_AGAIN_S)) is None:
+                            outlast_outage(self._db, self.prefix, deadline)
                         while watch.wait(0):  # one read covers all of these changes
                             pass
         if not result:

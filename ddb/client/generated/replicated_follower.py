@@ -173,7 +173,9 @@ class Follower(Generic[S]):
                 "function `convert`, so that no data is lost by mistake."
             )
         # Without the pause, the calls of older programs could overtake every attempt.
-        with self._log.pause(view):
+        lease = self._log.pause_lease()
+        try:
+            self._log.pause(view, lease)
             view = self._log.view()
             contents = self._log.load(head, view) if view.head == head else None
             if contents is None:
@@ -181,6 +183,8 @@ class Follower(Generic[S]):
             state = contents.replay(old).state
             state = self._kind.decode(old.encode(state)) if migration.convert is None else migration.convert(state)
             self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view)
+        finally:
+            lease.give_back()
 
 
 def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:

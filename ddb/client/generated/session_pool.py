@@ -14,28 +14,23 @@ Invariants:
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
-import weakref
-from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from ddb.client import connections as blocking
+from ddb.client import exiting
+from ddb.client.generated.cleanup import send_last
 from ddb.client.connections import Connections
 from ddb.client.generated.numbering import Numbered, Numbering, Request, Window, end, next_write, take
 from ddb.client.retry import CLOSED, Outcome
-from ddb.client.servers import Knowledge
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 
 SESSIONS_MAX: Final = 32
 PIPELINE_SESSIONS_MAX: Final = 16  # for one pipeline at a time, so that it leaves some to other writes
 UNUSED_S: Final = 30.0  # then a session is replaced; a crowded cluster keeps it for twice as long
-SPARE_S: Final = 1.0  # for opening a session that a call can do without, and from a failure to the next try
-FORGOTTEN_S: Final = 1.0  # for closing the sessions of all clients that a program did not close
-FORGOTTEN_MAX: Final = 100  # such clients; the sessions of earlier ones expire
+GROW_PAUSE_S: Final = 1.0  # after a failure to open a session that a call can do without
 
 
 class SessionPool(Numbering):
@@ -47,7 +42,6 @@ class SessionPool(Numbering):
         self._opener: object = None  # stands for the call that opens a session now
         self._grows_after_s = 0.0
         self._closed = False
-        _pools.add(self)
 
     @property
     def is_parents(self) -> bool:
@@ -103,7 +97,9 @@ class SessionPool(Numbering):
             self._windows = [window for window in self._windows if window not in old]
         try:
             wanted = [*_closing(old), {"op": "session_open"}]
-            *_, opened = self._connections.call_many(wanted, min(timeout_s, SPARE_S) if usable else timeout_s)
+            exiting.close_at_exit(self)
+            optional = len(wanted) if usable else 0  # if the call can do without it, one attempt is enough
+            *_, opened = self._connections.call_many(wanted, timeout_s, optional)
             if isinstance(opened, DdbError):
                 raise opened
             with self._state.lock:
@@ -114,7 +110,7 @@ class SessionPool(Numbering):
         except DdbError:
             if not usable:
                 raise
-            self._grows_after_s = now() + SPARE_S
+            self._grows_after_s = now() + GROW_PAUSE_S
         finally:
             self._end_opening(begun)
 
@@ -133,14 +129,14 @@ class SessionPool(Numbering):
                     window.expired = True
         return outcome.definite
 
-    def close(self, timeout_s: float) -> None:
+    def close(self) -> None:
         """Close the sessions together. Writes that have no number yet raise BadRequest."""
         with self._state.lock:
             self._closed = True
             self._state.notify()
         if requests := self._give_up():
             with contextlib.suppress(DdbError):
-                self._connections.call_many(requests, timeout_s)
+                send_last(self._connections, requests)
 
     def _give_up(self) -> list[Request]:
         """Forget all sessions, and return the requests that close them. If the last call has found no node, the cluster
@@ -153,7 +149,7 @@ class SessionPool(Numbering):
         """Leave the sessions for the end of the program. The garbage collector may call this anywhere, so it must not
         wait for the network."""
         if requests := self._give_up():
-            _forgotten.append((self._process, self._connections.known, requests))
+            exiting.close_later(self._connections.known, self._connections.timeout_s, requests)
 
     def __del__(self) -> None:
         self._forget()
@@ -168,22 +164,3 @@ def _wants_more(requests: Sequence[Request], begun: Sequence[Request]) -> bool:
 
 def _closing(windows: Sequence[Window]) -> list[Request]:
     return [{"op": "session_close", "client": window.client} for window in windows]
-
-
-_pools: Final[weakref.WeakSet[SessionPool]] = weakref.WeakSet()
-_forgotten: Final[deque[tuple[int, Knowledge, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
-
-
-@atexit.register
-def _close_forgotten() -> None:
-    """Close the sessions of the clients that the program has not closed. Else short programs could use up those of the
-    cluster. This needs no event loop, because that may have ended."""
-    for pool in list(_pools):
-        pool._forget()
-    end_s = now() + FORGOTTEN_S
-    while _forgotten and now() < end_s:
-        process, known, requests = _forgotten.pop()
-        if process == os.getpid():
-            connections = blocking.Connections(known, end_s - now())
-            with contextlib.suppress(DdbError), contextlib.closing(connections):
-                connections.call_many(requests, None)

@@ -61,7 +61,8 @@ class Session(Numbering):
             if window is None:
                 return
             self._state.notify()
-            self._state.wait_for(lambda: not window.under_way, self.db.timeout_s)
+            if not self._state.wait_for(lambda: not window.under_way, self.db.timeout_s):
+                return  # a write still needs it, for example to put an item back
         try:
             self.db.call({"op": "session_close", "client": window.client}, timeout_s=self._timeout_s)
         except DdbError as error:

@@ -1,0 +1,97 @@
+"""What the end of a process does for the clients that the program has not closed.
+
+It finishes their undos, and closes their sessions, because short programs could use up those of the cluster. It leaves
+their leases to expire, because a daemon thread may still work under a lock.
+
+It uses blocking connections of its own, because no thread can start and the event loop may be gone. A forked process
+leaves to its parent what that has begun.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import dataclasses
+import os
+import sys
+import weakref
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from ddb.client.connections import Connections
+from ddb.client.generated.cleanup import finish_undos, send_last
+from ddb.client.servers import Knowledge
+from ddb.client.undo import Request, pending
+
+FORGOTTEN_MAX: Final = 100  # clients that a program did not close; the sessions of earlier ones expire
+
+
+class Pool(Protocol):
+    """The sessions of a client."""
+
+    def _forget(self) -> None:
+        """Pass the sessions to `close_later`."""
+
+
+def close_at_exit(pool: Pool) -> None:
+    """Close the sessions that `pool` has when this process ends."""
+    _pools.add(pool)
+    register()
+
+
+def close_later(known: Knowledge, timeout_s: float, requests: Iterable[Request]) -> None:
+    """Send the `requests` that close a client's sessions when this process ends."""
+    _forgotten.append((os.getpid(), known, timeout_s, list(requests)))
+
+
+_pools: Final[weakref.WeakSet[Pool]] = weakref.WeakSet()
+_forgotten: Final[deque[tuple[int, Knowledge, float, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
+_registered: Final[set[int]] = set()  # the processes in which `multiprocessing` knows of `_at_exit`
+
+
+def register() -> None:
+    """Let `multiprocessing` call `_at_exit`, because its children end with `os._exit`, which skips `atexit`."""
+    util = sys.modules.get("multiprocessing.util")
+    if util is None or os.getpid() in _registered:
+        return
+    _registered.add(os.getpid())
+
+    def finalize(function: object) -> None:
+        if sys.modules["multiprocessing"].parent_process() is not None:
+            util.Finalize(None, function, exitpriority=-sys.maxsize)  # last, because other finalizers may write
+
+    finalize(_at_exit)
+    # A child may get here while it imports the program. It drops all finalizers after that.
+    util.register_after_fork(_at_exit, finalize)
+
+
+@atexit.register
+def _at_exit() -> None:
+    """Finish the undos, and close the sessions of the clients that the program has not closed."""
+    while undos := pending():
+        with _connect(undos[0].known, undos[0].timeout_s) as connections:
+            finish_undos(connections, pending(undos[0].known))
+    for pool in list(_pools):
+        pool._forget()
+    _close_forgotten()
+
+
+def _close_forgotten() -> None:
+    """Close the sessions of each user of each cluster together. Stop at the first cluster that does not serve."""
+    groups: dict[object, tuple[Knowledge, float, list[Request]]] = {}
+    while _forgotten:
+        process, known, timeout_s, requests = _forgotten.pop()
+        if process == os.getpid():
+            user = (known.cluster, tuple(known.given), known.credentials and known.credentials.token)
+            groups.setdefault(user, (known, timeout_s, []))[2].extend(requests)
+    for known, timeout_s, requests in groups.values():
+        with _connect(known, timeout_s) as connections:
+            send_last(connections, requests)
+        if connections.known.state != "connected":
+            break
+
+
+def _connect(known: Knowledge, timeout_s: float) -> contextlib.closing[Connections]:
+    """Connections with a copy of `known`, so that the client stays usable for the rest of the program."""
+    return contextlib.closing(Connections(dataclasses.replace(known, closed=False, on_state=[]), timeout_s))

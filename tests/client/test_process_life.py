@@ -1,0 +1,225 @@
+"""The life of a process surprises nobody: a collected client, an exit, children, and a fork."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import multiprocessing
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb import aio
+from ddb.client import runtime, spares
+from ddb.client.generated import leases
+from ddb.client.generated.client import Client
+from tests.client.test_closing import refuse_after, relay  # noqa: F401
+from tests.client.test_exactly_once import VALUE, Relay, sessions
+from tests.client.test_fork import in_child
+from tests.client.timing import HANG_S, HOUR_S
+from tests.support.harness import Cluster, wait
+from tests.support.processes import environment
+
+# ruff: noqa: F811
+
+forks = pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
+pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+
+
+def run(program: str, directory: Path, *arguments: str) -> None:
+    """Run `program`, which must end well and print no error."""
+    path = directory / "program.py"
+    path.write_text(textwrap.dedent(program), encoding="utf-8")
+    command = [sys.executable, str(path), *arguments]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+# A client that the program has dropped
+
+
+@pytest.mark.parametrize("earlier", [0, spares.SERIES_MIN], ids=["a new lease", "a spare lease"])
+def test_a_lock_is_kept_though_the_program_drops_its_client(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch, earlier: int
+) -> None:
+    def take_and_return() -> int:
+        db = ddb.connect(relay.address, discover=False, timeout_s=HANG_S)
+        for _ in range(earlier):
+            with db.lock("l", HOUR_S):
+                pass
+        lock = db.lock("l", HOUR_S)
+        assert lock.acquire()
+        return lock.lease.id
+
+    def keepalives() -> int:
+        return sum(one["op"] == "lease_keepalive" and one["lease"] == lease for one in relay.requests)
+
+    monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 2 * HOUR_S)
+    monkeypatch.setattr(runtime, "LOOK_S", 0.02)
+    lease = take_and_return()
+    gc.collect()
+    before = keepalives()
+    wait(lambda: keepalives() > before)
+    (db,) = (one for one in gc.get_objects() if type(one) is Client and one.given == (relay.address,))
+    db.close()
+
+
+def test_a_lock_is_kept_though_a_task_drops_its_client(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        assert await aio.connect(relay.address, discover=False, timeout_s=HANG_S).lock("l", HOUR_S).acquire()
+        gc.collect()
+        before = relay.ops.count("lease_keepalive")
+        async with asyncio.timeout(HANG_S):
+            while relay.ops.count("lease_keepalive") <= before + 1:
+                await asyncio.sleep(0.01)
+        (db,) = (one for one in gc.get_objects() if type(one) is aio.Client and one.given == (relay.address,))
+        await db.close()
+
+    monkeypatch.setattr("ddb.client.aio_leases.KEEPALIVES_PER_TTL", 10 * HOUR_S)
+    asyncio.run(work())
+
+
+def test_a_lock_that_outlives_its_event_loop_is_named_in_a_warning(
+    alone: Cluster, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work() -> None:
+        async with db.lock("released"):
+            pass
+        assert await db.lock("l", HOUR_S).acquire()
+
+    db = aio.connect(alone.addresses, timeout_s=HANG_S)
+    asyncio.run(work())
+    asyncio.run(db.close())
+    assert caplog.text.count("will expire") == 1
+
+
+# The end of the program
+
+
+@pytest.mark.parametrize("block", ["queue.take(ttl_s=600)", "db.lease(600)", "db.lock('l', 600)", "db.barrier('b')"])
+def test_a_program_ends_while_a_generator_is_in_a_block(
+    alone: Cluster, client: Client, tmp_path: Path, block: str
+) -> None:
+    program = f"""
+        import sys, ddb.client.runtime
+
+        def work(db):
+            queue = db.queue("q")
+            queue.put("letter")
+            with {block}:
+                db._connections._forget(list(db._connections.idle))  # so that the name is looked up again
+                yield
+
+        ddb.client.runtime.STOP_S = 3600
+        generator = work(ddb.connect(sys.argv[1], timeout_s=60, discover=False))
+        next(generator)
+    """
+    before = client.leases()
+    run(program, tmp_path, f"localhost:{alone.nodes[0].port}")
+    assert len(client.leases()) == len(before) and client.barrier("b").wait(0)
+    assert client.queue("q").get(wait_s=0) == "letter"
+
+
+@pytest.mark.parametrize("module", ["ddb", "ddb.aio"])
+def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
+    relay: Relay, client: Client, tmp_path: Path, module: str
+) -> None:
+    program = f"""
+        import asyncio, inspect, sys, {module}
+        from tests.client.test_closing import lose_reply
+
+        async def main():
+            db = {module}.connect(sys.argv[1], discover=False, timeout_s=60)
+            lose_reply(db, "txn")
+            try:
+                if inspect.isawaitable(item := db.queue("q").get(wait_s=0)):
+                    await item
+            except ddb.Timeout:
+                return
+            sys.exit("It did not fail.")
+
+        asyncio.run(main())
+    """
+    client.queue("q").put(VALUE)
+    refuse_after("txn", relay, lambda: "status" in relay.ops)  # only the end of the program asks for that
+    run(program, tmp_path, relay.address)
+    assert client.queue("q").size() == 1 and client.queue("q").get(wait_s=0) == VALUE
+
+
+CHILDREN = """
+import multiprocessing, sys, ddb
+from concurrent.futures import ProcessPoolExecutor
+
+db = ddb.connect(sys.argv[1], timeout_s=60)
+db.counter("imports").incr()
+
+def work(number):
+    db.queue("q").put(number)
+    ddb.connect(sys.argv[1], timeout_s=60).queue("q").put(number)
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context(sys.argv[2])
+    child = context.Process(target=work, args=(0,))
+    child.start()
+    child.join()
+    pool = context.Pool(1)
+    pool.map(work, [1, 2])
+    pool.close()
+    pool.join()
+    with ProcessPoolExecutor(1, context) as executor:
+        list(executor.map(work, [3, 4]))
+"""
+
+
+@pytest.mark.parametrize("method", multiprocessing.get_all_start_methods())
+def test_the_children_of_multiprocessing_close_their_sessions(
+    alone: Cluster, client: Client, tmp_path: Path, method: str
+) -> None:
+    before = sessions(alone)
+    run(CHILDREN, tmp_path, alone.addresses, method)
+    assert client.queue("q").size() == 10 and sessions(alone) == before
+
+
+# on_change and forks
+
+
+def warnings_of(caplog: pytest.LogCaptureFixture, *calls: Any) -> Any:
+    """The warnings that a forked child logs while it makes `calls`."""
+
+    def work() -> list[str]:
+        for call in calls:
+            call()
+        return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+
+    return in_child(work)
+
+
+@forks
+def test_a_child_is_warned_once_that_on_change_has_ended(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    with client.on_change(print, "flag"), client.on_change(print, "other"):
+        for use in (client.count, client.counter("n").incr, lambda: client.watch("k").close()):
+            (warning,) = warnings_of(caplog, use, use)
+            assert "Call on_change again after the fork" in warning
+        assert warnings_of(caplog, client.close) == []
+        assert warnings_of(caplog, lambda: client.on_change(print, "flag"), client.count) == []
+        client.count()
+    assert warnings_of(caplog, client.count) == []
+
+
+@forks
+def test_a_child_with_an_event_loop_is_warned_too(
+    alone: Cluster, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    db = aio.connect(alone.addresses)
+    with asyncio.Runner() as runner:
+        watch = runner.run(db.on_change(print, "flag")._work)
+        assert len(warnings_of(caplog, *[lambda: asyncio.run(db.count())] * 2)) == 1
+        runner.run(db.close())
+    assert watch.closed
