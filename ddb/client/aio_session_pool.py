@@ -1,6 +1,6 @@
 """The sessions that a client opens, renews and closes by itself. All its tasks share them.
 
-A write takes a number from the first session that admits it. If none does, one task at a time opens another, up to
+A write takes a number from the first session that admits it. If none does, one task at a time opens more, up to
 SESSIONS_MAX. The others wait for whichever comes first.
 
 Invariants:
@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from collections.abc import Sequence
 from typing import Final
@@ -19,15 +20,17 @@ from typing import Final
 from ddb.client import exiting
 from ddb.client.aio_cleanup import send_last
 from ddb.client.aio_connections import Connections
-from ddb.client.aio_numbering import Numbered, Numbering, Request, Window, end, next_write, take
+from ddb.client.aio_numbering import WINDOW, Numbered, Numbering, Request, Window, end, is_write, next_write, take
 from ddb.client.retry import CLOSED, Outcome
 from ddb.clock import now
 from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 
 SESSIONS_MAX: Final = 32
 PIPELINE_SESSIONS_MAX: Final = 16  # for one pipeline at a time, so that it leaves some to other writes
+PIPELINE_WRITES_MAX: Final = PIPELINE_SESSIONS_MAX * WINDOW
 UNUSED_S: Final = 30.0  # then a session is replaced; a crowded cluster keeps it for twice as long
 GROW_PAUSE_S: Final = 1.0  # after a failure to open a session that a call can do without
+OPEN: Final = {"op": "session_open"}
 
 
 class SessionPool(Numbering):
@@ -87,23 +90,29 @@ class SessionPool(Numbering):
         return self._opener is None and (not count or (count < SESSIONS_MAX and now() >= self._grows_after_s))
 
     async def _open(self, requests: Sequence[Request], begun: list[Request], timeout_s: float) -> None:
-        """Open a session, and close those that are no longer usable. If no request has `begun`, they go first."""
+        """Open as many sessions as `requests` need, and close those that are no longer usable. The requests that have
+        not `begun` go first in the new ones."""
         with self._state.lock:
             usable = self._usable()
             old = [window for window in self._windows if window not in usable and not window.under_way]
             self._windows = [window for window in self._windows if window not in old]
         try:
-            wanted = [*_closing(old), {"op": "session_open"}]
+            # All in one round trip. One by one, a long pipeline would use up its time far from the cluster.
+            needed = math.ceil(sum(map(is_write, requests[len(begun) : len(begun) + PIPELINE_WRITES_MAX])) / WINDOW)
+            more = [OPEN] * (min(needed, PIPELINE_SESSIONS_MAX - len(usable)) - 1)
+            wanted = [*more, *_closing(old), OPEN]
             exiting.close_at_exit(self)
-            optional = len(wanted) if usable else 0  # if the call can do without it, one attempt is enough
-            *_, opened = await self._connections.call_many(wanted, timeout_s, optional)
-            if isinstance(opened, DdbError):
-                raise opened
+            optional = len(wanted) if usable else len(more)  # one attempt is enough for those that the call can spare
+            outcomes = await self._connections.call_many(wanted, timeout_s, optional)
+            replies = [outcome for outcome in (*outcomes[: len(more)], outcomes[-1]) if isinstance(outcome, dict)]
+            if not replies and isinstance(outcomes[-1], DdbError):
+                raise outcomes[-1]
+            opened = [Window(int(reply["client"]), self._state) for reply in replies]
             with self._state.lock:
-                self._windows.append(Window(int(opened["client"]), self._state))
+                self._windows += opened
                 self._opened_s = now()
-                if not begun and not self.is_parents:
-                    self._take(requests, begun)
+                if not self.is_parents:
+                    take(requests, opened, begun)
         except DdbError:
             if not usable:
                 raise

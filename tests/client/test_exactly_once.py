@@ -447,6 +447,15 @@ def test_ctrl_c_leaves_the_client_usable(alone: Cluster, client: Client) -> None
 # The life of a client
 
 
+def test_a_long_pipeline_opens_its_sessions_in_one_round_trip(do: Program, db: Any, relay: Relay) -> None:
+    do(db.put(KEY, 0))
+    pipe = db.pipeline()
+    for number in range(200):
+        pipe.put(KEY, number)
+    do(pipe.send())
+    assert relay.ops == ["session_open", "put", *["session_open"] * 3, *["put"] * 200]
+
+
 def test_a_client_that_does_not_write_opens_no_session(do: Program, db: Any, relay: Relay) -> None:
     assert relay.ops == []
     pipe = db.pipeline()
