@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import math
 import os
@@ -220,9 +221,7 @@ def _dial(known: Knowledge, address: str, patience_s: float, end_s: float) -> tu
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 encryption = None
                 if context is not None:
-                    from ddb.client.encryption import Encryption  # others need no ssl, which takes long to import
-
-                    encryption = Encryption(context, wire.parse_address(address)[0])
+                    encryption = _encryption_class()(context, wire.parse_address(address)[0])
                     encryption.shake_hands(sock, min(time.monotonic() + patience_s, end_s))
             except OSError as error:
                 tries.failed(target, error)
@@ -230,6 +229,14 @@ def _dial(known: Knowledge, address: str, patience_s: float, end_s: float) -> tu
                 unless_used.pop_all()
                 return sock, encryption
     raise tries.failure()
+
+
+@functools.cache
+def _encryption_class() -> type[Encryption]:
+    """Cached, because nothing can be imported at the end of the program."""
+    from ddb.client.encryption import Encryption  # others need no ssl, which takes long to import
+
+    return Encryption
 
 
 def _look_up(address: str, deadline_s: float) -> list[Target]:

@@ -15,6 +15,8 @@ import pytest
 
 import ddb
 from ddb import aio, errors
+from ddb.client.retry import READ_ATTEMPT_S
+from ddb.client.servers import FIRST_CONTACT
 from ddb.wire import parse_address
 from tests.client.timing import HANG_S, HOUR_S
 from tests.support import releases
@@ -236,7 +238,7 @@ def test_a_name_whose_first_address_drops_packets_is_reached_at_its_second(
     monkeypatch.setattr(socket.socket, "connect", dropping)
     with FakeServer(node_of("ours")) as server, ddb.connect("both.test:1", discover=False, timeout_s=HANG_S) as db:
         names["both.test"] = lambda: ["127.0.0.1:1", server.address]
-        assert db.get("k", None) == "ours" and waits[0] <= 0.5
+        assert db.get("k", None) == "ours" and waits[0] <= FIRST_CONTACT * READ_ATTEMPT_S / 2
 
 
 @pytest.fixture(scope="module")
