@@ -33,7 +33,19 @@ from ddb.client.connections import REPLY_BYTES_MAX, ready
 from ddb.client.deadlines import Expiry
 from ddb.client.handshake import Handshake
 from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.retry import LATE, Answer, Call, Exchange, Failed, Outcome, Steps, is_success, run_together, unconnected
+from ddb.client.retry import (
+    LATE,
+    Answer,
+    Call,
+    Exchange,
+    Failed,
+    Outcome,
+    Steps,
+    is_success,
+    outwait_interrupted,
+    run_together,
+    unconnected,
+)
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import BadRequest, DdbError, Overloaded
 from ddb.net.unix_socket import short_name
@@ -385,9 +397,13 @@ class Connections:
             turns.release()
 
     async def close(self) -> None:
-        """Close all connections. Calls under way fail. Safe to call more than once."""
+        """Close all connections, once no interrupted write can begin any more. Calls under way fail. Safe to call more
+        than once."""
         self.known.closed = True
-        self._close_all()
+        try:
+            await self._drive(outwait_interrupted(self.known, time.monotonic))  # its reply may end that wait early
+        finally:
+            self._close_all()
         await asyncio.sleep(0)  # for the connections to notice
 
     def _notice_fork(self) -> None:

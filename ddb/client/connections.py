@@ -30,7 +30,17 @@ from ddb.client.clock import seconds
 from ddb.client.connecting import FIRST_LOOK, Choice, Tries, reason_of
 from ddb.client.handshake import Handshake
 from ddb.client.names import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.retry import Answer, Call, Exchange, Failed, Outcome, Steps, run_together, unconnected
+from ddb.client.retry import (
+    Answer,
+    Call,
+    Exchange,
+    Failed,
+    Outcome,
+    Steps,
+    outwait_interrupted,
+    run_together,
+    unconnected,
+)
 from ddb.client.runtime import renewed_after_fork
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import DdbError
@@ -299,9 +309,11 @@ class Connections:
         return self._drive(run_together(calls, optional))
 
     def close(self) -> None:
-        """Close all idle connections. Calls that other threads have under way still end normally."""
+        """Close all idle connections, and wait until no interrupted write can begin any more. Calls that other threads
+        have under way still end normally."""
         self.known.closed = True
         self._forget(list(self.idle))
+        self._drive(outwait_interrupted(self.known, time.monotonic))
 
     def _renew(self) -> None:
         """After a fork, leave all connections to the parent, and pause for other times than it does."""

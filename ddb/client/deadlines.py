@@ -23,6 +23,7 @@ ROUND_TRIPS: Final = 4  # one to the node, and three if that is a follower as fa
 EACH_S: Final = 0.0002  # for each write of a pipeline
 SMALL_BYTES: Final = 8 << 10  # so many take no time of their own
 LARGE_BYTES: Final = 64 << 10  # so many show how fast the link is
+BURST: Final = 4  # if other large writes are under way, so many times as much may be about to share the link
 BYTE_FIRST_S: Final = 8 / 1e6  # 1 Mbit/s, until the client knows better
 
 
@@ -33,6 +34,7 @@ class Expiry:
     window_s: float
     latest_at: float
     size: int  # of the attempt, in bytes
+    sharing: int = 0  # the bytes of other large attempts that were under way when it began
     fields: bytes = b""  # more fields for each write, which only a node with deadlines may get
     sent_at: float = 0.0
     at: float = -math.inf  # set when they are sent, unless the node is too old to know deadlines
@@ -44,15 +46,20 @@ class Pace:
     def __init__(self) -> None:
         self.write_s = 0.0  # one that is not large
         self._byte_s = BYTE_FIRST_S
+        self.under_way: set[Expiry] = set()  # the attempts that are not small
 
-    def window_s(self, count: int, size: int, round_trip_s: float) -> float:
+    def expiry(self, count: int, size: int, round_trip_s: float, latest_at: float) -> Expiry:
         """How much time `count` writes of `size` bytes in all get to reach the leader's log."""
         window_s = max(WINDOW_MIN_S + ROUND_TRIPS * round_trip_s, 2 * self.write_s) + count * EACH_S
-        return window_s if size < SMALL_BYTES else window_s + (size - SMALL_BYTES) * self._byte_s
+        if size < SMALL_BYTES:
+            return Expiry(window_s, latest_at, size)
+        sharing = sum(other.size for other in list(self.under_way))
+        return Expiry(window_s + (size - SMALL_BYTES + BURST * sharing) * self._byte_s, latest_at, size, sharing)
 
-    def answered(self, size: int, took_s: float) -> None:
-        """Writes of `size` bytes in all were answered `took_s` after they were sent."""
-        if size >= LARGE_BYTES:
-            self._byte_s = 3 * took_s / size
+    def answered(self, expiry: Expiry, now: float) -> None:
+        """The writes of the attempt with this `expiry` have succeeded."""
+        took_s = now - expiry.sent_at
+        if expiry.size + expiry.sharing >= LARGE_BYTES:
+            self._byte_s = 3 * took_s / (expiry.size + expiry.sharing)
         else:  # one slow write counts at once, and is forgotten over the next few
             self.write_s = min(max(took_s, 0.8 * self.write_s), WRITE_MAX_S)

@@ -18,7 +18,7 @@ Invariants:
   `definite`.
 - If such a write fails in the end, and any attempt may have been done, the error says so.
 - When a call has ended, none of its attempts can begin any more (deadlines.py). If it is interrupted, the client's next
-  writes wait for that instead.
+  writes and its `close` wait for that instead.
 - The writes of a session that are sent together take effect in their order, because each names the one before it.
 - A write that can't be repeated only goes to a server that has answered before. A new one is first asked something
   harmless.
@@ -35,7 +35,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb import wire
-from ddb.client.deadlines import Expiry
+from ddb.client.deadlines import SMALL_BYTES, Expiry
 from ddb.client.requests import with_advice
 from ddb.client.servers import Knowledge, is_local
 from ddb.errors import (
@@ -173,7 +173,6 @@ class Call:
         operation = properties(self.request.get("op"))
         self._is_idempotent = operation.retry is _IDEMPOTENT
         self.is_query = operation.action is _QUERY
-        self.administers = operation.action is _ADMINISTER
         self.is_in_session = operation.retry is _IN_SESSION and "client" in self.request and "seq" in self.request
         self.harmless = operation.retry is _HARMLESS
         self.repeatable = repeat or self._is_idempotent or self.is_in_session
@@ -188,7 +187,8 @@ class Call:
         self.gave_up = False  # no server has served it in time
         self.pause_s = BACKOFF_FIRST_S
         self.attempt_s = READ_ATTEMPT_S
-        self.window_min_s = 0.0  # grows when a write comes too late
+        # It grows when a write comes too late. For a change of the cluster, the deadline also ends the node's wait.
+        self.window_min_s = math.inf if operation.action is _ADMINISTER else 0.0
         self.expiry: Expiry | None = None  # of the latest attempt
         self.unanswered: list[Expiry] = []  # of the attempts that may be on their way still
 
@@ -268,18 +268,24 @@ class Call:
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
         """Carry out `step`. If no answer comes, or the program gives up before, the next call asks another server."""
         answers: list[Answer] = []
+        expiry = step.expiry
+        pace = self.knowledge.pace
         try:
+            if expiry is not None and expiry.size >= SMALL_BYTES:
+                pace.under_way.add(expiry)
             is_chosen = self.at is not None and self.at not in self.knowledge.learnt  # and not taken from `servers`
             is_learnt = not is_chosen and self.knowledge.is_learnt(step.address)
             if is_learnt:  # a stranger there may get the client's own questions, but not the program's
                 step = step._replace(check=True, ride=step.ride and step.payloads[0] in _QUESTIONS.values())
             answers += yield step
-            if step.expiry is not None and step.expiry.sent_at and is_success(answers[-1]):
-                self.knowledge.pace.answered(step.expiry.size, self.now() - step.expiry.sent_at)
+            if expiry is not None and expiry.sent_at and is_success(answers[-1]):
+                pace.answered(expiry, self.now())
             return answers
         finally:
-            if not answers and step.expiry is not None and not (self.harmless and len(step.payloads) == 1):
-                self.unanswered.append(step.expiry)
+            if expiry is not None:
+                pace.under_way.discard(expiry)
+                if not answers and not (self.harmless and len(step.payloads) == 1):  # it was interrupted
+                    self.unanswered.append(expiry)
             if not answers or isinstance(answers[-1], Failed):
                 late = any(isinstance(answer, Failed) and answer.late for answer in answers)
                 self.knowledge.missed(step.address, self.now(), late)
@@ -502,10 +508,8 @@ def together(address: str, calls: Sequence[Call]) -> Exchange:
     if not writes:
         ride = first.harmless and len(calls) == 1 and size < RIDING_BYTES_MAX
         return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s, patience_s, ride)
-    window_s = max(first.window_min_s, knowledge.pace.window_s(len(calls), size, round_trip_s))
-    if first.administers:  # the node also stops waiting for the outcome at its deadline
-        window_s = math.inf
-    expiry = Expiry(window_s, min(first.deadline_s, now_s + SERVERS_MAX_S), size)
+    expiry = knowledge.pace.expiry(len(calls), size, round_trip_s, min(first.deadline_s, now_s + SERVERS_MAX_S))
+    expiry.window_s = max(expiry.window_s, first.window_min_s)
     if attempt_s < left_s and not first.may_linger:
         expiry.fields = b',"timeout_max":%r' % _servers_s(left_s)
     for call in writes:
@@ -595,10 +599,10 @@ def _settle(address: str, answers: Mapping[Call, Answer], outcomes: dict[Call, O
 
 def _leaving_nothing_behind(calls: Sequence[Call], steps: Steps[T]) -> Steps[T]:
     """Carry out the `steps` of `calls`, and end only when their unanswered attempts have expired. An interrupt must end
-    them at once, so it leaves that wait to the client's next writes."""
+    them at once, so it leaves that wait to the client's next writes, and to its `close`."""
     first = calls[0]
     if first.knowledge.interrupted:
-        yield from _outwait_interrupted(first)
+        yield from outwait_interrupted(first.knowledge, first.now, first.deadline_s)
     try:
         try:
             result = yield from steps
@@ -624,13 +628,13 @@ def _outwait(call: Call, expiries: Sequence[Expiry], unless_after: float = math.
         yield Sleep(at - call.now())
 
 
-def _outwait_interrupted(call: Call) -> Steps[None]:
+def outwait_interrupted(knowledge: Knowledge, now: Callable[[], float], end_at: float = math.inf) -> Steps[None]:
     """Wait until the writes that were interrupted so far have expired, or have been answered after all. Raises
-    Overloaded if `call` has no time for that."""
-    interrupted = call.knowledge.interrupted
+    Overloaded if that takes until `end_at`."""
+    interrupted = knowledge.interrupted
     for expiry in list(interrupted):
-        while call.now() < expiry.at:
-            if call.now() + LOOK_S >= call.deadline_s:
+        while now() < expiry.at:
+            if now() + LOOK_S >= end_at:
                 raise Overloaded("An interrupted write may still be on its way, so this one was not sent; try again.")
             yield Sleep(LOOK_S)
         interrupted.discard(expiry)

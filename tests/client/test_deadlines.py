@@ -109,6 +109,27 @@ def test_the_write_after_an_interrupted_one_waits_for_it_and_a_read_does_not():
     assert world.sent[-1][0] >= world.deadline_at(0) and not knowledge.interrupted
 
 
+def test_closing_waits_for_an_interrupted_write():
+    world = Dated(a=[ok()])
+    knowledge = knowing(A)
+    steps = world.begin(knowledge, PUT)
+    world.perform(next(steps))
+    steps.close()
+    world.drive(retry.outwait_interrupted(knowledge, lambda: world.now_s))
+    assert world.now_s >= world.deadline_at(0)
+
+
+def test_large_writes_that_share_the_link_get_time_for_each_other():
+    world = Dated(a=[ok()])
+    knowledge = knowing(A)
+    calls = [world.begin(knowledge, {**PUT, "value": "x" * 100_000}, 60.0) for _ in range(3)]
+    windows_s = [next(steps).expiry.window_s for steps in calls]
+    assert windows_s[0] < 1 and min(windows_s[1:]) > 3 * 0.8, "all three take that long at 1 Mbit/s"
+    for steps in calls:
+        steps.close()
+    assert not knowledge.pace.under_way
+
+
 def test_each_numbered_write_of_an_attempt_names_the_one_before_it():
     world = Dated(a=[ok(), LATE, LATE, LATE, ok()])
     world.pipeline(knowing(A, leader=A), *map(numbered, (1, 2, 3, 4)))
@@ -132,7 +153,7 @@ def test_the_rest_of_a_pipeline_waits_until_a_write_of_unknown_outcome_has_expir
 def test_a_node_of_an_earlier_release_gets_no_deadline():
     handshake = Handshake(knowing(A), A)
     handshake.learn([PING], [wire.encode(ok(heartbeats=True))], 0.0, 0.0)
-    assert handshake.dated([b"{}"], Expiry(1.0, 5.0, 2, b',"timeout_max":4'), 0.0) == [b"{}"]
+    assert handshake.dated([b"{}"], Expiry(1.0, 5.0, 2, fields=b',"timeout_max":4'), 0.0) == [b"{}"]
     assert handshake.questions(False, True, 1000.0) == []
 
 

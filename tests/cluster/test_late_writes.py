@@ -89,7 +89,8 @@ def test_a_write_that_was_held_across_a_restart_is_refused(cluster):
         assert db[KEY] == "new"
 
 
-def test_a_cancelled_write_does_not_undo_the_next_one(proxy, client):
+@pytest.mark.parametrize("writer", ["the same client", "another client"])
+def test_a_cancelled_write_does_not_undo_the_next_one(proxy, client, writer):
     async def work():
         async with aio.connect(proxy.address, discover=False, timeout_s=HANG_S) as db:
             await db.put(KEY, "first")
@@ -99,9 +100,12 @@ def test_a_cancelled_write_does_not_undo_the_next_one(proxy, client):
             old.cancel()
             await asyncio.wait([old])
             old.cancelled() or old.exception()
-            await db.put(KEY, "new", repeat=True)
+            if writer == "the same client":
+                await db.put(KEY, "new", repeat=True)
 
     asyncio.run(work())
+    if writer == "another client":
+        client.put(KEY, "new")
     assert_refused(proxy.deliver())
     assert client[KEY] == "new"
 
@@ -111,7 +115,7 @@ def test_a_pipeline_keeps_its_order_across_a_pause_of_the_node(connect, alone, c
     node = alone.nodes[0]
     db, done = connect(node.address, exactly_once=exactly_once)
     first = done(db.put(KEY, "first"))
-    db._known.pace.answered(1 << 30, 0.0)  # the link is fast, so the deadline passes within the pause
+    db._known.pace._byte_s = 0.0  # as on a fast link, so the deadline passes within the pause
     pipe = db.pipeline()
     for number in range(60):
         pipe.put(KEY, [number, "x" * 20_000])
