@@ -116,7 +116,8 @@ def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call() -> None:
     async def game(cluster: Any) -> None:
         db = cluster.client()
         await db.queue("q").put("letter")
-        assert not await db.lock("l", 0.1).acquire(wait_s=1)
+        with pytest.raises(errors.LockLost, match="more `ttl_s`"):
+            await db.lock("l", 0.1).acquire(wait_s=1)
         for block in (db.barrier("b", 0.1), db.queue("q").take(1, 0.1)):
             with pytest.raises(errors.LockLost):
                 await block.__aenter__()

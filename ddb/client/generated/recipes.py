@@ -372,8 +372,10 @@ class Semaphore(Shared):
         self._waiting[deadline] = None
         try:
             return self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, owner, lost))
-        except LockLost:
-            return False
+        except LockLost:  # False would claim that another program holds it
+            raise LockLost(
+                f"Each lease for the {self.kind} {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
+            ) from None
         finally:
             self._waiting.pop(deadline, None)
 
