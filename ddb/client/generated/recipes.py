@@ -374,7 +374,7 @@ class Semaphore(Shared):
             return self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, owner, lost))
         except LockLost:  # False would claim that another program holds it
             raise LockLost(
-                f"Each lease for the {self.kind} {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
+                f"Each lease for {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
             ) from None
         finally:
             self._waiting.pop(deadline, None)
