@@ -406,6 +406,8 @@ class Call:
 
     def _clearer(self, earlier: DdbError | None, latest: DdbError) -> DdbError:
         """Which of two failures of a server to tell. The last attempt has little time, and must not hide the cause."""
+        if earlier is not None and "resend" in latest.fields:
+            return earlier
         cut_short = "late" in latest.fields and self.deadline_s - self.now() < ASIDE_S
         return earlier if cut_short and earlier is not None and not _has_answered(earlier) else latest
 

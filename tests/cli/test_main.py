@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -439,7 +440,7 @@ def test_scan_takes_no_more_than_its_limit(server: FakeServer, ddb: Run) -> None
     server.answer = lambda request: {"ok": True, "items": [item("a", 1)], "more": True, "rev": 9}
     assert ddb("scan", "a", "--limit", "2", "--keys-only", "--reverse").out == "a\na\n"
     assert [r["limit"] for r in server.requests] == [2, 1]
-    assert server.requests[1] == {**server.requests[0], "limit": 1, "end": "a"}
+    assert server.requests[1] == {**server.requests[0], "limit": 1, "end": "a", "timeout": mock.ANY}
 
 
 def test_del_reads_back_each_key_that_scan_shows(server: FakeServer, ddb: Run) -> None:

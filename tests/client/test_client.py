@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -136,7 +137,7 @@ def test_scan_all_goes_on_behind_the_last_key(server: FakeServer) -> None:
     server.answer = answer
     with client_of(server) as db:
         assert [item.key for item in db.scan_all("a")] == keys
-    assert server.requests[1] == {**server.requests[0], "start": "a1\0"}
+    assert server.requests[1] == {**server.requests[0], "start": "a1\0", "timeout": mock.ANY}
 
 
 def test_a_scan_at_a_revision_shows_one_moment(server: FakeServer) -> None:

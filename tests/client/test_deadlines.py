@@ -95,6 +95,12 @@ def test_a_node_that_refuses_every_deadline_is_left():
     assert max(world.deadline_at(position) for position in range(len(world.sent))) <= 105
 
 
+def test_a_last_attempt_that_comes_too_late_does_not_hide_the_cause():
+    world = Dated(a=[no("no_leader"), LATE])
+    with pytest.raises(errors.NoLeader):
+        world.call(knowing(A), numbered(1))
+
+
 def test_the_write_after_an_interrupted_one_waits_for_it_and_a_read_does_not():
     world = Dated(a=[ok()])
     knowledge = knowing(A)
