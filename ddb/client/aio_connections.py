@@ -476,7 +476,8 @@ class Connections:
 
     async def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
-        timeout_s = step.deadline_s - time.monotonic()
+        now_s = time.monotonic()
+        timeout_s = step.deadline_s - now_s
         connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
         link = self._link(step.address, connect_s, step.end_s)
         link.calls += 1
@@ -489,7 +490,7 @@ class Connections:
                 if link.opening.cancelled():
                     raise Failed("this client was closed", sent=False)
                 link.opening.result()
-            if questions := link.handshake.questions(step.check, step.expiry is not None, time.monotonic()):
+            if questions := link.handshake.questions(step.check, step.expiry is not None, now_s):
                 if step.ride:
                     return await link.shake_hands(questions, step.payloads, connect_s, step.end_s)
                 await link.shake_hands(questions, (), connect_s, step.end_s)

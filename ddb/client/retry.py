@@ -77,7 +77,6 @@ SERVERS_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
 # Each call looks at these, and looking up a member of an enum is slow.
 _HARMLESS, _IDEMPOTENT, _IN_SESSION = Retry.HARMLESS, Retry.IDEMPOTENT, Retry.IN_SESSION
 _QUERY, _ADMINISTER = Action.QUERY, Action.ADMINISTER
-_QUESTIONS: Final = {op: wire.encode({"op": op}) for op in ("ping", "status", "nodes")}
 
 
 class Exchange(NamedTuple):
@@ -265,6 +264,11 @@ class Call:
         answer_s += self.knowledge.round_trip_s()
         return self.deadline_s - max(min(LAST_S, (self.deadline_s - self.began_s) / 10), answer_s)
 
+    def must_check(self, address: str) -> bool:
+        """Whether another cluster may answer at `address`."""
+        is_chosen = self.at is not None and self.at not in self.knowledge.learnt  # and not taken from `servers`
+        return not is_chosen and self.knowledge.is_learnt(address)
+
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
         """Carry out `step`. If no answer comes, or the program gives up before, the next call asks another server."""
         answers: list[Answer] = []
@@ -273,10 +277,6 @@ class Call:
         try:
             if expiry is not None and expiry.size >= SMALL_BYTES:
                 pace.under_way.add(expiry)
-            is_chosen = self.at is not None and self.at not in self.knowledge.learnt  # and not taken from `servers`
-            is_learnt = not is_chosen and self.knowledge.is_learnt(step.address)
-            if is_learnt:  # a stranger there may get the client's own questions, but not the program's
-                step = step._replace(check=True, ride=step.ride and step.payloads[0] in _QUESTIONS.values())
             answers += yield step
             if expiry is not None and expiry.sent_at and is_success(answers[-1]):
                 pace.answered(expiry, self.now())
@@ -416,7 +416,8 @@ class Call:
     def _ask(self, address: str, op: str, timeout_s: float) -> Steps[Answer]:
         """Ask something that the call itself does not need. The server may be silent for `timeout_s`."""
         silence_s = min((self.deadline_s - self.now()) / 2, timeout_s + 2 * self.knowledge.round_trip_s(address))
-        step = Exchange(address, [_QUESTIONS[op]], self.now() + silence_s, self.deadline_s, ride=True)
+        payloads = [wire.encode({"op": op})]  # it tells a stranger nothing, so it need not wait for the check
+        step = Exchange(address, payloads, self.now() + silence_s, self.deadline_s, self.must_check(address), ride=True)
         (answer,) = yield from self.exchange(step)
         return answer
 
@@ -507,16 +508,17 @@ def together(address: str, calls: Sequence[Call]) -> Exchange:
     until_s = first.deadline_s
     if attempt_s < left_s:
         until_s = min(until_s, now_s + attempt_s + round_trip_s + size // SLOW_BYTES_PER_S)
+    check = first.must_check(address)
     if not writes:
-        ride = first.harmless and len(calls) == 1 and size < RIDING_BYTES_MAX
-        return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s, patience_s, ride)
+        ride = first.harmless and not check and len(calls) == 1 and size < RIDING_BYTES_MAX
+        return Exchange(address, payloads, until_s, first.deadline_s, check, silence_s, patience_s, ride)
     expiry = knowledge.pace.expiry(len(calls), size, round_trip_s, min(first.deadline_s, now_s + SERVERS_MAX_S))
     expiry.window_s = max(expiry.window_s, first.window_min_s)
     if attempt_s < left_s and not first.may_linger:
         expiry.fields = b',"timeout_max":%r' % _servers_s(left_s)
     for call in writes:
         call.expiry = expiry
-    return Exchange(address, payloads, until_s, first.deadline_s, False, silence_s, patience_s, False, expiry)
+    return Exchange(address, payloads, until_s, first.deadline_s, check, silence_s, patience_s, False, expiry)
 
 
 def _encoded(calls: Sequence[Call], timeout_s: float, left_s: float) -> list[bytes]:
