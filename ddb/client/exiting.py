@@ -1,4 +1,4 @@
-"""What the end of a process does for the clients that the program has not closed.
+"""The end of a process cleans up for the clients that the program has not closed.
 
 It finishes their undos, and closes their sessions, because short programs could use up those of the cluster. It leaves
 their leases to expire, because a daemon thread may still work under a lock.

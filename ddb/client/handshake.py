@@ -30,7 +30,7 @@ SLOWEST_MS_PER_S: Final = 999  # a node's clock is taken to advance at least so 
 
 
 class Handshake:
-    """What the client knows of the server on one connection to `address`."""
+    """The handshake of one connection to `address`, and the answers that the client keeps from it."""
 
     def __init__(self, known: Knowledge, address: str) -> None:
         self.has_heartbeats = False

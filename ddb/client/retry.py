@@ -62,9 +62,7 @@ ASIDE_S: Final = 1.0
 DOUBTFUL_S: Final = 0.2
 EACH_MORE_S: Final = 0.002
 SLOW_BYTES_PER_S: Final = 1_000_000  # an attempt gets time for a large request, because nobody sees how it travels
-RIDING_BYTES_MAX: Final = (
-    4096  # of a read that travels with the handshake; a node takes little before it knows the user
-)
+RIDING_BYTES_MAX: Final = 4096  # of a read that travels with the handshake, before the node knows the user
 SWITCH_ROUND_TRIPS: Final = 6  # to connect with TLS, shake hands, and have a write committed
 LOOK_S: Final = 0.005  # between two looks whether an interrupted write has been answered
 BACKOFF_FIRST_S: Final = 0.01

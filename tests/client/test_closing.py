@@ -1,4 +1,4 @@
-"""What a failed call has left is removed, even if the program closes its client right after the error."""
+"""The client cleans up after a failed call, even if the program closes it right after the error."""
 
 from __future__ import annotations
 

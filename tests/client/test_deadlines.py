@@ -1,4 +1,4 @@
-"""What the client does about writes that got no answer, and about distance. Time is simulated here, so the bounds are
+"""The client outwaits writes that got no answer, and allows for distance. Time is simulated here, so the bounds are
 exact. tests/cluster/test_late_writes.py has real nodes."""
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class Diary:
 
 
 def entries() -> list[Any]:
-    """What the program adds to its `Diary`."""
+    """The program adds this to its `Diary`."""
     return [VALUES[number % len(VALUES)] for number in range(CALLS)]
 
 
