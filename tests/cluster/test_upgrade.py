@@ -20,33 +20,12 @@ from tests.support.harness import Cluster, NodeServer, Server, wait
 from tests.support.load import Load, Register
 from tests.support.processes import ddb
 from tests.support.proving import few
+from tests.support.upgrading import agreed, replace
 
 LEVEL = LEVELS[-1]
 OLD, NEXT, LATER = (1, LEVEL), (1, LEVEL + 1), (LEVEL + 1, LEVEL + 1)
 ROLLING = releases.since("5.0.0")  # the releases whose nodes work with today's
 TEXT = 'C:\\temp\\new "\u0007🦉'
-
-
-def replace(release: str | None, *servers: Server) -> None:
-    """Stop `servers`, and start them again with the code of `release`, or with today's if that is None."""
-    for server in servers:
-        if server.alive:
-            assert server.term() == 0
-    releases.install(release, *servers)
-    for server in servers:
-        server.spawn()
-    for server in servers:
-        server.wait_listening()
-
-
-def agreed(cluster: Cluster) -> None:
-    """Wait until all nodes have applied the same entries, and make sure that they have the same data then."""
-
-    def states() -> list[tuple[int, str]]:
-        found = [(status["log"]["applied"], status["digest"]) for status in cluster.statuses().values()]
-        return found if len(found) == len(cluster.nodes) and len({applied for applied, _ in found}) == 1 else []
-
-    assert len(set(wait(states, 30, "all nodes have applied the same"))) == 1
 
 
 def lead(cluster: Cluster, node: NodeServer) -> None:
