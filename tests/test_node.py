@@ -16,7 +16,7 @@ from ddb.config import NodeSettings
 from ddb.errors import CorruptLog, CorruptStore
 from ddb.node import Node
 from ddb.storage.log import Log
-from tests.storage.test_log import batch
+from tests.support.log_batches import batch
 
 
 @pytest.mark.parametrize("lost", ["00000001", "00000002", "0000000*"], ids=["first", "middle", "all"])

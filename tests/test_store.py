@@ -25,11 +25,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from ddb.errors import CorruptStore, InvariantError, ReadOnly, StartupError
-from ddb.messages import Configuration, Member
 from ddb.sim.disk import SimDisk, sqlite_error
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.kv import StateMachine
-from ddb.state.table import Row, checksum
+from ddb.state.table import Row
 from ddb.storage import checkpoint_writer, memtable, sqlite_snapshot
 from ddb.storage import disk as disks
 from ddb.storage import sqlite_rows as stored_rows
@@ -37,46 +36,15 @@ from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk
 from ddb.storage.sqlite_snapshot import Meta, verify
 from ddb.store import Store
-from tests.state import test_kv
-from tests.state.test_kv import digest_of
 from tests.support.processes import REPOSITORY
 from tests.support.proving import size
-
-CONFIGURATION = Configuration("c1", members=(Member("i1", "n1", "127.0.0.1:1", True),), removed=("i0",))
-
-
-def row_of(key: str, value: bytes, rev: int, old: Row | None = None) -> Row:
-    created, version = (rev, 1) if old is None else (old[2], old[3] + 1)
-    return (value, rev, created, version, checksum(key, value, rev, created, version))
-
-
-def put(target: Store, key: str, value: bytes, rev: int) -> Row:
-    old = target.row(key)
-    row = row_of(key, value, rev, old)
-    target.put(key, row, old)
-    target.digest = (target.digest + row[4] ** 2 - (0 if old is None else old[4] ** 2)) % 2**64
-    return row
-
-
-def remove(target: Store, key: str) -> None:
-    old = target.row(key)
-    assert old is not None
-    target.remove(key, old)
-    target.digest = (target.digest - old[4] ** 2) % 2**64
-
-
-def checkpoint(target: Store, applied: int, configuration: Configuration | None = None) -> None:
-    begun = target.begin_checkpoint(applied, 1, configuration)
-    begun.write()
-    target.finish_checkpoint(begun)
+from tests.support.random_requests import REQUESTS, cut
+from tests.support.state_machines import batch_of, digest_of
+from tests.support.stores import CONFIGURATION, checkpoint, fill, put, remove, row_of
 
 
 def sha256(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
-
-
-def fill(target: Store, count: int, rev: int = 1) -> dict[str, Row]:
-    return {key: put(target, key, b'"%d %d"' % (rev, i), rev) for i in range(count) for key in [f"key{i:05d}"]}
 
 
 @pytest.fixture
@@ -566,13 +534,13 @@ def test_a_scan_does_not_walk_over_all_keys_that_came_and_went(path: Path) -> No
 
 @pytest.mark.proof
 @settings(max_examples=size(15, 60), deadline=None, suppress_health_check=list(HealthCheck))
-@given(st.lists(test_kv.REQUESTS, max_size=40), st.integers(1, 5))
+@given(st.lists(REQUESTS, max_size=40), st.integers(1, 5))
 def test_the_machine_answers_alike_on_a_store_and_in_memory(requests: list[dict[str, Any]], size: int) -> None:
     with small_steps_taken() as directory, Store.open(Path(directory) / "store.db", cache_bytes_max=2000) as target:
         on_disk, in_memory = StateMachine(target), StateMachine(MemoryTable())
         begun: Checkpoint | None = None
-        for step, some in enumerate(test_kv.cut(requests, size)):
-            batch = test_kv.batch_of(in_memory.applied + 1, *some)
+        for step, some in enumerate(cut(requests, size)):
+            batch = batch_of(in_memory.applied + 1, *some)
             assert on_disk.apply_batch(batch) == in_memory.apply_batch(batch)
             assert target.digest == in_memory.table.digest
             if step % 3 == 0:

@@ -17,8 +17,8 @@ from ddb.sim.disk import Crash, SimDisk, sqlite_error
 from ddb.storage import sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.store import Store
-from tests.state.test_kv import digest_of
-from tests.test_store import checkpoint, fill, put, remove
+from tests.support.state_machines import digest_of
+from tests.support.stores import checkpoint, fill, put, remove
 
 PATH = Path("/data/state.db")
 

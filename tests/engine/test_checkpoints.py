@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import errno
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -16,30 +14,15 @@ import pytest
 from ddb.codec import encode_batch, encode_config
 from ddb.config import CheckpointPolicy
 from ddb.engine import checkpoint_schedule, checkpoints
-from ddb.engine.checkpoints import HOLD_PERIOD_S, Background, Checkpoints
+from ddb.engine.checkpoints import HOLD_PERIOD_S
 from ddb.engine.disk_space import DiskSpace
 from ddb.errors import Overloaded, ReadOnly
 from ddb.messages import Configuration, FreeSpace
-from ddb.messages import Member as Voter
 from ddb.service.watchers import Watchers
 from ddb.sim.disk import SimDisk, sqlite_error
-from ddb.state.history import History
-from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
-from ddb.store import Store
-from tests.service.test_watchers import FakeResponder
-
-HOME = Path("/data/n2")
-
-
-def at_once(work: Callable[[], Any], done: Callable[[Any, Exception | None], None]) -> None:
-    """A background that does its work before it returns."""
-    try:
-        result = work()
-    except Exception as error:
-        done(None, error)
-    else:
-        done(result, None)
+from tests.support.storing_member import HOME, StoringMember, at_once
+from tests.support.watching import FakeResponder
 
 
 @pytest.fixture
@@ -48,44 +31,6 @@ def disk() -> Iterator[SimDisk]:
     one.make_directory(HOME)
     yield one
     one.wipe()
-
-
-class StoringMember:
-    """A member that applies batches, and writes checkpoints of them at once, or when `maintenance` lets it."""
-
-    def __init__(
-        self,
-        disk: SimDisk,
-        maintenance: Background = at_once,
-        policy: CheckpointPolicy | None = None,
-        drop_log_below: Callable[[int], object] = lambda index: None,
-    ) -> None:
-        self.store = Store.open(HOME / "state.db", disk=disk)
-        self.machine = StateMachine(self.store, self.store.meta.applied)
-        self.replica = mock.MagicMock(
-            digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False), machine=self.machine
-        )
-        self.replica.raft.durable = 1 << 62
-        self.replica.raft.log.base_index = 1 << 62  # there is no log to compact
-        self.replica.raft.log.evicted_index = 0
-        self.replica.raft.log.term_at = lambda index: 3
-        config = Configuration("c", "bully", (Voter("id1", "n1", "10.0.0.1:8050", True),))
-        self.replica.raft.config_at = lambda index: config
-        self.history = History(self.machine.applied, policy, self.store)
-        self.machine.on_changes = self.history.take
-        self.checkpoints = Checkpoints(
-            self.replica, self.store, self.history, at_once, maintenance, drop_log_below, policy
-        )
-
-    def put(self, count: int, key: str = "k") -> None:
-        for _ in range(count):
-            first = self.machine.applied + 1
-            batch = encode_batch(first, 3, 0, [b'["put","k",%d]' % first])
-            self.machine.apply_batch(replace(batch, commands=[["put", key.format(first), b"%d" % first]]))
-
-    def close(self) -> None:
-        self.checkpoints.close()
-        self.store.close()
 
 
 def test_what_deleted_history_took_of_the_file_is_given_back(disk: SimDisk, monkeypatch: pytest.MonkeyPatch) -> None:

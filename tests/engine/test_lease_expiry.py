@@ -2,82 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from ddb.cluster.upgrades import LEVELS
 from ddb.engine import lease_expiry
-from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.errors import BadRequest, DdbError, NoLeader
-from ddb.messages import FreeSpace, HardState
+from ddb.messages import FreeSpace
 from ddb.state import sessions
-from tests.support.replica_cluster import Asked, ReplicaCluster
+from tests.support.lease_cluster import LeaseCluster
 
 TICK_S = 0.025  # how much later than due an expiry may be proposed
 COMMIT_S = 0.02  # how long it may take until that is applied here
-
-
-class LeaseCluster(ReplicaCluster):
-    """Replicas with lease expiry."""
-
-    def __init__(self, names: str = "abc", session_unused_s: float = 3600.0, level: int = LEVELS[-1]) -> None:
-        self.wall_ahead_ms = 0
-        self.expiries: dict[str, LeaseExpiry] = {}
-        self._session_unused_s, self._level = session_unused_s, level
-        super().__init__(names)
-
-    def start(self, name: str, hard_state: HardState | None = None) -> None:
-        self.config = replace(self.config, level=self._level)
-        super().start(name, hard_state)
-        self.expiries[name] = LeaseExpiry(
-            self.replicas[name],
-            lambda: self.now,
-            lambda: int(self.now * 1000) + self.wall_ahead_ms,
-            self._session_unused_s,
-        )
-
-    def turn(self) -> None:
-        super().turn()
-        for expiry in self.expiries.values():
-            expiry.tick(self.now)
-
-    def leads(self) -> str:
-        """Wait for a leader that counts the time of leases. Returns its name."""
-        name = self.leader()
-        self.until(lambda: self.expiries[name].leads(self.now))
-        return name
-
-    def grant(self, ttl: float) -> int:
-        reply = self.answer(self.write(self.leads(), "lease_grant", ttl=ttl))
-        assert reply["ok"], reply
-        return int(str(reply["lease"]))
-
-    def has(self, lease: int, at: str = "") -> bool:
-        return lease in self.replicas[at or self.leader()].machine.leases.ttl_ms
-
-    def is_ending(self, lease: int, at: str) -> bool:
-        """Whether the leader `at` has proposed the end of `lease`."""
-        assert self.expiries[at].remaining_s(lease, self.now) is not None
-        return lease not in self.expiries[at]._deadlines
-
-    def keep_alive(self, lease: int, at: str) -> Asked:
-        asked = Asked(self.now + 5.0)
-        asked.is_writable = True  # type: ignore[attr-defined]
-        self.expiries[at].answer_keepalive({"lease": lease}, asked)  # type: ignore[arg-type]
-        return asked
-
-    def kept_alive(self, lease: int) -> dict[str, object]:
-        return self.answer(self.keep_alive(lease, self.leads()))
-
-    def lived_s(self, lease: int, since: float, at: str = "abc") -> float:
-        """Wait until the members `at` have all forgotten `lease`. Returns how long that is after `since`."""
-        self.until(lambda: not any(self.has(lease, name) for name in at if name in self.replicas), 60.0)
-        return self.now - since
-
-    def wait(self, span_s: float) -> None:
-        end = self.now + span_s
-        self.until(lambda: self.now >= end, span_s + 1.0)
 
 
 def test_a_lease_and_its_keys_end_one_ttl_after_the_grant_is_applied() -> None:

@@ -28,8 +28,8 @@ from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import read_file
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
-from tests.engine.test_checkpoints import HOME, StoringMember, at_once
 from tests.support.proving import few
+from tests.support.storing_member import HOME, StoringMember, at_once
 
 CHUNK_BYTES = 3000
 MEMBERS = (Member("id1", "n1", "10.0.0.1:8050", True), Member("id2", "n2", "10.0.0.2:8050", True))

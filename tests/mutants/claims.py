@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from tests.test_scripts import SCRIPTS, perform
+from tests.support.scripts import SCRIPTS, perform
 
 TESTS = Path(__file__).parent.parent
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Callable
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb import wire
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, DdbError, NoLeader, ShuttingDown
 from ddb.net import streams
@@ -23,8 +21,9 @@ from ddb.service.watchers import DELIVERY_S, PROGRESS_S, Watchers, WatchIndex
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
-from tests.state.test_history import KEYS, batch_of, both, delete, put, requests
+from tests.support.changes import KEYS, batch_of, both, delete, put, requests
 from tests.support.proving import examples
+from tests.support.watching import FakeConnection, FakeResponder
 
 # --------------------------------------------------------------- the index
 
@@ -96,76 +95,6 @@ def test_an_event_in_each_dialect() -> None:
 
 
 # ---------------------------------------------------------------- watchers
-
-
-class FakeConnection:
-    """A connection that takes output only when the test drains it."""
-
-    def __init__(self) -> None:
-        self.sock: object | None = object()
-        self.pending: list[Any] = []
-        self.sent: list[bytes] = []
-        self.waiting: list[int] = []
-        self.closing = False
-        self.stream: Stream | None = None
-        self.on_close: Callable[[], None] | None = None
-        self.most_bytes = 0
-        self.has_heartbeats = False
-
-    @property
-    def output_bytes(self) -> int:
-        return sum(self.waiting)
-
-    def send(self, data: bytes) -> None:
-        assert not self.closing, "nothing is sent behind the end"
-        self.sent.append(data)
-        self.waiting.append(len(data))
-        self.most_bytes = max(self.most_bytes, self.output_bytes)
-
-    def mark_dirty(self) -> None:
-        pass
-
-    def end_stream(self) -> None:
-        self.stream = None
-        self.closing = True
-
-    def drain(self, pieces: int | None = None) -> None:
-        """The client takes some pieces of the output (None: all, until nothing more comes)."""
-        while True:
-            del self.waiting[: len(self.waiting) if pieces is None else pieces]
-            if self.stream is None or self.sock is None or not self.stream.is_ready:
-                return
-            self.stream.resume()
-            if pieces is not None:
-                return
-
-    def events(self) -> list[dict[str, Any]]:
-        """All that was sent, as JSON."""
-        parser = wire.FrameBuffer(1 << 30)
-        return [json.loads(payload) for payload in parser.feed(b"".join(self.sent))]
-
-
-class FakeResponder:
-    """A responder that opens a stream or fails."""
-
-    def __init__(self) -> None:
-        self.connection = FakeConnection()
-        self.deadline = 5.0
-        self.error: DdbError | None = None
-        self.first: dict[str, Any] | None = None
-
-    @property
-    def done(self) -> bool:
-        return self.error is not None or self.first is not None
-
-    def open(self, body: bytes, rev: int) -> Stream:
-        self.first = json.loads(body)
-        assert self.first is not None and self.first["rev"] == rev
-        self.connection.stream = Stream(self.connection, as_frame)  # type: ignore[arg-type]
-        return self.connection.stream
-
-    def fail(self, error: DdbError) -> None:
-        self.error = error
 
 
 class Node:

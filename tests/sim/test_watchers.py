@@ -11,7 +11,7 @@ import pytest
 
 from ddb.sim.invariants import History, Violation
 from ddb.sim.watchers import BEGINS, MORE, ONCE, PROGRESS, Changes, Watcher
-from tests.state.test_history import batch_of, both, delete, put
+from tests.support.changes import batch_of, both, delete, put
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import random
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ddb import wire
-from ddb.codec import encode_batch
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.messages import Batch
@@ -29,27 +27,7 @@ from ddb.state.table import Row
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.store import Store
-from tests.support import hostile_data
-
-KEYS = ("a", "ab", 'ab"\\\n', "b", "é")
-
-
-def batch_of(first: int, requests: list[dict[str, Any]], term: int = 1) -> Batch:
-    prepared = [commands.prepare(request) for request in requests]
-    batch = encode_batch(first, term, 1000 + first, [entry for entry, _ in prepared])
-    return replace(batch, commands=[command for _, command in prepared])
-
-
-def put(key: str, value: Any = 1) -> dict[str, Any]:
-    return {"op": "put", "key": key, "value": value}
-
-
-def delete(key: str) -> dict[str, Any]:
-    return {"op": "delete", "key": key}
-
-
-def both(*requests: dict[str, Any]) -> dict[str, Any]:
-    return {"op": "batch", "ops": list(requests)}
+from tests.support.changes import KEYS, batch_of, both, delete, put, requests
 
 
 class Machine:
@@ -275,15 +253,6 @@ def test_a_get_before_the_oldest_revision_answers_only_if_that_is_certain() -> N
     for key in ("never", "old"):  # a key's old row does not tell what was there if the cluster began with a backup
         with pytest.raises(Compacted):
             db.ask(op="get", key=key, rev=2)
-
-
-requests = st.one_of(
-    st.builds(put, st.sampled_from(KEYS), st.integers(0, 9) | hostile_data.VALUES),
-    st.builds(delete, st.sampled_from(KEYS)),
-    st.lists(
-        st.one_of(st.builds(put, st.sampled_from(KEYS)), st.builds(delete, st.sampled_from(KEYS))), max_size=4
-    ).map(lambda some: both(*some)),
-)
 
 
 @given(st.lists(st.lists(requests, min_size=1, max_size=3), max_size=12), st.integers(0, 8))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -12,46 +11,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.codec import decode_batch, encode_batch
+from ddb.codec import decode_batch
 from ddb.errors import BadRequest, CorruptStore, InvariantError, TooLarge
 from ddb.messages import Batch, Configuration
 from ddb.sim.memory_table import MemoryTable
 from ddb.state import commands, kv
 from ddb.state.commands import prefix_end, prepare, prepare_read, written_keys
-from ddb.state.kv import StateMachine, answer, holds
-from ddb.state.table import DIGEST_MASK, Row, checksum
+from ddb.state.kv import StateMachine, holds
+from ddb.state.table import checksum
 from ddb.wire import decode, encode
-from tests.support import hostile_data
 from tests.support.proving import examples
-
-
-def digest_of(rows: Iterable[tuple[str, Row]]) -> int:
-    """The digest that a table with these `rows` should have."""
-    return sum(row[4] * row[4] for _, row in rows) & DIGEST_MASK
-
-
-def batch_of(first: int, *requests: dict[str, Any]) -> Batch:
-    prepared = [prepare(request) for request in requests]
-    batch = encode_batch(first, 1, 0, [entry for entry, _ in prepared])
-    return replace(batch, commands=[command for _, command in prepared])
-
-
-class Database:
-    """A state machine in memory, which takes requests and gives decoded replies."""
-
-    def __init__(self) -> None:
-        self.table = MemoryTable()
-        self.machine = StateMachine(self.table)
-
-    def __call__(self, op: str, key: str | None = None, **fields: Any) -> dict[str, Any]:
-        request = {"op": op, **fields} if key is None else {"op": op, "key": key, **fields}
-        if op in commands.READS:
-            return decode(answer(self.table, prepare_read(request), self.machine.applied))
-        (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
-        return decode(reply)
-
-    def state(self) -> dict[str, Row]:
-        return dict(self.table.rows())
+from tests.support.random_requests import REQUESTS, cut
+from tests.support.state_machines import Database, batch_of, digest_of
 
 
 @pytest.fixture
@@ -739,49 +710,6 @@ def test_the_checksum_never_changes_its_definition() -> None:
     """A new version must read the snapshots of an old one."""
     assert checksum("city", b'"Oslo"', 12, 7, 3) == 0xCFF9B538
     assert checksum("é\n", b"{}", 2**40, 1, 1) == 0x89EA15D7
-
-
-KEYS = st.sampled_from(["a", "b", "c", "é", "\U0001f600", 'quote"', "back\\slash", "line\n", "nul\0"])
-VALUES = st.integers(-2, 2) | hostile_data.VALUES
-CONDITIONS = st.builds(
-    lambda key, op, subject: {"key": key, "op": op, **subject},
-    KEYS,
-    st.sampled_from(["=", "!=", "<", ">"]),
-    st.one_of(
-        st.builds(lambda n: {"rev": n}, st.integers(0, 20)),
-        st.builds(lambda n: {"version": n}, st.integers(0, 3)),
-        st.builds(lambda v: {"value": v}, VALUES),
-    ),
-) | st.builds(lambda prefix, subject: {"prefix": prefix, subject: 1}, KEYS, st.sampled_from(["rev", "count"]))
-PUTS = st.builds(lambda k, v: {"op": "put", "key": k, "value": v}, KEYS, VALUES)
-DELETES = st.builds(lambda k: {"op": "delete", "key": k}, KEYS)
-INCRS = st.builds(lambda k, n: {"op": "incr", "key": k, "by": n}, KEYS, st.integers(-3, 3) | st.integers())
-RANGES = st.builds(
-    lambda op, p, r: {"op": op, "prefix": p, "reverse": r},
-    st.sampled_from(["scan", "count", "delete_range"]),
-    KEYS,
-    st.booleans(),
-)
-GETS = st.builds(lambda k: {"op": "get", "key": k}, KEYS)
-REQUESTS = st.one_of(
-    PUTS,
-    PUTS,
-    DELETES,
-    INCRS,
-    st.builds(lambda r, c: {**r, "if": c}, PUTS | DELETES, st.lists(CONDITIONS, max_size=2)),
-    st.builds(lambda ops: {"op": "batch", "ops": ops}, st.lists(PUTS | DELETES, max_size=4)),
-    st.builds(
-        lambda c, t, e: {"op": "txn", "if": c, "then": t, "else": e},
-        st.lists(CONDITIONS, max_size=2),
-        st.lists(PUTS | DELETES | INCRS | RANGES | GETS, max_size=5),
-        st.lists(PUTS | DELETES | INCRS | RANGES | GETS, max_size=5),
-    ),
-)
-
-
-def cut(requests: list[dict[str, Any]], size: int) -> Iterator[list[dict[str, Any]]]:
-    for first in range(0, len(requests), size):
-        yield requests[first : first + size]
 
 
 @examples(300)

@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 from ddb.messages import Batch
 from ddb.state import leases
 from ddb.state.kv import Change
-from tests.state.test_kv import batch_of
-from tests.state.test_sessions import MemoryMachine, whole_digest
 from tests.support.proving import examples
+from tests.support.state_machines import MemoryMachine, batch_of, whole_digest
 
 
 @pytest.fixture

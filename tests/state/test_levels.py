@@ -14,8 +14,8 @@ from ddb.errors import TooLarge
 from ddb.state import kv, sessions
 from ddb.state.commands import at_level, prepare, well_formed
 from ddb.wire import decode, decode_trusted
-from tests.state.test_sessions import MemoryMachine, whole_digest
 from tests.support.proving import examples
+from tests.support.state_machines import MemoryMachine, whole_digest
 
 BIG = 'C:\\"🦉' * 5000
 LOOK = {"op": "txn", "then": [{"op": "incr", "key": "n"}, {"op": "get", "key": "big"}]}

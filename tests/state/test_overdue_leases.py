@@ -10,9 +10,9 @@ from ddb import codec
 from ddb.messages import Configuration, HardState, Member
 from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
-from tests.engine.test_lease_expiry import LeaseCluster
-from tests.state.test_sessions import MemoryMachine, whole_digest
 from tests.support import replica_cluster
+from tests.support.lease_cluster import LeaseCluster
+from tests.support.state_machines import MemoryMachine, whole_digest
 
 Change = Callable[[LeaseCluster], None]
 

@@ -14,68 +14,11 @@ from ddb.client.retry import Call, Exchange, Failed
 from ddb.client.servers import Knowledge
 from ddb.codec import encode_batch
 from ddb.errors import BadRequest
-from ddb.sim.memory_table import MemoryTable
 from ddb.state import sessions
 from ddb.state.commands import prepare, well_formed
-from ddb.state.kv import StateMachine
-from ddb.state.system_records import SystemRecords, record_checksum
-from ddb.state.table import DIGEST_MASK
-from ddb.store import Store
 from ddb.wire import decode, decode_trusted, encode
-from tests.state.test_kv import batch_of, digest_of
 from tests.support.proving import examples
-
-
-class Machine:
-    """A state machine that takes requests. `raw` returns the reply as bytes, `ask` decodes it."""
-
-    machine: StateMachine
-
-    def raw(self, op: str, **fields: Any) -> bytes:
-        (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, {"op": op, **fields}))
-        return reply
-
-    def ask(self, op: str, **fields: Any) -> dict[str, Any]:
-        reply: dict[str, Any] = decode(self.raw(op, **fields))
-        return reply
-
-
-class MemoryMachine(Machine):
-    """The same on a table in memory."""
-
-    def __init__(self) -> None:
-        self.table = MemoryTable()
-        self.machine = StateMachine(self.table)
-
-    def open(self) -> int:
-        return int(self.ask("session_open")["client"])
-
-    def restore(self) -> None:
-        """Start again with only the table, as after a snapshot."""
-        table = MemoryTable()
-        for key, row in self.table.rows():
-            table.put(key, row, None)
-        table.digest = self.table.digest
-        table.system_records = SystemRecords(dict(sorted(self.table.system_records.by_name.items(), reverse=True)))
-        self.table = table
-        self.machine = StateMachine(table, self.machine.applied)
-
-    def expire(self, *unused: tuple[int, int]) -> dict[str, Any]:
-        command = ["session_expire", [list(pair) for pair in unused]]
-        return self.apply(command)
-
-    def apply(self, command: list[Any]) -> dict[str, Any]:
-        """Apply an entry that only the leader proposes."""
-        batch = encode_batch(self.machine.applied + 1, 1, 0, [encode(command)])
-        (reply,) = self.machine.apply_batch(batch)
-        decoded: dict[str, Any] = decode(reply)
-        return decoded
-
-
-def whole_digest(table: MemoryTable | Store) -> int:
-    """The digest of all rows and records, computed anew."""
-    records = sum(record_checksum(name, value) ** 2 for name, value in table.system_records.by_name.items())
-    return (digest_of(table.rows()) + records) & DIGEST_MASK
+from tests.support.state_machines import MemoryMachine, batch_of, whole_digest
 
 
 @pytest.fixture

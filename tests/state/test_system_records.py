@@ -17,7 +17,7 @@ from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import Disk
 from ddb.storage.sqlite_snapshot import verify
 from ddb.store import Store
-from tests.state.test_sessions import Machine, whole_digest
+from tests.support.state_machines import Machine, whole_digest
 
 
 class StoredMachine(Machine):

@@ -21,15 +21,10 @@ from ddb.storage.log import Log
 from ddb.storage.log_record import Header, decode, lines
 from ddb.storage.log_segment import LARGE_WRITE_BYTES
 from ddb.store import Store
+from tests.support.log_batches import batch
 
 SIMULATED = Path("/data/log")
 FIRST = SIMULATED / "00000001.log"
-
-
-def batch(first: int, last: int, term: int = 1, value: str = "v") -> Batch:
-    return encode_batch(
-        first, term, 1690000000000, [b'["put","k%d","%s"]' % (i, value.encode()) for i in range(first, last + 1)]
-    )
 
 
 def contents(log: Log) -> list[bytes]:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ddb.messages import HardState
 from ddb.storage.log_record import Cut, Header, decode, encode, encode_group, line_at, lines, search
-from tests.storage.test_log import batch
+from tests.support.log_batches import batch
 
 
 @given(st.binary(min_size=1).map(lambda b: b"{" + b.replace(b"\n", b"")), st.integers(0, 1 << 34))

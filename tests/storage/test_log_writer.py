@@ -16,7 +16,7 @@ from ddb.messages import HardState
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
 from ddb.storage.log_writer import SLOW_SYNCS, LogWriter
-from tests.storage.test_log import batch
+from tests.support.log_batches import batch
 
 
 class GatedDisk(Disk):

@@ -31,7 +31,7 @@ from ddb.store import Store
 from tests.compatibility.fixtures import unpack
 from tests.support.harness import NodeServer, wait
 from tests.support.processes import REPOSITORY, ddb, environment, run
-from tests.test_store import CONFIGURATION, checkpoint, fill, put
+from tests.support.stores import CONFIGURATION, checkpoint, fill, put
 
 PATIENCE_S = 60.0
 

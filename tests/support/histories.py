@@ -12,7 +12,7 @@ from typing import Any
 from ddb.sim.memory_table import MemoryTable
 from ddb.state import commands, kv
 from ddb.verify.history import Operation, Outcome
-from tests.state.test_kv import batch_of
+from tests.support.state_machines import batch_of
 
 Request = dict[str, Any]
 NOT_DONE = {"ok": False, "error": "no_leader", "message": "There is no leader."}

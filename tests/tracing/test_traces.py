@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -12,29 +11,11 @@ import pytest
 
 from ddb.errors import DdbError
 from ddb.messages import VoteRequest
-from ddb.net.streams import Event
 from ddb.state.commands import prepare
 from ddb.tracing.faults import FILE, HEAL_S, Faults
 from ddb.tracing.traces import EVENTS_A_SECOND, RECORD_S
 from tests.support.simulated import Simulated
-
-
-class Reader:
-    """A client that reads the trace, in the place of its Responder, its connection and its stream."""
-
-    def __init__(self) -> None:
-        self.events: list[dict[str, Any]] = []
-        self.is_writable = True
-        self.connection = SimpleNamespace(await_reply=lambda responder: None, on_close=None, sock="")
-
-    def open(self, body: bytes, rev: None, kind: bytes) -> Reader:
-        return self
-
-    def send(self, events: list[Event]) -> None:
-        self.events += [json.loads(event.body) for event in events]
-
-    def told(self, **wanted: Any) -> list[dict[str, Any]]:
-        return [event for event in self.events if wanted.items() <= event.items()]
+from tests.support.trace_reader import Reader
 
 
 class Writer:

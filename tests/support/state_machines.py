@@ -1,0 +1,99 @@
+"""State machines in memory that take requests, and the digests that their tables should have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from ddb.codec import encode_batch
+from ddb.messages import Batch
+from ddb.sim.memory_table import MemoryTable
+from ddb.state import commands
+from ddb.state.commands import prepare, prepare_read
+from ddb.state.kv import StateMachine, answer
+from ddb.state.system_records import SystemRecords, record_checksum
+from ddb.state.table import DIGEST_MASK, Row
+from ddb.store import Store
+from ddb.wire import decode, encode
+
+
+def digest_of(rows: Iterable[tuple[str, Row]]) -> int:
+    """The digest that a table with these `rows` should have."""
+    return sum(row[4] * row[4] for _, row in rows) & DIGEST_MASK
+
+
+def batch_of(first: int, *requests: dict[str, Any]) -> Batch:
+    prepared = [prepare(request) for request in requests]
+    batch = encode_batch(first, 1, 0, [entry for entry, _ in prepared])
+    return replace(batch, commands=[command for _, command in prepared])
+
+
+class Database:
+    """A state machine in memory, which takes requests and gives decoded replies."""
+
+    def __init__(self) -> None:
+        self.table = MemoryTable()
+        self.machine = StateMachine(self.table)
+
+    def __call__(self, op: str, key: str | None = None, **fields: Any) -> dict[str, Any]:
+        request = {"op": op, **fields} if key is None else {"op": op, "key": key, **fields}
+        if op in commands.READS:
+            return decode(answer(self.table, prepare_read(request), self.machine.applied))
+        (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
+        return decode(reply)
+
+    def state(self) -> dict[str, Row]:
+        return dict(self.table.rows())
+
+
+class Machine:
+    """A state machine that takes requests. `raw` returns the reply as bytes, `ask` decodes it."""
+
+    machine: StateMachine
+
+    def raw(self, op: str, **fields: Any) -> bytes:
+        (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, {"op": op, **fields}))
+        return reply
+
+    def ask(self, op: str, **fields: Any) -> dict[str, Any]:
+        reply: dict[str, Any] = decode(self.raw(op, **fields))
+        return reply
+
+
+class MemoryMachine(Machine):
+    """The same on a table in memory."""
+
+    def __init__(self) -> None:
+        self.table = MemoryTable()
+        self.machine = StateMachine(self.table)
+
+    def open(self) -> int:
+        return int(self.ask("session_open")["client"])
+
+    def restore(self) -> None:
+        """Start again with only the table, as after a snapshot."""
+        table = MemoryTable()
+        for key, row in self.table.rows():
+            table.put(key, row, None)
+        table.digest = self.table.digest
+        table.system_records = SystemRecords(dict(sorted(self.table.system_records.by_name.items(), reverse=True)))
+        self.table = table
+        self.machine = StateMachine(table, self.machine.applied)
+
+    def expire(self, *unused: tuple[int, int]) -> dict[str, Any]:
+        command = ["session_expire", [list(pair) for pair in unused]]
+        return self.apply(command)
+
+    def apply(self, command: list[Any]) -> dict[str, Any]:
+        """Apply an entry that only the leader proposes."""
+        batch = encode_batch(self.machine.applied + 1, 1, 0, [encode(command)])
+        (reply,) = self.machine.apply_batch(batch)
+        decoded: dict[str, Any] = decode(reply)
+        return decoded
+
+
+def whole_digest(table: MemoryTable | Store) -> int:
+    """The digest of all rows and records, computed anew."""
+    records = sum(record_checksum(name, value) ** 2 for name, value in table.system_records.by_name.items())
+    return (digest_of(table.rows()) + records) & DIGEST_MASK
