@@ -16,13 +16,15 @@ from ddb import wire
 from ddb.cluster import upgrades
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.identity import NodeIdentity
-from ddb.errors import BadRequest, NoLeader
+from ddb.errors import BadRequest, DdbError, NoLeader, Timeout
 from ddb.membership import failures_survived
 from ddb.messages import Configuration, Member
 from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
+from ddb.net.request_order import Begin
 from ddb.replica import Replica
 from ddb.security.tls import machine_of
+from ddb.waiter import Continuation
 
 NODE_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(\+[0-9a-f]{8})?")
 NOT_SECURED: Final = "Node {} has no certificate. To secure the cluster, start each node with --join CODE first."
@@ -43,6 +45,7 @@ class Administration:
         self._autopilot = autopilot
         self._now = now
         self._transfers: list[Responder] = []  # that wait for another member to lead
+        self._unanswered: list[tuple[str, Responder, DdbError]] = []  # removals of a leader, whose reply was lost
 
     # --- members ------------------------------------------------------------------------------------------------
 
@@ -67,6 +70,39 @@ class Administration:
                 f"Without {member.name!r} no majority of the voters would be alive; first bring others up."
             )
         self._change(config, responder)
+
+    def confirming(self, remove: Begin) -> Begin:
+        """`remove`, at a member that may have to pass it on.
+
+        If a leader is removed, the members close its connections as soon as they know that, and its reply may still be
+        on its way. Then this member's own log has the answer.
+        """
+
+        def handle(request: Request, responder: Responder, **user: int) -> None:
+            leader = self._replica.state.leader
+            if self._replica.state.is_leader or leader is None or request.get("name") not in (leader.id, leader.name):
+                remove(request, responder, **user)
+                return
+
+            def give_up(error: DdbError) -> None:
+                if isinstance(error, Timeout):
+                    self._unanswered.append((leader.id, responder, error))
+                else:
+                    responder.fail(error)
+
+            remove(request, Continuation(responder.deadline, responder.reply, give_up), **user)
+
+        return handle
+
+    def _confirm_removals(self, now: float) -> None:
+        """Answer for a leader whose removal is committed."""
+        raft = self._raft
+        for id, responder, error in self._unanswered:
+            if id in raft.config.removed and raft.config_index <= raft.commit:
+                responder.reply(b'{"ok":true,"rev":%d}' % raft.config_index)
+            elif responder.deadline <= now:
+                responder.fail(error)
+        self._unanswered = [(id, responder, error) for id, responder, error in self._unanswered if not responder.done]
 
     def promote(self, request: Request, responder: Responder) -> None:
         """Let a learner vote."""
@@ -155,7 +191,9 @@ class Administration:
         self._transfers.append(responder)
 
     def tick(self, now: float) -> None:
-        """Answer the clients that wait for a new leader, or whose time is up."""
+        """Answer the clients that wait for a new leader, or for a removal, or whose time is up."""
+        if self._unanswered:
+            self._confirm_removals(now)
         leader = self._replica.state.leader
         waiting = self._transfers
         self._transfers = []

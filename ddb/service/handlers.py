@@ -120,7 +120,7 @@ class NodeService:
             "backup": engine.backup.answer,
             "peer": cluster.admission.admit,
             "members": self._members,
-            "member_remove": at_leader(self._administration.remove),
+            "member_remove": self._administration.confirming(at_leader(self._administration.remove)),
             "member_promote": at_leader(self._administration.promote),
             "transfer": at_leader(self._administration.transfer),
             "secure": at_leader(self._administration.secure),

@@ -12,65 +12,16 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
 from ddb.engine import checkpoints
 from ddb.raft import Raft
 from ddb.service import reading
-from ddb.sim.host import PORT, Host, SimLoop
 from ddb.state import kv
+from tests.support.healthy import Healthy, Reply
 from tests.support.proving import few
-from tests.support.simulated import Simulated
-
-Reply = dict[str, Any]
 
 
 def put(key: str, value: object, **fields: object) -> Reply:
     return {"op": "put", "key": key, "value": value, **fields}
-
-
-class Pipe:
-    """A client's connection to one node."""
-
-    def __init__(self, host: Host, to: str) -> None:
-        self.replies: list[Reply] = []
-        self.closed = False
-        self._channel = SimLoop(host).connect((to, PORT))
-        self._channel.on_close = self._over
-        self._channel.on_payload = lambda payload: self.replies.append(wire.decode(payload))
-
-    def _over(self) -> None:
-        self.closed = True
-
-    def send(self, *requests: Reply) -> None:
-        """Send all `requests` at once."""
-        self._channel.send(b"".join(wire.frame(wire.encode(request)) for request in requests))
-        self._channel.flush()
-
-
-class Healthy(Simulated):
-    """Three nodes that agree. `first` leads, `follower` and `other` follow."""
-
-    def __init__(self, seed: int = 1) -> None:
-        super().__init__(3, seed, expect=3)
-        self.client = self.cluster._host("client")
-        self.settle()
-
-    def settle(self) -> None:
-        """Wait until all nodes agree, and note who leads."""
-        super().settle()
-        self.first = self.leader
-        self.follower, self.other = self.followers
-
-    def pipe(self, to: str) -> Pipe:
-        pipe = Pipe(self.client, to)
-        self.run(0.01)
-        return pipe
-
-    def ask(self, at: str, **request: Any) -> Reply:
-        pipe = self.pipe(at)
-        pipe.send(request)
-        self.wait(lambda: pipe.replies)
-        return pipe.replies[0]
 
 
 @pytest.fixture
