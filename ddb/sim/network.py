@@ -422,8 +422,19 @@ class Connection:
 class ServedConnection(Connection):
     """An accepted connection. Its frames are requests, until the service takes it over with `on_payload`."""
 
-    __slots__ = ("arrived_at", "awaited", "is_local", "later", "pending", "service", "state", "stream", "user")
-    has_heartbeats = False  # simulated clients ask for none
+    __slots__ = (
+        "_is_arriving",
+        "arrived_at",
+        "awaited",
+        "has_heartbeats",
+        "is_local",
+        "later",
+        "pending",
+        "service",
+        "state",
+        "stream",
+        "user",
+    )
 
     def __init__(self, network: Network, host: Endpoint, service: Service) -> None:
         super().__init__(network, host, dialled=False)
@@ -436,6 +447,12 @@ class ServedConnection(Connection):
         self.later: deque[bytes] = deque()
         self.state: Any = None
         self.stream: Stream | None = None
+        self.has_heartbeats = False
+        self._is_arriving = False  # a part of a request has come since the last `send_if_client_waits`
+
+    def arrive(self, pieces: list[bytes]) -> None:
+        super().arrive(pieces)
+        self._is_arriving = len(self.parser) > 0
 
     def take(self, payload: bytes) -> None:
         if self.on_payload is not None:
@@ -467,6 +484,11 @@ class ServedConnection(Connection):
         """Finished replies are sent first."""
         self._collect()
         super().send(data)
+
+    def send_if_client_waits(self, heartbeat: bytes) -> None:
+        if self.pending or self._is_arriving:
+            self.send(heartbeat)
+        self._is_arriving = False
 
     def flush(self) -> None:
         """Replies are sent in the order of the requests."""
@@ -510,6 +532,8 @@ class ServedConnection(Connection):
     def _over(self, reason: str) -> None:
         for responder in self.pending:
             responder.out = responder.out or b""  # there is nobody to answer
+            if self.has_heartbeats:
+                responder.deadline = 0.0
         self.pending.clear()
         super()._over(reason)
 

@@ -1,24 +1,57 @@
-"""A simulated cluster without random faults, for tests that say what happens when."""
+"""A simulated cluster without random faults, for tests that say what happens when.
+
+`Simulated` has the nodes. `SimulatedPrograms` adds programs that use the real asyncio client, `ddb.aio`:
+
+    with SimulatedPrograms() as sim:                # three nodes that have agreed on a leader
+
+        async def hold():
+            async with sim.connect() as db, db.lock("printer", ttl_s=5):
+                await asyncio.sleep(60)             # simulated seconds
+
+        async def main():
+            holder = sim.start(hold(), on="other")  # a program on a host of its own
+            await asyncio.sleep(1)
+            sim.pause("other", for_s=10)            # as SIGSTOP does; nodes can be paused, too
+            began_at = sim.now
+            async with sim.connect(exactly_once=True) as db, db.lock("printer"):
+                assert sim.now - began_at < 6
+            with pytest.raises(aio.LockLost):
+                await sim.result(holder)
+
+        sim.play(main())                            # on the host "main"
+
+Other faults are `set_round_trip`, `line`, `kill`, `cut_off`, and those of `cluster`, its `network` and its `hosts`: for
+example `sim.cluster.hosts["n1"].fsync_s = 1.1`. Never `run`, `wait` or `settle` within a program: await `until` there.
+Within the block, the client's modules read the simulated clock, so no real client may be at work in this process.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
+from ddb import aio
 from ddb.config import Bounds, CheckpointPolicy, Timing
 from ddb.messages import Configuration
 from ddb.node import Node
 from ddb.raft import Raft
 from ddb.sim.clock import Clock
 from ddb.sim.cluster import Cluster, Plan, RegistryProgram
+from ddb.sim.host import PORT
+from tests.support.sim_loop import SimEventLoop, simulated_library
+from tests.support.sim_sockets import Line
 
 PLAN = Plan(
     nodes=3, election="bully", clients=0, keys=0, pace_s=1.0, expect=1, timing=Timing(), bounds=Bounds(),
     policy=CheckpointPolicy(), segment_bytes_max=1 << 20, replace_after_s=5.0, skew=False,
 )  # fmt: skip
+CALM = Timing(tick_s=0.1, heartbeat_s=0.2)
+"""A simulated second takes 20 ms of processor time with the default `timing`, and a third of that with this one."""
 
 
 class Simulated:
@@ -100,7 +133,93 @@ class Simulated:
         """All links between the nodes."""
         return [(a, b) for a in self.cluster.nodes for b in self.cluster.nodes if a != b]
 
-    def cut_off(self, *names: str) -> None:
-        """Block all links between `names` and the other nodes."""
+    def cut_off(self, *names: str) -> list[tuple[str, str]]:
+        """Block all links between `names` and the other nodes. Returns them, for `cluster.network.unblock`."""
         others = [name for name in self.cluster.nodes if name not in names]
-        self.cluster.network.block([link for a in names for b in others for link in ((a, b), (b, a))])
+        links = [link for a in names for b in others for link in ((a, b), (b, a))]
+        self.cluster.network.block(links)
+        return links
+
+    def pause(self, name: str, for_s: float) -> None:
+        """Stop the node or program on the host `name` for so long. Its connections stay open."""
+        host = self.cluster.hosts[name]
+        host.pause()
+        self.clock.after(for_s, None, host.resume)
+
+
+class SimulatedPrograms(Simulated):
+    """A settled cluster, and hosts for programs. Leaving its block kills the programs, and fails if asyncio would have
+    logged an error of one."""
+
+    def __init__(self, nodes: int = 3, seed: int = 1, **plan: Any) -> None:
+        super().__init__(nodes, seed, **{"expect": nodes, **plan})
+        self.loops: dict[str, SimEventLoop] = {}
+        self._seed = seed
+        self._exit = contextlib.ExitStack()
+
+    def __enter__(self) -> SimulatedPrograms:
+        self.settle()
+        self._exit.enter_context(simulated_library(self.clock, random.Random(self._seed)))
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        errors = [error for loop in self.loops.values() for error in loop.errors]
+        self._exit.close()
+        assert kind is not None or not errors, errors
+
+    @property
+    def now(self) -> float:
+        return self.clock.now
+
+    def address(self, node: str) -> str:
+        return f"{node}:{PORT}"
+
+    def connect(self, *nodes: str, **options: Any) -> aio.Client:
+        """A client that is given the addresses of `nodes`, or of all."""
+        return aio.connect([self.address(node) for node in nodes or self.cluster.nodes], **options)
+
+    def loop(self, name: str = "main") -> SimEventLoop:
+        """The event loop of the host `name`. The first call creates the host."""
+        if name not in self.loops:
+            self.loops[name] = SimEventLoop(self.cluster._host(name))
+            self._exit.callback(self.loops[name].close)
+        return self.loops[name]
+
+    def start(self, work: Coroutine[Any, Any, Any], on: str = "main") -> asyncio.Task[Any]:
+        """Start `work` on the host `on`."""
+        return self.loop(on).create_task(work)
+
+    def play(self, work: Coroutine[Any, Any, Any], on: str = "main", within_s: float = 600.0) -> Any:
+        """Let time pass until `work` has ended. Returns its result, or raises its error."""
+        task = self.start(work, on)
+        self.wait(task.done, within_s)
+        return task.result()
+
+    async def until(self, condition: Callable[[], Any], within_s: float = 60.0) -> None:
+        """In a program, wait until `condition` holds. It is asked every 10 ms."""
+        end_at = self.now + within_s
+        while not condition():
+            assert self.now < end_at, f"not within {within_s} s"
+            await asyncio.sleep(0.01)
+
+    async def result(self, task: asyncio.Task[Any], within_s: float = 60.0) -> Any:
+        """In a program, wait for the `task` of another host."""
+        await self.until(task.done, within_s)
+        return task.result()
+
+    def set_round_trip(self, name: str, round_trip_s: float) -> None:
+        """Move the host `name` so far from all nodes."""
+        for node in self.cluster.nodes:
+            if node != name:
+                self.cluster.network.slow |= {(name, node): round_trip_s / 2, (node, name): round_trip_s / 2}
+
+    def line(self, name: str = "main") -> Line:
+        """The line of a program's host: set its `bytes_per_s`, or let it `hold` bytes."""
+        return self.loop(name).line
+
+    def kill(self, name: str, power: bool = False, restart_s: float = 1e9) -> None:
+        """Kill a program, or a node, which starts again `restart_s` later. With `power`, no connection is closed."""
+        if name in self.loops:
+            self.loops[name].kill(power)
+        else:
+            self.cluster.kill(name, power, restart_s)

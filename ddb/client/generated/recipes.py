@@ -187,7 +187,7 @@ class Hold:
     key: str
     token: int
     lease: Lease | None
-    process: int = field(default_factory=os.getpid)
+    process: int = field(default_factory=lambda: os.getpid())
 
     @property
     def is_parents(self) -> bool:
