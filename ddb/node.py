@@ -278,7 +278,6 @@ def main(arguments: list[str] | None = None) -> int:
                 node.service.health.begin()  # for the live page, which simulated nodes don't have
                 if parent.exists():
                     node.report_readiness(settings.expect)
-                gc.unfreeze()  # a node before this one may have set its data aside
                 gc.collect()
                 gc.freeze()  # what the start has made stays until the end
                 node.run()
@@ -292,6 +291,7 @@ def main(arguments: list[str] | None = None) -> int:
                 why = error.message
                 is_damaged = True
             settings = _set_aside_to_rejoin(settings, node, why, is_damaged)
+            gc.unfreeze()  # so that the next start frees the memory of this node
     except StartupError as error:
         log.error("%s", error.message)
     except Removed as error:

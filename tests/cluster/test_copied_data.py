@@ -21,11 +21,11 @@ from ddb.membership import MemberHealth, Timeouts
 from ddb.messages import Configuration, Contact, Member
 from ddb.sim.disk import Crash, SimDisk
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
-from tests.support.harness import Cluster, NodeServer, wait
+from tests.support.copies import TRANSIENT, bring_back
+from tests.support.harness import Cluster, wait
 
 HOME = Path("/data")
 IDS = ("a", "b", "c")
-TRANSIENT = shutil.ignore_patterns("ddb.sock", "*.new")  # copytree refuses a socket, and a running node renames files
 
 
 class Node:
@@ -388,12 +388,6 @@ def test_data_is_set_aside_whole_whenever_that_is_interrupted() -> None:
         assert again.identity.cluster == "c" and again.identity.seen == {"b": ("1-x", "b:1")}
         crash_at += 1
     assert crash_at > 10 and not is_old
-
-
-def bring_back(node: NodeServer, copy: Path) -> None:
-    """Replace the node's data by the `copy`, as somebody would who restores a backup."""
-    shutil.rmtree(node.directory)
-    shutil.copytree(copy, node.directory)
 
 
 def test_copies_are_refused_by_the_running_nodes_also_when_one_of_these_restarts(tmp_path: Path) -> None:

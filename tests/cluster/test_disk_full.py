@@ -7,90 +7,20 @@ tests/storage/test_log.py fill a simulated disk at every single write.)
 from __future__ import annotations
 
 import os
-import subprocess
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from ddb.errors import ReadOnly
 from ddb.store import Store
-from tests.support.harness import Cluster, NodeServer
+from tests.support.harness import NodeServer
 from tests.support.load import Load, Register, rows
 from tests.support.proving import few
-from tests.test_store import checkpoint, put, remove
+from tests.support.small_disks import Disk, Small, read_only, small, use_up_reserve
+from tests.support.stores import checkpoint, put, remove
 
-DISK_BYTES = 8 << 20
-BALLAST_MIB = 8  # the writes under way when a disk turns out to be full must fit in it
-
-
-class Disk:
-    """A tmpfs at the path of a node's data directory. `fill` leaves no byte; `free` gives the room back."""
-
-    def __init__(self, path: Path, size_bytes: int = DISK_BYTES) -> None:
-        path.mkdir(parents=True)
-        command = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(path)]
-        try:
-            subprocess.run(command, check=True, capture_output=True)
-        except (OSError, subprocess.CalledProcessError) as error:
-            pytest.skip(f"a small file system can't be mounted here: {error}")
-        self.path = path
-
-    def fill(self) -> None:
-        """Take up all the room there is."""
-        with (self.path / "filler").open("ab", buffering=0) as file:
-            for size in (1 << 16, 1):
-                try:
-                    while file.write(b"\0" * size):
-                        pass
-                except OSError:
-                    continue
-
-    def free(self) -> None:
-        """Give the room back."""
-        (self.path / "filler").unlink()
-
-    def close(self) -> None:
-        """Take the file system away, with all that is in it."""
-        subprocess.run(["umount", "-l", str(self.path)], check=False, capture_output=True)
-
-
-Small = Callable[..., tuple[Cluster, dict[str, Disk]]]
-
-
-@pytest.fixture
-def small(tmp_path: Path) -> Iterator[Small]:
-    """Makes a started cluster of so many nodes, and the disks by the nodes' names."""
-    disks: dict[str, Disk] = {}
-    clusters: list[Cluster] = []
-
-    def make(count: int, size_bytes: int = DISK_BYTES) -> tuple[Cluster, dict[str, Disk]]:
-        if os.geteuid() != 0:
-            pytest.skip("a small file system can't be mounted here: that needs root")
-        one = Cluster(tmp_path, count, registry=count > 1, ballast=BALLAST_MIB)
-        clusters.append(one)
-        for node in one.nodes:
-            disks[node.name] = Disk(node.directory, size_bytes + (BALLAST_MIB << 20))
-        return one.start(), disks
-
-    yield make
-    for one in clusters:
-        one.print_logs()
-        one.close()
-    for disk in disks.values():
-        disk.close()
-
-
-def use_up_reserve(cluster: Cluster) -> None:
-    """Write more than the log of any node has reserved."""
-    for _ in range(6):
-        cluster.leader().ask(10, op="put", key="much", value="x" * 250_000)
-
-
-def read_only(node: NodeServer) -> bool:
-    """Whether the node says that its disk is full."""
-    return bool(node.status()["read_only"])
+__all__ = ["small"]
 
 
 @pytest.mark.slow

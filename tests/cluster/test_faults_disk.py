@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_disk_full import Small, read_only, small, use_up_reserve
 from tests.support.faulting import LONG, SEED, FailingDisk, cases, judged, shim
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.load import flood, rows
 from tests.support.proving import few
+from tests.support.small_disks import Small, read_only, small, use_up_reserve
 
 __all__ = ["shim", "small"]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_protocol import Ask, ask, failed, node, ok, p
+from tests.support.contract import Ask, ask, failed, node, ok, p
 from tests.support.harness import NodeServer
 from tests.support.talk import Talk, frame, http
 

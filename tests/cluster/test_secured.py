@@ -26,8 +26,8 @@ from ddb.security.credentials import Credentials
 from ddb.security.joining import ask, own_certificate
 from ddb.security.tls import Certificate, machine_of
 from ddb.wire import parse_address
-from tests.cluster.test_copied_data import TRANSIENT
 from tests.support import processes
+from tests.support.copies import TRANSIENT
 from tests.support.harness import Cluster, NodeServer, exchange, read_reply, wait
 
 VALUE = {"ü": ['"\\\0', 10**30, "😀", {}]}

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.cluster.test_copied_data import TRANSIENT, bring_back
+from tests.support.copies import TRANSIENT, bring_back
 from tests.support.faulting import FailingDisk, shim
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, run

@@ -18,8 +18,8 @@ from ddb import aio
 from ddb.errors import Forbidden, Unauthorized, Unreachable
 from ddb.security.certificates import Authority
 from ddb.security.credentials import Credentials, hash_token
-from tests.cluster.test_operations import Given, table
 from tests.support.harness import Cluster, Server
+from tests.support.operations import Given, table
 from tests.support.processes import ddb as run_ddb
 from tests.support.proving import few
 from tests.support.talk import Talk, http, line

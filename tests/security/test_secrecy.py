@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from ddb.verify import hostile_values
-from tests.cluster.test_operations import Given, table
+from tests.support.operations import Given, table
 from tests.support.proving import size
 from tests.support.secured import Reply, Talk, add_user
 from tests.support.simulated import Simulated

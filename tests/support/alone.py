@@ -13,10 +13,11 @@ from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, w
 
 
 @contextmanager
-def node_alone(directory: Path, *flags: str) -> Iterator[NodeServer]:
+def node_alone(directory: Path, *flags: str, tuned: dict[str, object] | None = None) -> Iterator[NodeServer]:
     """A node without a registry, which is a complete database, ready to serve; killed in the end."""
     node = NodeServer("n1", directory / "n1")
     node.flags = list(flags)
+    node.tuned = tuned
     try:
         node.start()
         wait_leading(node)

@@ -43,12 +43,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-START_TIMEOUT_S = 15.0
+PATIENCE_S = 30.0  # only there to end a test that hangs
+START_TIMEOUT_S = PATIENCE_S
+REPLY_TIMEOUT_S = 15.0  # a node gives up on a request after 5 s by itself
+LOOK_TIMEOUT_S = 3.0  # for a node that may hang; longer than a pause of the machine
 
 _running: set[Server] = set()
 
 
-def wait(condition: Callable[[], T], timeout_s: float = 10.0, what: str = "") -> T:
+def wait(condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
     """Call `condition` until it answers something true, and return that.
 
     An OSError or a LookupError counts as "not yet". Raises AssertionError naming `what` after `timeout_s`, in which a
@@ -108,7 +111,7 @@ def _receive(connection: socket.socket) -> bytes:
     return data
 
 
-def ask(address: str, timeout_s: float = 2.0, **request: Any) -> dict[str, Any]:
+def ask(address: str, timeout_s: float = REPLY_TIMEOUT_S, **request: Any) -> dict[str, Any]:
     """Connect to `address`, send one request (`op="get", key="k"`), return its reply. Raises OSError. The address may be
     the path of a Unix socket."""
     if address.startswith("/"):
@@ -153,6 +156,7 @@ class Server:
         self.log_path = directory.with_suffix(".out")
         self.address = ""
         self.flags: list[str] = []
+        self.is_frozen = False
         self.environment = environment()
         self._child = _Child(name, [], self.log_path)
 
@@ -204,6 +208,7 @@ class Server:
         child.variables = self.environment
         child.is_forked = self.is_forked
         child.start()
+        self.is_frozen = False
         _running.add(self)
 
     def wait_listening(self, timeout_s: float = START_TIMEOUT_S) -> None:
@@ -225,7 +230,7 @@ class Server:
         self.spawn()
         self.wait_listening()
 
-    def ask(self, timeout_s: float = 2.0, **request: Any) -> dict[str, Any]:
+    def ask(self, timeout_s: float = REPLY_TIMEOUT_S, **request: Any) -> dict[str, Any]:
         """One request to this server, and its reply. A secured one answers that at its Unix socket."""
         return ask(self.socket if self.is_secured else self.address, timeout_s, **request)
 
@@ -237,6 +242,8 @@ class Server:
     def send_signal(self, number: int) -> None:
         """Send a signal if the process runs, and return at once."""
         self._child.send_signal(number)
+        if number in (signal.SIGSTOP, signal.SIGCONT):
+            self.is_frozen = number == signal.SIGSTOP
 
     def kill(self) -> None:
         """kill -9, and wait until it is gone."""
@@ -247,21 +254,22 @@ class Server:
     def stop_signal(self) -> None:
         """SIGSTOP: frozen, connections stay open."""
         self._child.freeze()
+        self.is_frozen = True
 
     def cont(self) -> None:
         """SIGCONT: goes on after `stop_signal`."""
-        self._child.resume()
+        self.send_signal(signal.SIGCONT)
 
     def ask_to_leave(self) -> None:
         """SIGTERM, without waiting for the end. A frozen process stays frozen."""
         self.send_signal(signal.SIGTERM)
 
-    def term(self, timeout_s: float = 10.0) -> int:
+    def term(self, timeout_s: float = PATIENCE_S) -> int:
         """SIGTERM, wait, return the exit status. Raises AssertionError where it does not leave."""
         self.ask_to_leave()
         return self.wait_ended(timeout_s)
 
-    def wait_ended(self, timeout_s: float = 10.0) -> int:
+    def wait_ended(self, timeout_s: float = PATIENCE_S) -> int:
         """Wait until the process has ended by itself, and return its exit status."""
         wait(lambda: not self.alive, timeout_s, f"{self.name} ends; its log:\n{self.log}")
         _running.discard(self)
@@ -287,15 +295,22 @@ class RegistryServer(Server):
     def arguments(self) -> list[str]:
         return ["ddb.registry", "--data-dir", str(self.directory), *(["--secure"] if self.is_secured else [])]
 
+    def remember_no_cluster(self) -> None:
+        """Before its first start: it need not listen for a cluster that it may have forgotten."""
+        self.directory.mkdir(parents=True)
+        (self.directory / "registry.json").write_text("{}")
+
 
 class NodeServer(Server):
     """A node as a process, given the registry's address where there is one."""
 
     registry: RegistryServer | None = None
     module = "ddb.node"
+    tuned: dict[str, object] | None = None  # settings and constants that have no flag (tuned_node.py)
 
     def arguments(self) -> list[str]:
-        arguments = [self.module, "--name", self.name, "--data-dir", str(self.directory)]
+        program = ["tests.support.tuned_node", json.dumps(self.tuned)] if self.tuned else [self.module]
+        arguments = [*program, "--name", self.name, "--data-dir", str(self.directory)]
         if self.registry is None:
             return arguments
         if self.registry.is_secured and not (self.directory / "certificate.pem").exists():
@@ -303,14 +318,16 @@ class NodeServer(Server):
         self.is_secured = self.registry.is_secured
         return [*arguments, "-ra", self.registry.address]
 
-    def status(self, timeout_s: float = 1.0) -> dict[str, Any]:
+    def status(self, timeout_s: float = REPLY_TIMEOUT_S) -> dict[str, Any]:
         """What `status` answers. Raises OSError where it can't be reached in time."""
         return self.ask(timeout_s, op="status")
 
     def role(self) -> str | None:
         """leader, follower, candidate, learner; None where it does not answer."""
+        if self.is_frozen:
+            return None
         try:
-            role: str | None = self.status(0.5).get("role")
+            role: str | None = self.status(LOOK_TIMEOUT_S).get("role")
         except OSError:
             return None
         return role
@@ -323,10 +340,10 @@ class Cluster:
     flag without a value, None for one to leave out. `hosts` names the nodes' addresses ("127.0.0.1" each when not
     given). Entering it starts everything and waits until it is ready.
 
-    Three or five nodes `expect` one another, and their registry remembers that there is no cluster yet, because that is
+    Three or five nodes `expect` one another, and the registry remembers that there is no cluster yet, because that is
     the quickest way to found one. With `expect=None` they do it as somebody's first nodes would.
 
-    A cluster with `secure` has certificates, and its clients are the administrator's.
+    A cluster with `secure` has certificates, and its clients are the administrator's. `tuned` is that of each node.
     """
 
     def __init__(
@@ -338,6 +355,7 @@ class Cluster:
         hosts: list[str] | None = None,
         registry_flags: list[str] | None = None,
         secure: bool = False,
+        tuned: dict[str, object] | None = None,
         **node_flags: object,
     ) -> None:
         self.directory = directory
@@ -348,8 +366,9 @@ class Cluster:
         if self.registry:
             self.registry.flags = registry_flags or []
             if flags["expect"]:
-                self.registry.directory.mkdir()
-                (self.registry.directory / "registry.json").write_text("{}")
+                self.registry.remember_no_cluster()
+        self._founds_at_once = "expect" not in node_flags
+        self._tuned = tuned
         self.flags = list(_flags(flags))
         self.nodes: list[NodeServer] = []
         self._clients: list[Client] = []
@@ -362,6 +381,7 @@ class Cluster:
         node = NodeServer(name, self.directory / name)
         node.address = f"{host}:0"
         node.registry = self.registry
+        node.tuned = self._tuned
         node.flags = [*self.flags, *_flags(node_flags)]
         self.nodes.append(node)
         return node
@@ -372,6 +392,9 @@ class Cluster:
         """Start the registry, then all nodes at the same instant; wait for one ready cluster unless `ready` is
         False."""
         if self.registry:
+            is_new = not any(server.directory.exists() for server in self.servers)
+            if is_new and self.nodes and self._founds_at_once:
+                self.registry.remember_no_cluster()
             self.registry.start()
         self.start_nodes()
         if ready:
@@ -391,6 +414,8 @@ class Cluster:
         for client in self._clients:
             client.close()
         self._clients.clear()
+        for server in self.servers:
+            server.send_signal(signal.SIGKILL)
         for server in self.servers:
             server.kill()
 
@@ -430,21 +455,25 @@ class Cluster:
         """`status` of every node that answers, by name."""
         found = {}
         for node in self.running:
-            with contextlib.suppress(OSError):
-                found[node.name] = node.status(0.5)
+            if not node.is_frozen:
+                with contextlib.suppress(OSError):
+                    found[node.name] = node.status(LOOK_TIMEOUT_S)
         return found
 
     def find_leader(self) -> NodeServer | None:
         """The node that says it leads in the highest term, now; None where none does."""
-        leaders = [(s["term"], name) for name, s in self.statuses().items() if s.get("role") == "leader"]
+        return self._leader_in(self.statuses())
+
+    def _leader_in(self, statuses: dict[str, dict[str, Any]]) -> NodeServer | None:
+        leaders = [(s["term"], name) for name, s in statuses.items() if s.get("role") == "leader"]
         return self.node(max(leaders)[1]) if leaders else None
 
-    def leader(self, timeout_s: float = 10.0) -> NodeServer:
+    def leader(self, timeout_s: float = PATIENCE_S) -> NodeServer:
         """Wait for a leader that a majority of the running nodes names, and return it."""
 
         def agreed() -> NodeServer | None:
             statuses = self.statuses()
-            leader = self.find_leader()
+            leader = self._leader_in(statuses)
             if leader is None:
                 return None
             naming = [s for s in statuses.values() if (s.get("leader") or {}).get("name") == leader.name]
@@ -463,29 +492,31 @@ class Cluster:
         """The node called `name`."""
         return next(node for node in self.nodes if node.name == name)
 
-    def wait(self, condition: Callable[[], T], timeout_s: float = 10.0, what: str = "") -> T:
+    def wait(self, condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
         """As `wait` of this module."""
         return wait(condition, timeout_s, what)
 
-    def wait_ready(self, timeout_s: float = 15.0, voters: int | None = None) -> NodeServer:
+    def wait_ready(self, timeout_s: float = PATIENCE_S, voters: int | None = None) -> NodeServer:
         """Wait until every running node answers, names the same leader, is a member, and sees `voters` voters (when not
         given: as many as run, but an odd number). Returns the leader."""
         wanted = (len(self.running) - 1) // 2 * 2 + 1 if voters is None else voters
 
-        def ready() -> bool:
+        def ready() -> NodeServer | None:
             statuses = self.statuses()
-            if len(statuses) < len(self.running):
-                return False
+            leader = self._leader_in(statuses)
+            if leader is None or len(statuses) < len(self.running):
+                return None
             leaders = {(s.get("leader") or {}).get("name") for s in statuses.values()}
             members = [[m["role"] for m in s.get("members", [])] for s in statuses.values()]
             counts = {roles.count("voter") for roles in members}
             belong = all(len(roles) >= len(statuses) for roles in members)
-            return len(leaders) == 1 and None not in leaders and counts == {wanted} and belong
+            return leader if leaders == {leader.name} and counts == {wanted} and belong else None
 
-        self.wait(ready, timeout_s, f"{wanted} voters under one leader")
-        return self.leader()
+        found = self.wait(ready, timeout_s, f"{wanted} voters under one leader")
+        assert found is not None
+        return found
 
-    def wait_equal(self, timeout_s: float = 15.0) -> int:
+    def wait_equal(self, timeout_s: float = PATIENCE_S) -> int:
         """Wait until every running node has applied the same index, and return it."""
 
         def applied() -> int:
