@@ -64,6 +64,10 @@ LOST: Final = "Acknowledged writes may be lost."
 """A member's reason to give up its data begins with this if nobody else has them."""
 
 
+class WritesLost(Superseded):
+    """The cluster goes on without writes that this member has, and that may have been acknowledged."""
+
+
 class Raft(RaftState):
     """One member's part in the consensus.
 
@@ -524,7 +528,7 @@ class Raft(RaftState):
         """Raises Superseded if the snapshot lacks committed entries, or may lack some and nobody can compare."""
         self._check_committed(m.index, m.index_term)
         if self.suspects_loss and self.log.term_at(m.index) != m.index_term:
-            raise Superseded(
+            raise WritesLost(
                 f"{LOST} A member came back with older data, and the cluster has gone on for too long to tell whether "
                 f"it has all revisions up to {self.log.last_index}, which {self.name} had."
             )
@@ -539,7 +543,7 @@ class Raft(RaftState):
             revisions = f"the revisions {first} to {log.last_index}"
         else:
             revisions = f"the last revisions up to {log.last_index}"
-        return Superseded(
+        return WritesLost(
             f"{LOST} The cluster went on without {revisions}, which {self.name} had. Another member must have come "
             "back with an old copy of its data, or with a disk that lost the end of its log."
         )

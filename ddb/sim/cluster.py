@@ -17,16 +17,16 @@ from ddb.bootstrap import GrantFile
 from ddb.client.servers import Knowledge
 from ddb.cluster.repair import set_data_aside
 from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
-from ddb.errors import DdbError
+from ddb.errors import CorruptLog, CorruptStore, DdbError, Removed, Superseded
 from ddb.membership import VOTERS_MIN, failures_survived
 from ddb.messages import Role
 from ddb.net.limits import Limits
 from ddb.node import Node
-from ddb.raft import LOST
+from ddb.raft import WritesLost
 from ddb.registry import Registry
 from ddb.sim.clients import Caller, Client
 from ddb.sim.clock import Clock
-from ddb.sim.disk import SimDisk
+from ddb.sim.disk import Crash, SimDisk
 from ddb.sim.host import PORT, Host, SimOperatingSystem
 from ddb.sim.invariants import History, Invariants, Violation
 from ddb.sim.lease_clients import LeaseClient, SessionClient
@@ -34,7 +34,7 @@ from ddb.sim.lease_invariants import LeaseInvariants
 from ddb.sim.network import Network
 from ddb.sim.trace import RareEvents, Trace
 from ddb.sim.watchers import Changes, Watcher
-from ddb.storage.data_directory import lacks
+from ddb.storage.data_directory import CorruptIdentity, lacks
 from ddb.tracing.observer import observe
 from ddb.verify import hostile_values
 from ddb.verify.history import Operation
@@ -231,8 +231,8 @@ class Cluster:
             session_unused_s=plan.session_unused_s,
             ballast_bytes=8 << 10,
         )
-        if host.superseded:
-            why, host.superseded = host.superseded, ""
+        if host.superseded is not None:
+            why, host.superseded = str(host.superseded), None
             set_data_aside(settings.data_dir, why, system)
             self.count("outdated data set aside")
         node = Node(settings, system)
@@ -418,31 +418,33 @@ class Cluster:
 
     # --- the operator
 
-    def _exited(self, host: Host, why: str | None) -> None:
-        """The program on `host` has ended by itself, or at a crash point if `why` is None."""
+    def _exited(self, host: Host, error: BaseException | None) -> None:
+        """The program on `host` has ended with `error`, or has left if that is None."""
         name = host.name
+        why = str(error or "it has left")
         restart_s = self.restart_s.pop(name, RESTART_S)
-        if why is None:
+        if isinstance(error, Crash):
+            why = "it crashed"
             host.die(power=host.rng.random() < 0.6)
             self.count("crash between two effects")
-        elif "was removed from its cluster" in why:
+        elif isinstance(error, Removed):
             if self.registry_knows:  # otherwise the operator waits, and the node is told again
                 self.wipe(name)
                 self.count("removed node joined as a new one")
-        elif "--repair" in why or "is missing" in why or "not a node's identity" in why:
+        elif isinstance(error, CorruptLog | CorruptStore | CorruptIdentity):
             if name not in self.corrupted:
                 raise Violation(UNDAMAGED, name, why)
             if self.registry_knows:  # otherwise the operator waits: a node without data might found a second cluster
                 self.wipe(name)
                 self.count("damaged node joined as a new one")
-        elif host.superseded.startswith(LOST) and not self.may_lose_writes:
+        elif isinstance(error, WritesLost) and not self.may_lose_writes:
             raise Violation(NO_FALSE_ALARM, name, why)
-        elif host.superseded:
+        elif isinstance(error, Superseded):
             self.corrupted.discard(name)
-        elif why != "it has left":
+        elif error is not None:
             self.count("ended by itself: " + why.split("(")[0].split(":")[0].strip())
         if self.trace is not None:
-            self.trace(f"{name} has ended: {why or 'it crashed'}")
+            self.trace(f"{name} has ended: {why}")
         self._start_in(name, min(restart_s, RESTART_S) if self.healed else restart_s)
 
     def _start_in(self, name: str, delay_s: float) -> None:

@@ -50,8 +50,8 @@ class Program(Protocol):
 
 class Host:
     """One machine. `boot(system)` starts its program. `on_turn_done(host)` is called after each turn of the program's
-    loop. `on_exit(host, why)` is called when the program has ended by itself, or with None when it reached `crash_in`
-    effects."""
+    loop. `on_exit(host, error)` is called when the program has ended by itself. `error` is a `Crash` if it reached
+    `crash_in` effects, and None if it stopped its loop."""
 
     def __init__(self, name: str, clock: Clock, network: Network, rng: random.Random) -> None:
         self.name = name
@@ -76,8 +76,8 @@ class Host:
         self.program: Program | None = None
         self.boot: Callable[[SimOperatingSystem], Program] | None = None
         self.on_turn_done: Callable[[Host], None] = lambda host: None
-        self.on_exit: Callable[[Host, str | None], None] = lambda host, why: None
-        self.superseded = ""  # why the last program gave its data up, if it did
+        self.on_exit: Callable[[Host, BaseException | None], None] = lambda host, error: None
+        self.superseded: Superseded | None = None  # why the last program gave its data up, if it did
         self.paused = False
         self.busy = 0.0  # how likely an event has to wait, and then shares a turn with those that come meanwhile
         self.threads: list[SimWriter | SimBackground] = []
@@ -156,19 +156,19 @@ class Host:
                     self.flush()
                 if not posted:
                     break
-        except Crash:
-            self.on_exit(self, None)
+        except Crash as crash:
+            self.on_exit(self, crash)
             return
         except InvariantError:
             raise
         except (Fatal, DdbError, OSError) as error:
-            self.superseded = str(error) if isinstance(error, Superseded) else ""
-            self._end(str(error))
+            self.superseded = error if isinstance(error, Superseded) else None
+            self._end(error)
             return
         finally:
             self._in_turn = False
         if self._loop is not None and self._loop.stopped:
-            self._end("it has left")
+            self._end(None)
         elif self.program is not None:
             self.on_turn_done(self)
 
@@ -224,21 +224,21 @@ class Host:
         else:
             self.disk.restart(self.rng)
 
-    def _end(self, why: str) -> None:
+    def _end(self, error: Exception | None) -> None:
         """The program ends by itself."""
         program = self.program
         try:
             if program is not None:
                 program.close()
             self.flush()
-        except Crash:
-            self.on_exit(self, None)
+        except Crash as crash:
+            self.on_exit(self, crash)
             return
         except (DdbError, OSError):
             pass
         self._forget(power=False)
         self.disk.restart(self.rng)
-        self.on_exit(self, why)
+        self.on_exit(self, error)
 
     def _forget(self, power: bool) -> None:
         for end in list(self.ends.values()):

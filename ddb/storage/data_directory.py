@@ -65,6 +65,10 @@ START: Final = re.compile(r"[0-9]{1,9}-[\w.]{1,16}")
 log = logging.getLogger(__name__)
 
 
+class CorruptIdentity(StartupError):
+    """identity.json is damaged."""
+
+
 @dataclass(frozen=True, slots=True)
 class Identity:
     """The content of identity.json. cluster/incarnations.py explains what `starts` are for."""
@@ -296,4 +300,4 @@ def _read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identit
     except OSError as error:
         raise StartupError(f"{file} can't be read: {error}.") from error
     except (AttributeError, TypeError, ValueError) as error:
-        raise StartupError(f"{file} is not a node's identity ({error}). {START_ANEW}") from error
+        raise CorruptIdentity(f"{file} is not a node's identity ({error}). {START_ANEW}") from error

@@ -88,13 +88,13 @@ class Hosts:
     def __init__(self, seed: int = 2) -> None:
         self.clock = Clock()
         self.faults = Counter[str]()
-        self.exits: list[tuple[str, str | None]] = []
+        self.exits: list[tuple[str, type]] = []  # the host, and the type of its error
         self.turns = Counter[str]()
         self.network = Network(self.clock, random.Random(1), lambda kind: self.faults.update([kind]))
         self.hosts = {name: Host(name, self.clock, self.network, random.Random(seed)) for name in "abc"}
         for host in self.hosts.values():
             host.boot = Program
-            host.on_exit = lambda host, why: self.exits.append((host.name, why))
+            host.on_exit = lambda host, error: self.exits.append((host.name, type(error)))
             host.on_turn_done = lambda host: self.turns.update([host.name])
             host.start()
         self.turns.clear()

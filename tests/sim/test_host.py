@@ -7,6 +7,7 @@ import errno
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
+from types import NoneType
 from typing import Any
 
 import pytest
@@ -121,7 +122,7 @@ def test_a_program_dies_before_the_chosen_effect(hosts: Hosts, after: int, kind:
     hosts["a"].crash_in, hosts["a"].crash_only = after, kind
     hosts["a"].happens(work, ())
     assert found == EFFECTS[:done]
-    assert hosts.exits == ([("a", None)] if done < 8 else [])
+    assert hosts.exits == ([("a", Crash)] if done < 8 else [])
     hosts.wait()
     assert hosts.program("b").received == [b"1", b"2", b"3"][: 0 if done < 6 else 1 if done < 8 else 3]
 
@@ -262,7 +263,7 @@ def test_an_error_that_leaves_the_loop_ends_the_program_in_order(hosts: Hosts, e
         program.loop.on_turn.append(fail)
         hosts["a"].happens(lambda: None, ())
     hosts.wait(1.0)
-    assert hosts.exits == [("a", str(error))] and program.closed == 1 and hosts["a"].program is None
+    assert hosts.exits == [("a", type(error))] and program.closed == 1 and hosts["a"].program is None
     assert dialled.channel.reason and hosts.program("b").ended == ["closed by the other side"]
 
 
@@ -274,7 +275,7 @@ def test_a_program_that_stops_its_loop_has_left_after_the_turn(hosts: Hosts) -> 
         dialled.channel.send(wire.frame(b"1"))
 
     hosts["a"].happens(leave, ())
-    assert hosts.exits == [("a", "it has left")] and program.closed == 1
+    assert hosts.exits == [("a", NoneType)] and program.closed == 1
     hosts.wait()
     assert hosts.program("b").received == [b"1"]
 
@@ -284,7 +285,7 @@ def test_a_program_may_crash_while_it_closes_or_starts(hosts: Hosts) -> None:
     hosts.program("a").on_close = lambda: disk.open(HOME / "last")
     host.crash_in = 0
     host.happens(hosts.program("a").loop.stop, ())
-    assert hosts.exits == [("a", None)] and host.down and not disk.names
+    assert hosts.exits == [("a", Crash)] and host.down and not disk.names
     host.die(power=False)
 
     def boot(system: SimOperatingSystem) -> Program:
@@ -293,7 +294,7 @@ def test_a_program_may_crash_while_it_closes_or_starts(hosts: Hosts) -> None:
 
     host.boot, host.crash_in = boot, 0
     host.start()
-    assert hosts.exits == [("a", None)] * 2 and host.program is None
+    assert hosts.exits == [("a", Crash)] * 2 and host.program is None
 
 
 def test_a_program_that_cannot_start_has_ended(hosts: Hosts) -> None:
@@ -306,7 +307,7 @@ def test_a_program_that_cannot_start_has_ended(hosts: Hosts) -> None:
     hosts["a"].boot = boot
     hosts["a"].start()
     hosts["a"].start()  # the lock went with the program
-    assert hosts.exits == [("a", "no room to start")] * 2
+    assert hosts.exits == [("a", ReadOnly)] * 2
 
 
 def test_a_failed_assertion_of_the_code_ends_the_simulation(hosts: Hosts) -> None:
