@@ -290,8 +290,6 @@ def test_a_read_costs_one_exchange_and_no_entry(election: str) -> None:
     """Diss. §6.4: the leader issues a new round of heartbeats and waits for a majority's acknowledgements."""
     net = led_by("n1", 3, election)
     before = net["n1"].log.last_index
-    seen: list[tuple[int, int]] = []
-    net.peers["n1"].answered = seen
     net["n1"].read(7)
     net.peers["n1"].work()
     assert len(appends(net)) == 2
@@ -337,10 +335,10 @@ def test_a_leader_cut_off_answers_no_read(election: str) -> None:
     net.elect("n2")
     net.put()
     net.settle()
-    assert net.rules.answers.get("n1", []) == []
+    assert net.peers["n1"].answered == []
     net.heal()
     net.run(1.0)
-    assert net.rules.answers.get("n1", []) == [], "the question went to a leader that stepped down"
+    assert net.peers["n1"].answered == [], "the question went to a leader that stepped down"
 
 
 def test_a_new_leader_answers_no_read_before_its_first_commit(election: str) -> None:
@@ -357,7 +355,7 @@ def test_a_new_leader_answers_no_read_before_its_first_commit(election: str) -> 
         net["n1"].step(m, net.now)
     assert answers(net, "n1") == []
     net.run(1.0)
-    assert (1, 1) in [(t, i) for p in net.running for t, i in net.rules.answers.get(p.id, [])]
+    assert (1, 1) in [read for p in net.running for read in p.answered]
 
 
 def test_a_follower_reads_at_the_leaders_index(election: str) -> None:
@@ -368,7 +366,7 @@ def test_a_follower_reads_at_the_leaders_index(election: str) -> None:
     assert net["n2"].commit < batch.last
     net.read("n2", 5)
     net.settle()
-    assert (5, batch.last) in net.rules.answers["n2"]
+    assert (5, batch.last) in net.peers["n2"].answered
     assert net.peers["n2"].applied == batch.last
 
 
@@ -509,7 +507,7 @@ def test_a_leader_that_was_stopped_neither_commits_nor_reads_in_the_past(electio
     net.read("n1", 1)
     net.settle()
     assert net["n1"].role is Role.FOLLOWER
-    assert net.rules.answers.get("n1", []) == []
+    assert net.peers["n1"].answered == []
     net.run(1.0)
     assert [terms(p.up) for p in net.running] == [[1, 2, 2]] * 3
 

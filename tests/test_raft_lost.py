@@ -92,12 +92,12 @@ def test_reads_are_answered_after_the_member_whose_answer_was_awaited_is_removed
     missing = {"n2"} if voters == 2 else {"n3", "n4"}
     net.wire = [m for m in net.wire if m.dst not in missing]  # their answers are not to come
     net.settle()
-    assert (7, 2) not in net.rules.answers["n1"]
+    assert (7, 2) not in net.peers["n1"].answered
     net.cut |= {(removed, "n1"), ("n3", "n1")}
     net.change(net.leading.config.without(removed))
     net.cut.clear()
     net.settle()
-    assert (7, 2) in net.rules.answers["n1"]
+    assert (7, 2) in net.peers["n1"].answered
 
 
 @pytest.mark.parametrize("election", ["bully", "raft"])

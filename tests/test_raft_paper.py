@@ -1,7 +1,7 @@
 """Raft, claim by claim: terms, elections, replication and safety.
 
 Each test checks one sentence of the paper ("In Search of an Understandable Consensus Algorithm", Ongaro and Ousterhout
-2014). Its docstring names the section. Figures 7 and 8 are scripts (tests/scripts). After every step, raft_net.Rules
+2014). Its docstring names the section. Figures 7 and 8 are scripts (tests/scripts). After every step, the `Net`
 checks the guarantees of figure 3. What the dissertation adds is in test_raft_dissertation.py.
 """
 

@@ -1,7 +1,7 @@
 """Consensus under random faults: crashes, disks that lose their last writes, lost, repeated and reordered messages,
 late ticks, and members that come and go.
 
-`raft_net.Rules` checks safety after each step. Then the faults end. Within a limited simulated time, there must be a
+The `Net` checks the invariants after each step. Then the faults end. Within a limited simulated time, there must be a
 leader, a write must be committed, and all logs must be equal.
 
 A failure names its seed. `DDB_SEED=1234 pytest tests/test_raft_random.py` repeats it, and `DDB_SEEDS=5000` tries more
@@ -19,7 +19,7 @@ from ddb.config import Timing
 from ddb.errors import BadRequest, NoLeader, Overloaded
 from ddb.messages import Member, Role, SnapshotRequest
 from tests.support.proving import size
-from tests.support.raft_net import Net, Peer
+from tests.support.raft_net import Net, RaftPeer
 
 SEEDS = (
     [int(os.environ["DDB_SEED"])]
@@ -96,7 +96,7 @@ class Chaos:
 
     # --- what happens ---------------------------------------------------------------------------------------------
 
-    def somebody(self) -> Peer | None:
+    def somebody(self) -> RaftPeer | None:
         return self.rng.choice(self.net.running) if self.net.running else None
 
     def deliver(self) -> None:
@@ -149,7 +149,7 @@ class Chaos:
         if down:
             self.net.start(self.rng.choice(down).id)
 
-    def may_diverge(self, peer: Peer) -> bool:
+    def may_diverge(self, peer: RaftPeer) -> bool:
         """Fewer than half the voters may have a wrong state at once, and none while the members change."""
         known = {p.up.config for p in self.net.running if p.up.config.members}
         if len(known) != 1 or len(self.net.running) < len(self.net.peers):
@@ -167,7 +167,7 @@ class Chaos:
 
     def request(self) -> None:
         for peer in self.net.running:
-            if peer.diverged and peer.up.leader:
+            if peer.diverged and peer.up.leader and peer.up.term_is_durable:
                 self.net.post([SnapshotRequest(peer.id, peer.up.leader, peer.up.term)])
 
     def partition(self) -> None:

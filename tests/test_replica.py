@@ -34,6 +34,7 @@ from ddb.messages import (
 )
 from ddb.raft import Raft
 from ddb.raftlog import RaftLog
+from ddb.sim.invariants import DIGEST, MAJORITY
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.commands import prepare_read
 from ddb.state.history import History
@@ -74,16 +75,16 @@ def test_a_leader_awaits_its_disk_as_soon_as_that_may_be_all_that_a_write_lacks(
     cluster = ReplicaCluster(names)
     leader = cluster.leader()
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"]
-    log = cluster.logs[leader]
-    log.stuck = True
+    disk = cluster.disks[leader]
+    disk.writes = False
     for name in followers(cluster)[1:]:
-        cluster.logs[name].stuck = True
+        cluster.disks[name].writes = False
     asked = cluster.write(leader, key="k", value=2)
     cluster.replicas[leader].flush(cluster.now)
-    assert log.is_awaited is (names == "a")
-    cluster.until(lambda: log.is_awaited)
+    assert disk.is_awaited is (names == "a")
+    cluster.until(lambda: disk.is_awaited)
     assert not asked.done
-    assert all(cluster.logs[name].is_awaited for name in followers(cluster))
+    assert all(cluster.disks[name].is_awaited for name in followers(cluster))
 
 
 def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
@@ -92,10 +93,8 @@ def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
     follower = a_follower(cluster)
     cluster.write(follower, "incr", key="n")
     cluster.replicas[follower].flush(cluster.now)  # forwarded; then it dies
-    old = cluster.replicas[follower]
-    reborn = cluster.new_replica(old.raft, old.machine, first_request_id=1 << 40)
-    cluster.replicas[follower] = reborn
-    reborn.connected(leader)
+    cluster.net.peers[follower].begin(cluster.replicas[follower].machine, first_request_id=1 << 40)
+    cluster.replicas[follower].connected(leader)
     asked = cluster.write(follower, key="k", value=1)
     reply = cluster.answer(asked)
     assert "value" not in reply
@@ -147,12 +146,12 @@ def test_nothing_is_answered_before_a_majority_has_it_on_disk() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     for name in followers(cluster):
-        cluster.logs[name].stuck = True
+        cluster.disks[name].writes = False
     asked = cluster.write(leader, key="k", value=1)
     for _ in range(300):
         cluster.turn()
     assert not asked.done
-    cluster.logs[followers_of(cluster, leader)[0]].stuck = False
+    cluster.disks[followers_of(cluster, leader)[0]].writes = True
     assert cluster.answer(asked)["ok"] is True
 
 
@@ -160,7 +159,7 @@ def test_the_followers_disks_are_enough() -> None:
     """The leader's fsync runs beside the followers', and is one vote of the majority like any other."""
     cluster = ReplicaCluster()
     leader = cluster.leader()
-    cluster.logs[leader].stuck = True
+    cluster.disks[leader].writes = False
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
 
 
@@ -296,7 +295,7 @@ def test_a_lost_reply_to_a_forwarded_write_holds_up_no_others_after_its_leader_w
     leader = cluster.leader()
     follower, other = followers(cluster)
     assert cluster.answer(cluster.write(follower, "incr", key="n"))["value"] == 1
-    cluster.cut.add((leader, follower))
+    cluster.net.cut.add((leader, follower))
     asked = cluster.write(follower, "incr", key="n", timeout_s=60.0)
     cluster.until(lambda: cluster.answer(cluster.read(leader, "n"))["value"] == 2)
     cluster.heal()
@@ -324,7 +323,7 @@ def test_a_refused_forward_goes_to_the_next_leader() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     target, follower = followers(cluster)
-    cluster.logs[target].stuck = True  # so that the transfer takes its time
+    cluster.disks[target].writes = False  # so that the transfer takes its time
     blocker = cluster.write(leader, key="x", value=0)
     cluster.answer(blocker)
     cluster.replicas[leader].raft.transfer(target, cluster.now)
@@ -332,7 +331,7 @@ def test_a_refused_forward_goes_to_the_next_leader() -> None:
     for _ in range(20):
         cluster.turn()
     assert not asked.done
-    cluster.logs[target].stuck = False
+    cluster.disks[target].writes = True
     cluster.until(lambda: cluster.replicas[target].state.is_leader)
     assert cluster.answer(asked)["ok"] is True
 
@@ -341,7 +340,7 @@ def test_writes_that_come_back_in_any_order_are_sent_in_their_own() -> None:
     cluster = ReplicaCluster()
     leader, follower = cluster.leader(), a_follower(cluster)
     replica = cluster.replicas[follower]
-    cluster.cut.add((follower, leader))
+    cluster.net.cut.add((follower, leader))
     asked = []
     for value in range(4):
         asked.append(cluster.write(follower, key="k", value=value))
@@ -370,6 +369,7 @@ def test_new_writes_wait_until_earlier_ones_are_decided() -> None:
 
 def test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot() -> None:
     cluster = ReplicaCluster()
+    cluster.net.waived.add(DIGEST)
     leader = cluster.leader()
     follower = followers(cluster)[0]
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
@@ -387,7 +387,7 @@ def test_a_member_that_distrusts_its_state_leads_only_to_pass_on_what_nobody_els
     cluster = ReplicaCluster(election=election)
     leader = cluster.leader()
     distrusting, behind = followers(cluster)
-    cluster.cut |= {(leader, behind), (behind, leader)}
+    cluster.net.cut |= {(leader, behind), (behind, leader)}
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
     cluster.replicas[distrusting].mark_corrupt("the test says so")
     cluster.isolate(leader)
@@ -416,15 +416,16 @@ def test_a_leader_that_hears_nobody_steps_down_soon_after_many_large_writes() ->
     name = cluster.leader()
     for _ in range(20):
         assert cluster.answer(cluster.write(name, key="k", value="x" * (1 << 21)))["ok"] is True
-    cluster.cut |= {(other, name) for other in followers(cluster)}
+    cluster.net.cut |= {(other, name) for other in followers(cluster)}
     cluster.until(lambda: not cluster.replicas[name].state.is_leader, within_s=2.0)
 
 
 def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> None:
     cluster = ReplicaCluster()
+    cluster.net.waived.add(MAJORITY)  # the acknowledgements are forged
     name = cluster.leader()
     leader = cluster.replicas[name]
-    cluster.cut |= {(other, name) for other in followers(cluster)}
+    cluster.net.cut |= {(other, name) for other in followers(cluster)}
     for value in ("small", "x" * (12 << 20)):
         cluster.write(name, key="k", value=value)
         leader.flush(cluster.now)
@@ -486,6 +487,7 @@ def test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it() -> None:
 
 def test_a_leader_whose_digest_differs_from_a_majoritys_distrusts_itself() -> None:
     cluster = ReplicaCluster()
+    cluster.net.waived.add(DIGEST)
     leader = cluster.leader()
     cluster.replicas[leader].machine.table.digest += 1
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
@@ -496,6 +498,7 @@ def test_a_leader_whose_digest_differs_from_a_majoritys_distrusts_itself() -> No
 
 def test_where_two_digests_differ_nobody_gives_up_data() -> None:
     cluster = ReplicaCluster("ab")
+    cluster.net.waived.add(DIGEST)
     leader = cluster.leader()
     (follower,) = followers(cluster)
     cluster.replicas[follower].machine.table.digest += 1
@@ -558,7 +561,7 @@ def test_a_restart_gives_the_same_rows_and_counts_the_same_sizes(together: bool)
             cluster.turn()  # so that many batches come of it
     cluster.until(lambda: cluster.replicas["a"].idle)
     before = cluster.replicas["a"].machine
-    cluster.start("a", HardState(term=1))
+    cluster.start("a")
     after = cluster.replicas["a"].machine
     after.on_changes = histories[1].take
     cluster.until(lambda: after.applied >= before.applied)
@@ -652,11 +655,11 @@ def test_a_leader_stays_while_a_large_message_keeps_answers_back(beside: bool) -
     cluster.write(leader.raft.id, key="large", value="x" * (12 << 20))
     leader.flush(cluster.now)
     for _ in range(60):  # 1.5 s, in which a link of 64 Mbit/s takes that, and the followers' answers wait behind it
-        cluster.now += 0.025
+        cluster.net.now += 0.025
         leader.tick(cluster.now)
     assert leader.state.is_leader
     for _ in range(120):  # now a part of a large message comes from each of them every now and then
-        cluster.now += 0.025
+        cluster.net.now += 0.025
         for name in followers(cluster) if leader.state.is_leader else ():
             leader.raft.receiving(name, cluster.now)
         leader.tick(cluster.now)
@@ -694,14 +697,14 @@ def test_a_leader_whose_disk_hangs_takes_only_so_many_writes(monkeypatch: pytest
     monkeypatch.setattr("ddb.raft.UNSAVED_BATCHES_MAX", 10)
     cluster = ReplicaCluster()
     name = cluster.leader()
-    cluster.logs[name].stuck = True
+    cluster.disks[name].writes = False
     large = [cluster.write(name, key="large", value="x" * (1 << 20)) for _ in range(4)]
     for _ in range(100):
         cluster.turn()
     assert sum(one.done for one in large) == 2, "the first one was more than enough, but two may be under way"
-    cluster.logs[name].stuck = False
+    cluster.disks[name].writes = True
     cluster.until(lambda: all(one.done for one in large))
-    cluster.logs[name].stuck = True
+    cluster.disks[name].writes = False
     asked = [cluster.write(name, key="k", value=0)]
     for number in range(100):
         asked.append(cluster.write(name, key="k", value=number))
@@ -709,7 +712,7 @@ def test_a_leader_whose_disk_hangs_takes_only_so_many_writes(monkeypatch: pytest
             cluster.turn()
     done = sum(one.done for one in asked)
     assert 5 <= done < 20
-    cluster.logs[name].stuck = False
+    cluster.disks[name].writes = True
     cluster.until(lambda: all(one.done for one in asked))
 
 

@@ -39,11 +39,11 @@ def test_the_ttl_begins_when_the_grant_is_applied_not_when_it_is_proposed() -> N
     cluster = LeaseCluster()
     leader = cluster.leads()
     for name in cluster.replicas:
-        cluster.logs[name].stuck = True
+        cluster.disks[name].writes = False
     asked = cluster.write(leader, "lease_grant", ttl=0.3)
     cluster.wait(0.5)
     for name in cluster.replicas:
-        cluster.logs[name].stuck = False
+        cluster.disks[name].writes = True
     lease = int(str(cluster.answer(asked)["lease"]))
     assert cluster.lived_s(lease, cluster.now) >= 0.3 - 0.002  # the test sees the reply one turn later
 
@@ -135,7 +135,7 @@ def test_after_a_pause_the_leader_reads_waiting_keepalives_first() -> None:
     lease = cluster.grant(0.3)
     expiry = cluster.expiries["a"]
     cluster.wait(0.25)
-    cluster.now += 0.5  # the process was stopped, and the lease is overdue
+    cluster.net.now += 0.5  # the process was stopped, and the lease is overdue
     expiry.tick(cluster.now)
     assert not cluster.is_ending(lease, "a")
     assert cluster.answer(cluster.keep_alive(lease, "a"))["ok"]  # this keepalive was sent during the pause
@@ -146,7 +146,7 @@ def test_after_a_pause_the_leader_reads_waiting_keepalives_first() -> None:
 def test_after_a_pause_a_lease_without_a_keepalive_ends_soon() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(0.3)
-    cluster.now += 5.0
+    cluster.net.now += 5.0
     assert cluster.lived_s(lease, cluster.now) <= lease_expiry.GRACE_S + TICK_S + COMMIT_S
 
 
@@ -155,7 +155,7 @@ def test_a_leader_that_is_always_late_ends_leases_all_the_same() -> None:
     lease = cluster.grant(0.5)
     granted = cluster.now
     while cluster.has(lease, "a"):
-        cluster.now += 0.4  # each turn of the loop takes so long
+        cluster.net.now += 0.4  # each turn of the loop takes so long
         cluster.turn()
         assert cluster.now - granted < 0.5 + 4 * 0.4
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from ddb import codec
-from ddb.messages import Configuration, HardState, Member
+from ddb.messages import Configuration, Member
 from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
 from tests.support import replica_cluster
@@ -31,15 +31,10 @@ def transfer(cluster: LeaseCluster) -> None:
 def restart(cluster: LeaseCluster, names: str) -> None:
     """The members `names` crash, and start again with only their logs."""
     for name in names:
-        raft = cluster.replicas[name].raft
-        cluster.logs[name].queue.clear()
-        cluster.start(name, HardState(raft.term, raft.vote))
-    cluster.mail.clear()
+        cluster.net.crash(name)
+    cluster.net.wire.clear()
     for name in names:
-        for other in "abc".replace(name, ""):
-            cluster.replicas[other].disconnected(name, cluster.now)
-            cluster.replicas[other].connected(name)
-            cluster.replicas[name].connected(other)
+        cluster.start(name)
 
 
 def crash_leader(cluster: LeaseCluster) -> None:
@@ -110,8 +105,8 @@ def test_a_keepalive_waits_for_the_log_as_soon_as_the_lease_is_proposed_as_overd
     cluster = LeaseCluster()
     lease, leader = cluster.grant(10), cluster.leads()
     punctual, before = cluster.grant(60), last_index(cluster)
-    for log in cluster.logs.values():
-        log.stuck = True
+    for disk in cluster.disks.values():
+        disk.writes = False
     cluster.until(lambda: last_index(cluster) > before)
     assert not is_overdue(cluster, lease)
     first = cluster.keep_alive(lease, leader)
@@ -119,8 +114,8 @@ def test_a_keepalive_waits_for_the_log_as_soon_as_the_lease_is_proposed_as_overd
     cluster.wait(4)
     second = cluster.keep_alive(lease, leader)
     assert cluster.answer(first)["error"] == "no_leader" and not second.done
-    for log in cluster.logs.values():
-        log.stuck = False
+    for disk in cluster.disks.values():
+        disk.writes = True
     assert cluster.answer(second)["ok"] and not is_overdue(cluster, lease)
 
 
@@ -128,8 +123,8 @@ def test_a_keepalive_that_waits_for_the_log_fails_if_the_leader_is_replaced() ->
     cluster = LeaseCluster()
     lease, leader = cluster.grant(10), cluster.leads()
     cluster.until(lambda: is_overdue(cluster, lease))
-    for log in cluster.logs.values():
-        log.stuck = True
+    for disk in cluster.disks.values():
+        disk.writes = False
     asked = cluster.keep_alive(lease, leader)
     cluster.wait(0.2)
     cluster.isolate(leader)

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from ddb.cluster.upgrades import LEVELS
 from ddb.engine.lease_expiry import LeaseExpiry
-from ddb.messages import HardState
 from tests.support.replica_cluster import Asked, ReplicaCluster
 
 
@@ -16,12 +13,11 @@ class LeaseCluster(ReplicaCluster):
     def __init__(self, names: str = "abc", session_unused_s: float = 3600.0, level: int = LEVELS[-1]) -> None:
         self.wall_ahead_ms = 0
         self.expiries: dict[str, LeaseExpiry] = {}
-        self._session_unused_s, self._level = session_unused_s, level
-        super().__init__(names)
+        self._session_unused_s = session_unused_s
+        super().__init__(names, level=level)
 
-    def start(self, name: str, hard_state: HardState | None = None) -> None:
-        self.config = replace(self.config, level=self._level)
-        super().start(name, hard_state)
+    def start(self, name: str) -> None:
+        super().start(name)
         self.expiries[name] = LeaseExpiry(
             self.replicas[name],
             lambda: self.now,

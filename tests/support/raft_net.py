@@ -1,12 +1,13 @@
-"""A whole cluster of `Raft` objects in one thread, controlled by a test.
+"""The one cluster in memory: members in one thread, with a network, disks and a clock that a test controls.
 
 Nothing happens by itself. Time passes when the test lets it pass, a message arrives when the test delivers it, and a
-disk finishes a save when the test allows it. After every step, the class `Rules` checks everything that Raft
-guarantees, over the whole history. So a test need not look for a violation to find one.
+disk finishes a save when the test allows it. After every step, the simulator's invariants (ddb/sim/invariants.py) are
+checked over the whole history. So a test need not look for a violation to find one.
 
-A `Peer` is a minimal replica. It handles each `Ready` in the order save, send, apply, answer. A crash loses what its
-`Disk` has not written yet, and the messages that waited for that were never sent. Its state is a chain of checksums, so
-two states are equal if the same entries were applied.
+A member is a `Peer`. A crash loses what its `Disk` has not written yet, and the messages that waited for that were
+never sent. A `RaftPeer` has only the `Raft` of production, and handles each `Ready` in the order save, send, apply,
+answer. Its state is a chain of checksums, so two states are equal if the same entries were applied. The peers of
+replica_cluster.py have a whole `Replica`.
 
 `wire` is a list of messages, the oldest first. A test may drop, repeat or reorder them. Nothing passes between the
 pairs in `cut`.
@@ -18,9 +19,10 @@ import json
 import random
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from types import SimpleNamespace
+from typing import Any, TypeVar
 
 from ddb import codec
 from ddb.config import Bounds, Timing
@@ -28,21 +30,22 @@ from ddb.election import STRATEGIES
 from ddb.errors import invariant
 from ddb.messages import (
     Append,
-    AppendReply,
     Batch,
     Configuration,
+    ElectionReply,
     HardState,
     InstallSnapshot,
     Member,
+    Message,
     RaftMessage,
     Role,
     SnapshotReply,
-    VoteReply,
-    VoteRequest,
 )
-from ddb.raft import Raft
+from ddb.raft import NOTHING, Raft
 from ddb.raft_state import Ready
 from ddb.raftlog import RaftLog
+from ddb.sim.invariants import History, Invariants
+from ddb.tracing.observer import hook
 
 Record = HardState | Batch | tuple[int, int]
 """What a disk holds: a term and a vote, a batch, or (index, term) of a snapshot after which the log begins anew."""
@@ -70,8 +73,9 @@ class Snapshot:
 class Ticket:
     """What one Ready handed out for saving, and what waits for it."""
 
+    save_id: int
     records: list[Record]
-    after_save: list[RaftMessage]
+    after_save: list[RaftMessage] = field(default_factory=list)
 
     @property
     def saved(self) -> tuple[int, int, HardState | None]:
@@ -84,13 +88,48 @@ class Ticket:
 
 @dataclass(slots=True)
 class Disk:
-    """An append-only log and a snapshot. `writes`: whether tickets are done at once."""
+    """An append-only log and a snapshot. It stands in the place of a `LogWriter`. `writes`: whether it finishes its
+    tickets by itself."""
 
     snapshot: Snapshot
     records: list[Record] = field(default_factory=list)
     queue: deque[Ticket] = field(default_factory=deque)
     writes: bool = True
     pruned: int = 0  # so many records stand for what was dropped before them, and are never lost
+    hard_state: HardState = field(default_factory=HardState)  # the last durable one
+    last: tuple[int, int] = (0, 0)  # index and term at which the durable log ends
+    data: dict[int, bytes] = field(default_factory=dict)  # the bytes of each batch, by its first index
+    save_id: int = 0
+    saved: int = 0
+    is_awaited: bool = True
+    on_save: Callable[[int, Sequence[Batch]], None] = lambda save_id, batches: None
+
+    def save(
+        self,
+        hard_state: HardState | None,
+        batches: Sequence[Batch] = (),
+        reset: tuple[int, int] | None = None,
+        *,
+        in_place: bool = False,
+    ) -> int:
+        """Queue a ticket, and return its id."""
+        self.save_id += 1
+        self.queue.append(Ticket(self.save_id, [*filter(None, (hard_state, reset)), *batches]))
+        self.data.update((batch.first, batch.data) for batch in batches)
+        self.on_save(self.save_id, batches)
+        return self.save_id
+
+    def finish(self) -> Ticket:
+        """Make the oldest ticket durable."""
+        ticket = self.queue.popleft()
+        self.records += ticket.records
+        self.saved = ticket.save_id
+        for record in ticket.records:
+            if isinstance(record, HardState):
+                self.hard_state = record
+            else:
+                self.last = (record.last, record.term) if isinstance(record, Batch) else record
+        return ticket
 
     def recover(self) -> tuple[RaftLog, HardState]:
         """The log and the hard state that the durable records amount to."""
@@ -127,21 +166,18 @@ class Disk:
 class Peer:
     """One member: a Raft core, a disk and a state machine. `raft` is None while it is down."""
 
-    def __repr__(self) -> str:
-        return f"{self.raft!r} applied={self.applied}" if self.raft else f"{self.id} down"
+    applied: int
+    digest: int
+    checker: Checker
 
-    def __init__(self, net: Net, id: str, name: str, config: Configuration) -> None:
+    def __init__(self, net: Net, id: str, config: Configuration) -> None:
         self.net = net
         self.id = id
-        self.name = name
         self.disk = Disk(Snapshot(config=config))
         self.raft: Raft | None = None
-        self.applied = 0
-        self.digest = 0
-        self.answered: list[tuple[int, int]] = []  # reads: (ticket, index) once applied so far
-        self._reads: list[tuple[int, int]] = []
-        self.diverged = False  # the state is known to be wrong, and waits for the leader's
-        self.sending: dict[str, float] = {}  # snapshots under way: to whom, since when
+
+    def __repr__(self) -> str:
+        return f"{self.raft!r} applied={self.applied}" if self.raft else f"{self.id} down"
 
     @property
     def up(self) -> Raft:
@@ -151,34 +187,104 @@ class Peer:
 
     def start(self) -> None:
         """Begin from what the disk holds."""
-        log, state = self.disk.recover()
-        snapshot = self.disk.snapshot
-        if log.base_index == snapshot.index and snapshot.index:
-            self.disk.records = [state, (log.base_index, log.base_term), *log.batches()]
-        net = self.net
+        net, disk = self.net, self.disk
+        log, state = disk.recover()
+        if log.base_index == disk.snapshot.index and disk.snapshot.index:
+            disk.records = [state, (log.base_index, log.base_term), *log.batches()]
+        disk.hard_state, disk.last = state, (log.last_index, log.last_term)
         strategy = STRATEGIES[net.election](net.timing.election_timeout_s, random.Random(net.rng.random()))
-        self.applied, self.digest = snapshot.index, snapshot.digest
-        self._reads, self.answered = [], []
-        self.diverged = False
         self.raft = Raft(
-            self.id, self.name, log, state, snapshot.config, strategy, net.now,
-            applied=snapshot.index, timing=net.timing, bounds=net.bounds,
+            self.id, self.id, self.opened(log), state, disk.snapshot.config, strategy, net.now,
+            applied=disk.snapshot.index, timing=net.timing, bounds=net.bounds,
         )  # fmt: skip
-        net.rules.started(self)
+        self.begin()
+        self.checker = Checker(self)
 
     def crash(self, torn: int = 0) -> None:
         """Stop at once. Of what was being written `torn` records happen to be on disk."""
-        unfinished = [r for ticket in self.disk.queue for r in ticket.records][:torn]
-        self.disk.records += unfinished
-        self.net.rules.durable(self, unfinished)
+        self.disk.records += [r for ticket in self.disk.queue for r in ticket.records][:torn]
         self.disk.queue.clear()
         self.raft = None
 
+    def write(self) -> bool:
+        """Finish the oldest ticket. Returns whether there was one."""
+        if not self.disk.queue:
+            return False
+        ticket = self.disk.finish()
+        self.checker.saved(ticket.save_id)
+        self.saved(ticket)
+        return True
+
+    # --- what each kind of peer does in its own way
+
+    def opened(self, log: RaftLog) -> RaftLog:
+        """The log that Raft gets at a start."""
+        return log
+
+    def begin(self) -> None:
+        """Make all that a new `raft` needs around it."""
+        raise NotImplementedError
+
+    def step(self, message: Any) -> None:
+        raise NotImplementedError
+
+    def tick(self) -> None:
+        raise NotImplementedError
+
+    def connected(self, other: str) -> None:
+        raise NotImplementedError
+
+    def disconnected(self, other: str) -> None:
+        raise NotImplementedError
+
+    def saved(self, ticket: Ticket) -> None:
+        raise NotImplementedError
+
     def work(self) -> None:
         """Work off a Ready: save, send, apply, answer."""
-        raft = self.up
-        ready = raft.ready(self.net.now)
-        self.net.rules.handed_out(self, ready)
+        raise NotImplementedError
+
+
+class RaftPeer(Peer):
+    """The least that a `Raft` needs around it."""
+
+    def __init__(self, net: Net, id: str, config: Configuration) -> None:
+        super().__init__(net, id, config)
+        self.applied = 0
+        self.digest = 0
+        self.answered: list[tuple[int, int]] = []  # reads: (ticket, index) once applied so far
+        self._reads: list[tuple[int, int]] = []
+        self.diverged = False  # the state is known to be wrong, and waits for the leader's
+        self.sending: dict[str, float] = {}  # snapshots under way: to whom, since when
+
+    def begin(self) -> None:
+        self.applied, self.digest = self.disk.snapshot.index, self.disk.snapshot.digest
+        self._reads = []
+        self.diverged = False
+
+    def step(self, message: RaftMessage) -> None:
+        self.up.step(message, self.net.now)
+
+    def tick(self) -> None:
+        self.up.tick(self.net.now)
+        self._give_up_snapshots()
+
+    def connected(self, other: str) -> None:
+        self.up.connected(other)
+
+    def disconnected(self, other: str) -> None:
+        self.up.disconnected(other, self.net.now)
+        if other in self.up.progress:
+            self.up.snapshot_sent(other, None)
+
+    def saved(self, ticket: Ticket) -> None:
+        self.up.saved(*ticket.saved, self.net.now)
+        self.net.post(ticket.after_save)
+
+    def work(self) -> None:
+        ready = self.up.ready(self.net.now)
+        if ready is NOTHING and not self._reads:
+            return
         self._save(ready)
         self.net.post(ready.messages)
         for batch in ready.committed:
@@ -191,17 +297,6 @@ class Peer:
             self._send_snapshot(peer)
         self.answered += [(t, i) for t, i in self._reads if i <= self.applied]
         self._reads = [(t, i) for t, i in self._reads if i > self.applied]
-
-    def write(self) -> bool:
-        """Finish the oldest ticket. Returns whether there was one."""
-        if not self.disk.queue:
-            return False
-        ticket = self.disk.queue.popleft()
-        self.disk.records += ticket.records
-        self.net.rules.durable(self, ticket.records)
-        self.up.saved(*ticket.saved, self.net.now)
-        self.net.post(ticket.after_save)
-        return True
 
     def checkpoint(self, keep: int = 0) -> None:
         """Snapshot the state, and drop the log below it but for a tail of `keep` entries."""
@@ -221,7 +316,7 @@ class Peer:
         self.up.may_campaign = False
         self.up.resign()
 
-    def give_up_snapshots(self) -> None:
+    def _give_up_snapshots(self) -> None:
         """A snapshot that has not arrived within a time-out was lost on the way."""
         for peer, since in list(self.sending.items()):
             if self.net.now - since > self.net.timing.election_timeout_s:
@@ -229,11 +324,9 @@ class Peer:
                 self.up.snapshot_sent(peer, None)
 
     def _save(self, ready: Ready) -> None:
-        records: list[Record] = [ready.hard_state] if ready.hard_state else []
-        records += [ready.reset] if ready.reset else []
-        records += ready.batches
-        if records or (ready.after_save and self.disk.queue):
-            self.disk.queue.append(Ticket(records, ready.after_save))
+        if ready.hard_state or ready.reset or ready.batches or (ready.after_save and self.disk.queue):
+            self.disk.save(ready.hard_state, ready.batches, ready.reset)
+            self.disk.queue[-1].after_save = ready.after_save
         else:
             self.net.post(ready.after_save)
 
@@ -241,7 +334,7 @@ class Peer:
         invariant(batch.first == self.applied + 1, "batches are applied in order, none left out, none twice")
         self.digest = zlib.crc32(batch.data, self.digest)
         self.applied = batch.last
-        self.net.rules.applied(self, batch)
+        self.checker.applied(self.checker.machine, batch, [])
 
     def _send_snapshot(self, peer: str) -> None:
         self.checkpoint(keep=self.applied)
@@ -268,16 +361,16 @@ class Peer:
             else:
                 raft.reapply(snapshot.index)
             self.applied, self.digest = snapshot.index, snapshot.digest
-            self.net.rules.restored(self, snapshot)
+            self.checker.restored(self.checker.machine)
             self.work()
-        self.net.post([SnapshotReply(self.id, chunk.src, chunk.term, chunk.index, chunk.size, True)])
+        self._save(Ready(after_save=[SnapshotReply(self.id, chunk.src, chunk.term, chunk.index, chunk.size, True)]))
 
 
 class Net:
     """The cluster. `Net(3)` has peers n1, n2, n3, all voters and all connected; or give their names.
 
     `election`: the strategy's name. `seed`: of every chance taken. `start=False` leaves the peers down, so that their
-    disks can be prepared.
+    disks can be prepared. `new_peer` makes each member.
     """
 
     def __init__(
@@ -289,6 +382,7 @@ class Net:
         timing: Timing | None = None,
         bounds: Bounds | None = None,
         start: bool = True,
+        new_peer: Callable[[Net, str, Configuration], Any] = RaftPeer,
     ) -> None:
         voters = [f"n{i + 1}" for i in range(members)] if isinstance(members, int) else list(members)
         self.rng = random.Random(seed)
@@ -296,16 +390,17 @@ class Net:
         self.timing = timing or Timing()
         self.bounds = bounds or Bounds()
         self.now = 0.0
-        self.wire: list[RaftMessage] = []
+        self.wire: list[Any] = []
         self.cut: set[tuple[str, str]] = set()
-        self.dropped = 0
-        self.rules = Rules(self)
+        self.history = History()
+        self.waived: set[str] = set()  # invariants that the test violates on purpose
         self.on_deliver: Callable[[RaftMessage], None] | None = None
-        self.peers: dict[str, Peer] = {}
+        self.peers: dict[str, Any] = {}
+        self._new_peer = new_peer
         ids = [(id, True) for id in voters] + [(id, False) for id in learners]
         self.first_config = Configuration("test", election, tuple(Member(id, id, id, v) for id, v in sorted(ids)))
         for id, _ in ids:
-            self.peers[id] = Peer(self, id, id, self.first_config)
+            self.peers[id] = new_peer(self, id, self.first_config)
         self.links: set[frozenset[str]] = set()
         if start:
             for id in self.peers:
@@ -317,7 +412,7 @@ class Net:
         return self.peers[id].up
 
     @property
-    def running(self) -> list[Peer]:
+    def running(self) -> list[Any]:
         """The peers that are up, sorted."""
         return [p for _, p in sorted(self.peers.items()) if p.raft is not None]
 
@@ -345,13 +440,15 @@ class Net:
 
     def join(self, id: str) -> None:
         """Start a peer that no configuration knows yet."""
-        self.peers[id] = Peer(self, id, id, Configuration("test", self.election))
+        self.peers[id] = self._new_peer(self, id, Configuration("test", self.election))
         self.start(id)
 
     def crash(self, id: str, torn: int = 0, forget: int = 0, noticed: bool = True) -> None:
         """Kill a peer. `forget`: so many records that were durable are gone."""
         self.peers[id].crash(torn)
-        self.peers[id].disk.forget(forget)
+        if forget:
+            self.peers[id].disk.forget(forget)
+            self.history.lost[id] = self.history.on_disk[id]
         self.wire = [m for m in self.wire if m.dst != id]
         for other in self.running:
             self._unlink(id, other.id, noticed)
@@ -360,8 +457,7 @@ class Net:
         """Let `seconds` pass, and tell `id` (or everybody) of it."""
         self.now += seconds
         for peer in [self.peers[id]] if id else self.running:
-            peer.up.tick(self.now)
-            peer.give_up_snapshots()
+            peer.tick()
             self.look_after(peer.id)
 
     def deliver(self, position: int = 0, repeat: bool = False) -> bool:
@@ -373,14 +469,18 @@ class Net:
 
     def hand(self, message: RaftMessage) -> bool:
         """Deliver `message`, wherever it comes from."""
+        if self.receive(message):
+            self.look_after(message.dst)
+        return True
+
+    def receive(self, message: Any) -> bool:
+        """Let `message` arrive, and leave the work that comes of it for later. Returns False if it is lost."""
         peer = self.peers.get(message.dst)
         if peer is None or peer.raft is None or (message.src, message.dst) in self.cut:
-            self.dropped += 1
-            return True
+            return False
         if self.on_deliver:
             self.on_deliver(message)
-        peer.raft.step(message, self.now)
-        self.look_after(peer.id)
+        peer.step(message)
         return True
 
     def write(self, id: str) -> bool:
@@ -390,10 +490,10 @@ class Net:
             self.look_after(id)
         return did
 
-    def post(self, messages: Iterable[RaftMessage]) -> None:
+    def post(self, messages: Iterable[Message]) -> None:
         """Put `messages` on the wire."""
         for message in messages:
-            self.rules.sent(message)
+            self.peers[message.src].checker.sending(message)
             self.wire.append(message)
 
     # --- many steps ---------------------------------------------------------------------------------------------
@@ -433,6 +533,7 @@ class Net:
     def provoke(self, id: str, transfer: bool = True) -> None:
         """Make `id` a candidate at once, without asking anybody, if it may be one. Nothing is delivered."""
         if self[id]._is_eligible:
+            self.peers[id].checker.allow_campaign()
             self[id]._campaign(transfer)
             self.look_after(id)
 
@@ -454,7 +555,6 @@ class Net:
         """Ask `id` for a linearizable read; the answer must not be older than what anybody has committed by now."""
         asked = self[id].read(ticket)
         if asked:
-            self.rules.reading(id, ticket)
             self.look_after(id)
         return asked
 
@@ -488,7 +588,7 @@ class Net:
             return
         self.links.add(frozenset((a, b)))
         for x, y in ((a, b), (b, a)):
-            self[x].connected(y)
+            self.peers[x].connected(y)
             self.look_after(x)
 
     def _unlink(self, a: str, b: str, noticed: bool) -> None:
@@ -496,131 +596,52 @@ class Net:
             return
         self.links.discard(frozenset((a, b)))
         for x, y in ((a, b), (b, a)):
-            raft = self.peers[x].raft
-            if noticed and raft is not None:
-                raft.disconnected(y, self.now)
-                if y in raft.progress:
-                    raft.snapshot_sent(y, None)
+            if noticed and self.peers[x].raft is not None:
+                self.peers[x].disconnected(y)
                 self.look_after(x)
 
     def look_after(self, id: str) -> None:
-        """Work off what `id` has to do, let its disk finish if it `writes`, and check the rules."""
+        """Work off what `id` has to do, let its disk finish if it `writes`, and check the invariants."""
         peer = self.peers[id]
         peer.work()
         while peer.disk.writes and peer.write():
             peer.work()
-        self.rules.look(peer)
+        peer.checker.turn_done()
 
 
-class Rules:
-    """What Raft promises (figure 3 of the paper, and more), checked over the whole history of a Net."""
+class Checker(Invariants):
+    """The simulator's invariants, for one life of a peer. They look at a node, so this shows them the peer as one."""
 
-    def __init__(self, net: Net) -> None:
-        self.net = net
-        self.leaders: dict[int, str] = {}  # term -> leader
-        self.batches: dict[tuple[int, int], tuple[bytes, int]] = {}  # (first, term) -> data, term before
-        self.holders: dict[tuple[int, int], set[str]] = {}  # (last, term) -> whose disks ever held it
-        self.chosen: dict[int, tuple[Batch, int]] = {}  # first -> the committed batch, digest after it
-        self.digests: dict[int, int] = {0: 0}  # last -> digest
-        self.votes: dict[tuple[str, int], str] = {}  # (voter, term) -> candidate, as it was sent
-        self.committed = 0  # the highest index that anybody ever knew to be committed
-        self.reads: dict[tuple[str, int], int] = {}  # (peer, ticket) -> what was committed when it was asked
-        self.answers: dict[str, list[tuple[int, int]]] = {}  # peer -> its reads that were answered: (ticket, index)
-        self._seen: dict[str, tuple[int, int]] = {}  # id -> (commit, term) at the last look
-        self._led: set[tuple[str, int]] = set()
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self.raft = peer.up
+        engine = SimpleNamespace(replica=self, log=peer.disk, checkpoints=SimpleNamespace(writing=False))
+        node: Any = SimpleNamespace(identity=SimpleNamespace(id=peer.id, cluster_id=None), engine=engine)
+        super().__init__(peer.id, node, peer.net.history)
+        peer.disk.on_save = self.saving
+        hook(self.raft, "step", before=self.receiving, after=lambda _, message, now: self.received(message, now))
+        hook(self.raft, "read", before=self.asking)
+        hook(self.raft, "ready", after=lambda ready, now: self.ready(ready))
 
-    def started(self, peer: Peer) -> None:
-        self._seen[peer.id] = (peer.up.commit, peer.up.term)
-        self._led = {(id, term) for id, term in self._led if id != peer.id}
+    @property
+    def machine(self) -> Any:
+        """How far the peer has applied, its digest, and how far its snapshot goes."""
+        peer = self._peer
+        snapshot = SimpleNamespace(applied=peer.disk.snapshot.index)
+        return SimpleNamespace(applied=peer.applied, table=SimpleNamespace(digest=peer.digest, meta=snapshot))
 
-    def handed_out(self, peer: Peer, ready: Ready) -> None:
-        """Log Matching (§5.3): one (index, term), one batch, and before it the same."""
-        log = peer.up.log
-        for batch in ready.batches:
-            if log.term_at(batch.first - 1) is None or log.term_at(batch.last) != batch.term:
-                continue
-            known = self.batches.setdefault((batch.first, batch.term), (batch.data, log.term_at(batch.first - 1) or 0))
-            invariant(known == (batch.data, log.term_at(batch.first - 1) or 0), "Log Matching (§5.3)")
+    def sending(self, message: Any) -> None:
+        if type(message) is ElectionReply:  # the answers to a repeated request may overtake each other
+            self._asked_beside.get((message.dst, message.ask), []).sort(reverse=message.answer == "leader")
+        super().sending(message)
 
-    def durable(self, peer: Peer, records: list[Record]) -> None:
-        for record in records:
-            if isinstance(record, Batch):
-                self.holders.setdefault((record.last, record.term), set()).add(peer.id)
+    def allow_campaign(self) -> None:
+        """The test makes the peer stand without support."""
+        self._told_to_campaign = True
 
-    def restored(self, peer: Peer, snapshot: Snapshot) -> None:
-        invariant(self.digests[snapshot.index] == snapshot.digest, "a snapshot is the state at its index")
-
-    def applied(self, peer: Peer, batch: Batch) -> None:
-        """State Machine Safety (§5.4.3)."""
-        chosen = self.chosen.setdefault(batch.first, (batch, peer.digest))
-        self.digests.setdefault(batch.last, peer.digest)
-        invariant(
-            chosen[0] == batch and chosen[1] == peer.digest,
-            f"State Machine Safety (§5.4.3): {peer.id} applies {batch} where {chosen[0]} was applied",
-        )
-
-    def sent(self, m: RaftMessage) -> None:
-        """Votes and acknowledgements are on disk before they leave (figure 2); one vote a term (§5.2)."""
-        disk = self.net.peers[m.src].disk
-        if isinstance(m, VoteReply) and m.granted:
-            self._vote(m.src, m.term, m.dst)
-            _, state = disk.recover()
-            on_disk = state.term > m.term or (state.term == m.term and state.vote == m.dst)
-            invariant(on_disk, f"a vote is on disk before it is sent: {m}, {state}")
-        elif isinstance(m, VoteRequest):
-            self._vote(m.src, m.term, m.src)
-        elif isinstance(m, AppendReply) and m.ok and m.match:
-            log, _ = disk.recover()
-            invariant(max(log.last_index, disk.snapshot.index) >= m.match, f"what is acknowledged is on disk: {m}")
-
-    def _vote(self, voter: str, term: int, candidate: str) -> None:
-        known = self.votes.setdefault((voter, term), candidate)
-        invariant(known == candidate, f"{voter} votes once in term {term} (§5.2)")
-
-    def reading(self, id: str, ticket: int) -> None:
-        self.reads[id, ticket] = self.committed
-
-    def look(self, peer: Peer) -> None:
-        """Whatever can be seen from outside after a step of `peer`."""
-        raft = peer.up
-        commit, term = self._seen[peer.id]
-        invariant(raft.commit >= commit, "the commit index never goes back")
-        invariant(raft.term >= term, "the term never goes back")
-        self._seen[peer.id] = (raft.commit, raft.term)
-        if raft.role is Role.LEADER:
-            self._look_at_leader(peer, raft)
-        self.committed = max(self.committed, raft.commit)
-        self.answers.setdefault(peer.id, []).extend(peer.answered)
-        for ticket, index in peer.answered:
-            invariant(
-                index >= self.reads.get((peer.id, ticket), 0),
-                f"a read sees all that was committed when it was asked (diss. §6.4): {peer.id} #{ticket}",
-            )
-        peer.answered.clear()
-
-    def _look_at_leader(self, peer: Peer, raft: Raft) -> None:
-        """Election Safety (§5.2), Leader Completeness (§5.4.3), and a majority behind what is committed (§5.3)."""
-        if (raft.id, raft.term) not in self._led:
-            self._led.add((raft.id, raft.term))
-            invariant(
-                self.leaders.setdefault(raft.term, raft.id) == raft.id, f"Election Safety (§5.2): term {raft.term}"
-            )
-            for first, (batch, _) in self.chosen.items():
-                invariant(
-                    first <= raft.log.base_index or raft.log.term_at(first) == batch.term,
-                    f"Leader Completeness (§5.4): {raft} lacks {batch}",
-                )
-        if raft.commit > self.committed and raft.commit > raft.log.base_index:
-            last = raft.log.batch_at(raft.commit)
-            held = self.holders.get((last.last, last.term), set())
-            voters = raft.config.voters
-            invariant(
-                last.term == raft.term, "only an entry of the leader's own term is committed by counting (§5.4.2)"
-            )
-            invariant(
-                2 * len(held.intersection(voters)) > len(voters),
-                f"what is committed is on the disks of a majority of the voters: {last} on {sorted(held)}",
-            )
+    def fail(self, invariant: str, evidence: str) -> None:
+        if invariant not in self._peer.net.waived:
+            super().fail(invariant, evidence)
 
 
 # --- preparing a disk ------------------------------------------------------------------------------------------------
@@ -641,8 +662,8 @@ def with_log(net: Net, id: str, terms: Iterable[int], term: int | None = None, v
     disk.records = [HardState(term, vote), *batches]
     before = 0
     for batch in batches:
-        net.rules.batches.setdefault((batch.first, batch.term), (batch.data, before))
-        net.rules.holders.setdefault((batch.last, batch.term), set()).add(id)
+        net.history.batches.setdefault((batch.first, batch.term), (batch.data, before))
+        net.history.on_disk[id][batch.last] = batch.term
         before = batch.term
 
 

@@ -1,30 +1,29 @@
-"""A cluster of replicas in one process, on virtual time. It runs the production code from replica.py down to raft.py.
+"""The cluster of raft_net.py with whole replicas as its members, and clients that ask them.
 
-Messages pass through codec.py as they would on the wire and arrive in order, a millisecond later, unless a link is cut.
-Saves take `save_s`. Nothing here is random but the seeded elections, so a test can say what happens when.
+It runs the production code from replica.py down to raft.py, in turns of a millisecond. A message passes through
+codec.py and arrives in the next turn, unless its link is cut. A save ends in the next turn, too. Nothing here is random
+but the seeded elections, so a test can say what happens when.
 """
 
 from __future__ import annotations
 
-import random
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
 
 from ddb import codec, wire
-from ddb.config import Bounds, Timing
-from ddb.election import STRATEGIES
+from ddb.config import Bounds
 from ddb.errors import DdbError
-from ddb.messages import Batch, Configuration, HardState, Member, Message
-from ddb.raft import Raft
+from ddb.messages import Configuration, Member, Message
 from ddb.raftlog import RaftLog
 from ddb.replica import Callbacks, Replica
 from ddb.replica_state import ReplicaState
 from ddb.sim.memory_table import MemoryTable
 from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine
+from tests.support.raft_net import Disk, Net, Peer, Ticket
 
-WIRE_S = 0.001
 TURN_S = 0.001
 
 
@@ -47,33 +46,6 @@ class Asked:
         self.reply(wire.failure(error))
 
 
-class SlowLog:
-    """A disk that needs `save_s` for each save, one after the other."""
-
-    def __init__(self, cluster: ReplicaCluster, save_s: float) -> None:
-        self.cluster = cluster
-        self.save_s = save_s
-        self.stuck = False
-        self.is_awaited = True
-        self.saved = 0
-        self.tickets = 0
-        self.queue: deque[tuple[float, int]] = deque()
-        self.data: dict[int, bytes] = {}
-
-    def save(
-        self,
-        hard_state: HardState | None,
-        batches: Sequence[Batch] = (),
-        reset: tuple[int, int] | None = None,
-        *,
-        in_place: bool = False,
-    ) -> int:
-        self.tickets += 1
-        self.data.update((batch.first, batch.data) for batch in batches)
-        self.queue.append((self.cluster.now + self.save_s, self.tickets))
-        return self.tickets
-
-
 @dataclass
 class FakeCheckpoints:
     """The answers that a member's checkpoints would give its replica."""
@@ -82,79 +54,114 @@ class FakeCheckpoints:
     holds_writes: bool = False
 
 
-class ReplicaCluster:
-    """`names` are the voters; each is its own id."""
+class ReplicaPeer(Peer):
+    """A member with the `Replica` of production around its Raft."""
 
-    def __init__(
-        self, names: str = "abc", save_s: float = 0.0005, election: str = "bully", bounds: Bounds | None = None
-    ) -> None:
-        self.now = 0.0
-        self.turn_clock: Callable[[], float] = lambda: 0.0  # what a replica reads to see how long its turn has taken
-        self.bounds = bounds
-        self.checkpoints = {name: FakeCheckpoints() for name in names}
-        self.cut: set[tuple[str, str]] = set()
-        self.mail: deque[tuple[float, str, str, bytes]] = deque()
-        self.logs: dict[str, SlowLog] = {}
-        self.replicas: dict[str, Replica] = {}
-        self.config = Configuration("cluster", election, tuple(Member(n, n, f"{n}:1", True) for n in names))
-        for name in names:
-            self.logs[name] = SlowLog(self, save_s)
-            self.start(name)
-        for name in names:
-            for other in names:
-                if other != name:
-                    self.replicas[name].connected(other)
+    replica: Replica
 
-    def start(self, name: str, hard_state: HardState | None = None) -> None:
-        """Start `name` with what its log holds. As after a real start, the batches have no bytes in memory."""
-        log = self.logs[name]
-        held = [codec.decode_batch(data) for _, data in sorted(log.data.items())]
-        raft_log = RaftLog(log.data.__getitem__, batches=[replace(b, data=b"", commands=None) for b in held])
-        chance = random.Random(sorted(self.logs).index(name))
-        strategy = STRATEGIES[self.config.election](Timing().election_timeout_s, chance)
-        raft = Raft(
-            name, name, raft_log, hard_state or HardState(), self.config, strategy, self.now, bounds=self.bounds
-        )
-        self.replicas[name] = self.new_replica(raft, StateMachine(MemoryTable()))
+    def __init__(self, cluster: ReplicaCluster, net: Net, id: str, config: Configuration) -> None:
+        super().__init__(net, id, config)
+        self._cluster = cluster
 
-    def new_replica(self, raft: Raft, machine: StateMachine, first_request_id: int = 0) -> Replica:
-        """A replica around `raft` and `machine`, on this cluster's clock and network."""
-        checkpoints = self.checkpoints[raft.id]
-        return Replica(
-            ReplicaState(raft, self._post, self.now),
-            machine,
-            self.logs[raft.id],
-            Callbacks(may_apply=lambda: checkpoints.may_apply, holds_writes=lambda now: checkpoints.holds_writes),
-            wall_ms=lambda: int(self.now * 1000),
-            clock=lambda: self.turn_clock(),
+    @property
+    def applied(self) -> int:
+        return self.replica.machine.applied
+
+    @property
+    def digest(self) -> int:
+        return self.replica.machine.table.digest
+
+    def opened(self, log: RaftLog) -> RaftLog:
+        """As after a real start, the batches have no bytes in memory."""
+        self.disk.data = {batch.first: batch.data for batch in log.batches()}
+        return RaftLog(self.disk.data.__getitem__, batches=[replace(b, data=b"", commands=None) for b in log.batches()])
+
+    def begin(self, machine: StateMachine | None = None, first_request_id: int = 0) -> None:
+        cluster, checkpoints = self._cluster, self._cluster.checkpoints[self.id]
+        self.replica = cluster.replicas[self.id] = Replica(
+            ReplicaState(self.up, self._send, self.net.now),
+            machine or StateMachine(MemoryTable()),
+            self.disk,
+            Callbacks(
+                may_apply=lambda: checkpoints.may_apply,
+                holds_writes=lambda now: checkpoints.holds_writes,
+                on_applied=lambda batch: self.checker.applied(self.replica.machine, batch, []),
+            ),
+            wall_ms=lambda: int(self.net.now * 1000),
+            clock=lambda: cluster.turn_clock(),
             first_request_id=first_request_id,
         )
 
-    def _post(self, message: Message) -> None:
-        if (message.src, message.dst) not in self.cut:
-            self.mail.append((self.now + WIRE_S, message.src, message.dst, codec.encode_message(message)))
+    def _send(self, message: Message) -> None:
+        if (message.src, message.dst) not in self.net.cut:
+            self.net.post([codec.decode_message(codec.encode_message(message), message.src, message.dst)])
+
+    def step(self, message: Any) -> None:
+        self.replica.step(message, self.net.now)
+
+    def tick(self) -> None:
+        self.replica.tick(self.net.now)
+
+    def connected(self, other: str) -> None:
+        self.replica.connected(other)
+
+    def disconnected(self, other: str) -> None:
+        self.replica.disconnected(other, self.net.now)
+
+    def saved(self, ticket: Ticket) -> None:
+        self.replica.saved(ticket.save_id, self.net.now)
+
+    def work(self) -> None:
+        self.replica.flush(self.net.now)
+
+
+class ReplicaCluster:
+    """Lets the time of a `Net` pass in turns, and asks its replicas. `names` are the voters; each is its own id."""
+
+    def __init__(
+        self, names: str = "abc", election: str = "bully", bounds: Bounds | None = None, **config: Any
+    ) -> None:
+        self.turn_clock: Callable[[], float] = lambda: 0.0  # what a replica reads to see how long its turn has taken
+        self.checkpoints = {name: FakeCheckpoints() for name in names}
+        self.replicas: dict[str, Replica] = {}
+        self.net = Net(names, election, bounds=bounds, start=False, new_peer=partial(ReplicaPeer, self))
+        self.disks: dict[str, Disk] = {name: peer.disk for name, peer in self.net.peers.items()}
+        first = Configuration("cluster", election, tuple(Member(n, n, f"{n}:1", True) for n in names), **config)
+        for name, disk in self.disks.items():
+            disk.snapshot = replace(disk.snapshot, config=first)
+            self.start(name)
+
+    @property
+    def now(self) -> float:
+        return self.net.now
+
+    def start(self, name: str) -> None:
+        """Start `name` with what its disk holds. If it runs, it crashes first."""
+        if self.net.peers[name].raft is not None:
+            self.net.crash(name)
+        self.net.start(name)
 
     def isolate(self, name: str) -> None:
         """Cut every link of `name`, silently: no connection breaks."""
-        for other in self.replicas:
-            self.cut |= {(name, other), (other, name)}
+        self.net.isolate(name)
 
     def heal(self) -> None:
-        self.cut.clear()
+        """Mend every cut. No connection is new."""
+        self.net.cut.clear()
 
     def turn(self) -> None:
         """One millisecond passes."""
-        self.now += TURN_S
-        while self.mail and self.mail[0][0] <= self.now:
-            _, src, dst, payload = self.mail.popleft()
-            if (src, dst) not in self.cut:
-                self.replicas[dst].step(codec.decode_message(payload, src, dst), self.now)
-        for name, replica in self.replicas.items():
-            log = self.logs[name]
-            while log.queue and log.queue[0][0] <= self.now and not log.stuck:
-                replica.saved(log.queue.popleft()[1], self.now)
-            replica.tick(self.now)
-            replica.flush(self.now)
+        net = self.net
+        net.now += TURN_S
+        arriving, net.wire = net.wire, []
+        for message in arriving:
+            net.receive(message)
+        for peer in net.peers.values():
+            while peer.disk.writes and peer.write():
+                pass
+            peer.tick()
+            peer.work()
+            peer.checker.turn_done()
 
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> None:
         """Let time pass until `condition` holds; an AssertionError after `within_s` virtual seconds."""
@@ -169,7 +176,7 @@ class ReplicaCluster:
 
         def leaders() -> list[str]:
             found = [n for n, r in self.replicas.items() if n != other_than and r.raft.has_committed_in_term]
-            hears = [n for n in self.replicas if found and (found[0], n) not in self.cut]
+            hears = [n for n in self.replicas if found and (found[0], n) not in self.net.cut]
             return found if len(found) == 1 and all(self.replicas[n].raft.leader == found[0] for n in hears) else []
 
         self.until(leaders)

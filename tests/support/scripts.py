@@ -52,7 +52,7 @@ from ddb.messages import (
     VoteReply,
     VoteRequest,
 )
-from tests.support.raft_net import Net, Peer, terms, with_log
+from tests.support.raft_net import Net, RaftPeer, terms, with_log
 
 SCRIPTS = sorted((Path(__file__).parent.parent / "scripts").glob("*.txt"))
 INDENT = "    "
@@ -101,7 +101,7 @@ def _details(m: RaftMessage) -> str:
             return ""
 
 
-def show(peer: Peer) -> str:
+def show(peer: RaftPeer) -> str:
     """A peer's state in one line."""
     if peer.raft is None:
         return f"{peer.id} is down"
@@ -146,8 +146,9 @@ class Script:
             if self._roles.get(peer.id) != role:
                 self._roles[peer.id] = role
                 self.said.append(f"* {role}")
-            for ticket, index in self.net.rules.answers.pop(peer.id, []):
+            for ticket, index in peer.answered:
                 self.said.append(f"* {peer.id} may answer read {ticket}, having applied {index}")
+            peer.answered.clear()
 
     # --- the commands -----------------------------------------------------------------------------------------------
 
