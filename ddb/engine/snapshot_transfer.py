@@ -135,7 +135,7 @@ class SnapshotTransfer:
         if file is not None and not file.is_complete and leader not in (None, file.chunk.src):
             self._stop_receiving()  # a former leader sends no more
         needs_one = self._state.corrupt and self._incoming is None and leader != self._raft.id
-        if needs_one and leader is not None and now >= self._request_at:
+        if needs_one and leader is not None and now >= self._request_at and self._raft.term_is_durable:
             self._request_at = now + REQUEST_EVERY_S
             self._state.send(SnapshotRequest(self._raft.id, leader, self._raft.term))
 
