@@ -68,7 +68,7 @@ def test_status_warns_of_a_turn_that_was_longer_than_the_election_timeout(tmp_pa
 def test_a_node_that_ends_closes_its_connections_before_it_waits_for_its_workers(tmp_path: Path) -> None:
     node = Node(NodeSettings(tmp_path, port=0))
     closed = threading.Event()
-    with socket.create_connection(node.server.address[:2], timeout=2.0) as client:
+    with socket.create_connection(node.server.address[:2], timeout=60.0) as client:
 
         def work() -> None:
             with contextlib.suppress(ConnectionResetError):

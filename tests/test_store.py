@@ -578,9 +578,11 @@ while True:
         target.digest = (target.digest + row[4] ** 2 - (0 if old is None else old[4] ** 2)) % 2**64
     begun = target.begin_checkpoint(rev, 1, None)
     print("begun", rev, flush=True)
+    sys.stdin.readline()
     begun.write()
     target.finish_checkpoint(begun)
     print("done", rev, flush=True)
+    sys.stdin.readline()
 """
 
 
@@ -588,20 +590,24 @@ while True:
 def test_a_kill_during_a_checkpoint_leaves_one_whole_checkpoint(path: Path) -> None:
     chance = random.Random(4)
     between = 0
-    kills = [(1, 0.0), (2, 0.0), (3, 0.0), (4, 0.0)] + [(3, chance.uniform(0, 0.04)) for _ in range(size(3, 8))]
+    # Without a delay, the child stands still after its last line. So one kill is surely before a commit, and one after.
+    kills = [(1, None), (2, None), (3, 0.0), (4, 0.0)] + [(3, chance.uniform(0, 0.04)) for _ in range(size(3, 8))]
     for lines, delay_s in kills:
         with subprocess.Popen(
             [sys.executable, "-c", CRASHER, str(path)],
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
             cwd=REPOSITORY,
         ) as child:
-            assert child.stdout is not None
+            assert child.stdin is not None and child.stdout is not None
+            child.stdin.write("\n" * (lines - 1 if delay_s is None else 1000))
+            child.stdin.flush()
             said: list[str] = []
             try:
                 for _ in range(lines):
                     said.append(child.stdout.readline())
-                time.sleep(delay_s)  # the moment of the kill is the thing tried out
+                time.sleep(delay_s or 0.0)  # the moment of the kill is the thing tried out
             finally:
                 child.send_signal(signal.SIGKILL)
             said += child.stdout.readlines()

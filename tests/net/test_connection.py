@@ -8,7 +8,8 @@ from typing import Any
 
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop
-from tests.support.serving import frames, running, turn_until
+from tests.support.harness import hold_port, wait
+from tests.support.serving import TIMEOUT_S, frames, running, turn_until
 
 ECHO = {"op": "echo", "value": 1}
 
@@ -16,9 +17,9 @@ ECHO = {"op": "echo", "value": 1}
 class Peer:
     """What an outgoing connection has seen."""
 
-    def __init__(self, loop: Loop, address: tuple[str, int], **options: Any) -> None:
+    def __init__(self, loop: Loop, address: tuple[str, int], timeout_s: float = TIMEOUT_S, **options: Any) -> None:
         self.events: list[Any] = []
-        self.connection: Connection = loop.connect(address, **options)
+        self.connection: Connection = loop.connect(address, timeout_s, **options)
         self.connection.on_open = lambda: self.events.append("open")
         self.connection.on_close = lambda: self.events.append("close")
         self.connection.on_payload = lambda payload: self.events.append(payload)
@@ -37,9 +38,9 @@ def test_an_outgoing_connection_opens_talks_and_closes() -> None:
 
 
 def test_a_refused_connection_closes_with_its_reason() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = listener.getsockname()
     with Loop() as loop:
+        with socket.create_server(("127.0.0.1", hold_port(loop, "127.0.0.1"))) as listener:
+            address = listener.getsockname()
         peer = Peer(loop, address)
         turn_until(loop, lambda: peer.events)
         assert peer.events == ["close"] and "refused" in peer.connection.reason
@@ -87,4 +88,5 @@ def test_an_outgoing_connection_comes_from_the_address_it_is_bound_to() -> None:
     with running() as server, Loop() as loop:
         peer = Peer(loop, server.server.address, bind_host="127.0.0.3")
         turn_until(loop, lambda: peer.events)
+        wait(lambda: server.server.connections)
         assert server.call(lambda: [c.peer.split(":")[0] for c in server.server.connections]) == ["127.0.0.3"]

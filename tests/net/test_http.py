@@ -294,7 +294,7 @@ def test_many_small_chunks_do_not_escape_the_limit() -> None:
 # --- requests to answers
 
 
-def ask(
+def routed(
     method: str,
     target: str,
     body: bytes = b"",
@@ -341,7 +341,7 @@ def ask(
     ],
 )
 def test_each_path_asks_for_its_operation(method: str, target: str, expected: dict[str, Any]) -> None:
-    asked = ask(method, target)
+    asked = routed(method, target)
     assert isinstance(asked, NativeRequest) and asked.request == expected
 
 
@@ -361,7 +361,7 @@ def test_each_path_asks_for_its_operation(method: str, target: str, expected: di
 )
 def test_a_body_is_json_if_the_client_says_so_and_otherwise_text(body: bytes, content_type: str, value: Any) -> None:
     headers = {"content_type": content_type} if content_type else {}
-    assert ask("PUT", "/kv/a", body, headers).request == {"op": "put", "key": "a", "value": value}
+    assert routed("PUT", "/kv/a", body, headers).request == {"op": "put", "key": "a", "value": value}
 
 
 @pytest.mark.parametrize(
@@ -378,12 +378,12 @@ def test_a_body_is_json_if_the_client_says_so_and_otherwise_text(body: bytes, co
 )
 def test_etags_become_the_condition_of_the_write(headers: dict[str, str], conditions: list[Any] | None) -> None:
     for method in ("PUT", "DELETE"):
-        assert ask(method, "/kv/a", b"v", headers).request.get("if") == conditions
+        assert routed(method, "/kv/a", b"v", headers).request.get("if") == conditions
 
 
 @pytest.mark.parametrize("tag", ['W/"12"', '"abc"', "12", '"1e1"', '"-1"', '"99999999999999999999999"'])
 def test_a_foreign_etag_matches_nothing(tag: str) -> None:
-    assert ask("PUT", "/kv/a", b"v", {"if_match": tag}).status == 412
+    assert routed("PUT", "/kv/a", b"v", {"if_match": tag}).status == 412
 
 
 @pytest.mark.parametrize(
@@ -430,7 +430,7 @@ def test_a_foreign_etag_matches_nothing(tag: str) -> None:
 def test_a_wrong_request_gets_its_status_and_a_message(
     method: str, target: str, body: bytes, headers: dict[str, str], status: int
 ) -> None:
-    response = ask(method, target, body, headers)
+    response = routed(method, target, body, headers)
     assert isinstance(response, Response) and response.status == status
     content = json.loads(response.body)
     assert content["ok"] is False and content["message"].endswith(".")
@@ -438,13 +438,13 @@ def test_a_wrong_request_gets_its_status_and_a_message(
 
 @pytest.mark.parametrize("path", ["/watch", "/trace"])
 def test_the_head_of_a_stream_has_an_end(path: str) -> None:
-    response = ask("HEAD", path)
+    response = routed("HEAD", path)
     assert isinstance(response, Response) and (response.status, response.body) == (200, b"")
 
 
 def test_405_says_what_is_allowed() -> None:
-    assert ("Allow", "DELETE, GET, HEAD, PUT") in ask("POST", "/kv/a").headers
-    assert ("Allow", "POST") in ask("GET", "/rpc").headers
+    assert ("Allow", "DELETE, GET, HEAD, PUT") in routed("POST", "/kv/a").headers
+    assert ("Allow", "POST") in routed("GET", "/rpc").headers
 
 
 def test_a_load_balancer_that_asks_for_options_hears_that_the_server_is_up() -> None:
@@ -454,12 +454,12 @@ def test_a_load_balancer_that_asks_for_options_hears_that_the_server_is_up() -> 
 
 
 def test_a_page_of_the_same_origin_may_write() -> None:
-    assert isinstance(ask("POST", "/rpc", b'{"op":"ping"}', {"origin": "http://here"}), NativeRequest)
+    assert isinstance(routed("POST", "/rpc", b'{"op":"ping"}', {"origin": "http://here"}), NativeRequest)
 
 
 def test_the_registry_has_no_keys() -> None:
-    assert ask("GET", "/kv/a", routes=registry_routes()).status == 404
-    assert ask("GET", "/nodes", routes=registry_routes()).request == {"op": "nodes"}
+    assert routed("GET", "/kv/a", routes=registry_routes()).status == 404
+    assert routed("GET", "/nodes", routes=registry_routes()).request == {"op": "nodes"}
 
 
 # --- answers to responses
@@ -484,13 +484,13 @@ def test_a_value_is_shown_by_its_kind_and_each_kind_has_its_own_tag(
     value: Any, accept: str | None, content_type: str, body: bytes, tag: str
 ) -> None:
     headers = {"accept": accept} if accept else {}
-    response = ask("GET", "/kv/a", headers=headers).show(found(value))
+    response = routed("GET", "/kv/a", headers=headers).show(found(value))
     assert (response.status, response.content_type, response.body) == (200, content_type, body)
     assert ("ETag", tag) in response.headers and ("X-Ddb-Version", "4") in response.headers
-    assert ask("GET", "/kv/a", headers={**headers, "if_none_match": tag}).show(found(value)).status == 304
+    assert routed("GET", "/kv/a", headers={**headers, "if_none_match": tag}).show(found(value)).status == 304
     other = '"12"' if tag == '"012"' else '"012"'
-    assert ask("GET", "/kv/a", headers={**headers, "if_none_match": other}).show(found(value)).status == 200
-    assert ask("PUT", "/kv/a", b"v", {"if_match": tag}).request["if"] == [{"rev": 12}]
+    assert routed("GET", "/kv/a", headers={**headers, "if_none_match": other}).show(found(value)).status == 200
+    assert routed("PUT", "/kv/a", b"v", {"if_match": tag}).request["if"] == [{"rev": 12}]
 
 
 @pytest.mark.parametrize(
@@ -504,7 +504,7 @@ def test_a_value_is_shown_by_its_kind_and_each_kind_has_its_own_tag(
     ],
 )
 def test_a_read_may_be_conditional(headers: dict[str, str], status: int) -> None:
-    assert ask("GET", "/kv/a", headers=headers).show(found(1)).status == status
+    assert routed("GET", "/kv/a", headers=headers).show(found(1)).status == status
 
 
 @pytest.mark.parametrize(
@@ -521,7 +521,7 @@ def test_a_read_may_be_conditional(headers: dict[str, str], status: int) -> None
     ],
 )
 def test_a_reply_becomes_its_status(method: str, reply: bytes, status: int) -> None:
-    assert ask(method, "/kv/a", b"v").show(reply).status == status
+    assert routed(method, "/kv/a", b"v").show(reply).status == status
 
 
 @pytest.mark.parametrize(
@@ -540,7 +540,7 @@ def test_a_reply_becomes_its_status(method: str, reply: bytes, status: int) -> N
 )
 def test_a_failure_becomes_its_status(error: DdbError, status: int, header: tuple[str, str] | None) -> None:
     for method in ("GET", "PUT", "DELETE"):
-        response = ask(method, "/kv/a?forward=false", b"v").show(wire.failure(error))
+        response = routed(method, "/kv/a?forward=false", b"v").show(wire.failure(error))
         assert response.status == status and response.body == wire.failure(error)
         assert response.headers == ((header,) if header else ())
 
@@ -548,9 +548,9 @@ def test_a_failure_becomes_its_status(error: DdbError, status: int, header: tupl
 def test_a_write_that_may_have_been_done_does_not_invite_a_repetition() -> None:
     unknown = wire.failure(Timeout("Perhaps."))
     for method, target in (("PUT", "/kv/a"), ("DELETE", "/kv/a"), ("DELETE", "/kv?prefix=a"), ("POST", "/rpc")):
-        response = ask(method, target, b"{}").show(unknown)
+        response = routed(method, target, b"{}").show(unknown)
         assert (response.status, response.headers, response.body) == (504, (), unknown)
-    read = ask("GET", "/members").show(unknown)
+    read = routed("GET", "/members").show(unknown)
     assert (read.status, read.headers) == (503, (("Retry-After", "1"),))
 
 
@@ -568,11 +568,11 @@ def test_a_whole_url_needs_no_path(target: str, path: str) -> None:
 def test_a_browsers_watch_that_can_t_begin_now_is_told_so_in_a_way_that_lets_it_try_again() -> None:
     browser = {"accept": "text/event-stream"}
     no_leader, wrong = wire.failure(NoLeader("No.")), wire.failure(BadRequest("No."))
-    response = ask("GET", "/watch", headers=browser).show(no_leader)
+    response = routed("GET", "/watch", headers=browser).show(no_leader)
     assert (response.status, response.content_type) == (200, "text/event-stream")
     assert response.body == b"event: error\ndata: " + no_leader + b"\n\n"
-    assert ask("GET", "/watch").show(no_leader).status == 503
-    assert ask("GET", "/watch", headers=browser).show(wrong).status == 400
+    assert routed("GET", "/watch").show(no_leader).status == 503
+    assert routed("GET", "/watch", headers=browser).show(wrong).status == 400
 
 
 def test_responses_have_the_right_connection_header_and_no_forbidden_body() -> None:

@@ -8,10 +8,12 @@ import logging
 import os
 import re
 import resource
+import selectors
 import socket
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -31,6 +33,12 @@ from tests.support.harness import wait
 from tests.support.serving import TIMEOUT_S, Echo, Running, frames, read_all, read_frames, running, talk, turn_until
 
 ECHO = {"op": "echo", "value": 1}
+
+
+def is_readable(client: socket.socket) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(client, selectors.EVENT_READ)
+        return bool(selector.select(0))
 
 
 # --- order and identity
@@ -317,6 +325,7 @@ def test_requests_held_back_by_backpressure_are_answered_before_the_end(end: str
 def test_a_client_that_never_reads_does_not_grow_the_servers_memory() -> None:
     limits = Limits(output_bytes_max=1 << 20, in_flight_max=64)
     with running(limits=limits) as server, server.connect() as client:
+        wait(lambda: server.server.connections)
         client.settimeout(0.2)
         request = frames({"op": "large", "size": 100_000})
         with pytest.raises(TimeoutError):  # the server has stopped reading, so sending blocks
@@ -377,12 +386,13 @@ def test_connections_far_over_the_maximum_wait_to_be_accepted() -> None:
             client.close()
 
 
-def test_an_idle_connection_is_evicted_for_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "SWEEP_S", 0.02)
+def test_an_idle_connection_is_evicted_for_a_new_one() -> None:
     service = Echo()
     with running(service, Limits(connections_max=2)) as server, server.connect() as busy, server.connect() as silent:
         busy.sendall(frames({"op": "hold"}))
-        wait(lambda: service.held)
+        wait(lambda: service.held and len(server.server.connections) == 2)
+        for _ in range(2):  # the first sweep finds that it has sent nothing
+            server.call(server.server._sweep)
         assert read_all(silent) == b""
         assert b'"value":1' in talk(server, frames(ECHO))
         assert len(service.held) == 1 and not service.held[0][1].connection.closed
@@ -435,7 +445,6 @@ def test_a_flooding_client_does_not_starve_another() -> None:
         threads = [threading.Thread(target=work) for work in (flood, drink)]
         for thread in threads:
             thread.start()
-        client.settimeout(3.0)
         for _ in range(20):
             client.sendall(frames(ECHO))
             assert read_frames(client, 1) == [{"ok": True, "value": 1}]
@@ -456,12 +465,17 @@ def test_a_newcomer_does_not_wait_for_the_long_work_of_all_others() -> None:
 
     service.other = slow
     others = 30
-    with running(service) as server, contextlib.ExitStack() as stack:
+    with contextlib.closing(Loop()) as loop, contextlib.ExitStack() as stack:
+        server = Server(loop, "127.0.0.1", 0)
+        server.serve(service)
         for _ in range(others):
-            stack.enter_context(server.connect()).sendall(frames({"op": "slow"}) * 100)
-        wait(lambda: served > others)
+            stack.enter_context(socket.create_connection(server.address)).sendall(frames({"op": "slow"}) * 100)
+        turn_until(loop, lambda: served > others)
         before = served
-        assert b'"value":1' in talk(server, frames(ECHO))
+        newcomer = stack.enter_context(socket.create_connection(server.address))
+        newcomer.sendall(frames(ECHO))
+        turn_until(loop, lambda: is_readable(newcomer))
+        assert read_frames(newcomer, 1) == [{"ok": True, "value": 1}]
         assert served - before < 8 * others
 
 
@@ -548,9 +562,11 @@ def test_a_broken_invariant_and_a_fatal_come_out_of_run() -> None:
 
 
 class PausedServer:
-    """A server whose loop the test turns itself, so that a pause takes no time. It notes the age of each request."""
+    """A server whose loop the test turns itself, on a clock that the test moves. It notes the age of each request."""
 
-    def __init__(self) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s = 1000.0
+        monkeypatch.setattr(loop_module, "now", lambda: self.now_s)
         self.loop = Loop()
         self.routes = ()
         self.ages_s: list[int] = []
@@ -575,30 +591,25 @@ class PausedServer:
         return ages_s
 
     def pause(self, pause_s: float) -> None:
-        """Make all that has happened `pause_s` older."""
-        self.loop.turned_at -= pause_s
-        for connection in self.server.connections:
-            connection.arrived_at -= pause_s
+        """Let `pause_s` pass without a turn."""
+        self.now_s += pause_s
 
     def settle(self) -> None:
         """Turn until what is read counts as fresh again."""
-        turn_until(self.loop, lambda: self.loop.arrived_at == self.loop.turned_at)
+        while self.loop.arrived_at != self.loop.turned_at:
+            self.now_s += loop_module.PAUSE_S / 2
+            self.loop.turn(0)
 
 
 @pytest.fixture
-def paused() -> Iterator[PausedServer]:
-    paused = PausedServer()
+def paused(monkeypatch: pytest.MonkeyPatch) -> Iterator[PausedServer]:
+    paused = PausedServer(monkeypatch)
     yield paused
     paused.server.close()
     paused.loop.close()
 
 
 PING = frames({"op": "ping"})
-
-
-@pytest.fixture(autouse=True)
-def short_settling(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop_module, "SETTLE_S", 0.1)
 
 
 def test_requests_that_waited_during_a_pause_are_as_old_as_the_pause_and_later_ones_fresh(paused: PausedServer) -> None:
@@ -726,9 +737,8 @@ def test_every_pipelined_request_is_answered_in_order_though_others_take_all_the
         ]
         for client in clients:
             client.sendall(b'{"op":"echo","value":0}\n')
-        for _ in range(10):
-            loop.turn(0.01)
         for client in clients:
+            turn_until(loop, partial(is_readable, client))
             assert client.recv(100)
         for client in (slow, slower):
             client.sendall(b'{"op":"work"}\n')

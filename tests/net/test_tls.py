@@ -6,7 +6,6 @@ import contextlib
 import select
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -108,7 +107,7 @@ def test_large_messages_of_all_sizes_arrive_whole_both_ways(server: Running, con
             client.sendall(frames({"op": "echo", "value": text}))
             assert read_frames(client, 1)[0]["value"] == text
         client.sendall(frames(*({"op": "large", "size": size} for size in SIZES)))  # the replies have to wait
-        time.sleep(0.05)
+        wait(lambda: server.call(lambda: any(one.output_bytes for one in server.server.connections)))
         assert [reply["value"] for reply in read_frames(client, len(SIZES))] == texts
 
 

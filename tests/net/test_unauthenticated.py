@@ -19,6 +19,7 @@ from ddb.net.limits import Limits
 from ddb.net.unix_socket import short_name
 from ddb.security.certificates import Authority, Key
 from ddb.security.joining import Issuer
+from tests.support.harness import wait
 from tests.support.serving import Echo, Running, frames, read_all, read_frames, running
 
 LARGE = {"op": "echo", "value": '"' * UNAUTHENTICATED_BYTES_MAX}
@@ -150,15 +151,13 @@ def test_a_certificate_says_who_asks_unless_its_machine_was_removed(
 def test_a_slow_upload_with_a_known_token_counts_as_authenticated(
     server: Running, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "AUTHENTICATION_TIMEOUT_S", 0.5)
     body = wire.encode(LARGE)
-    for token, is_known in (("known", True), ("other", False)):
-        with connect(server, issuer) as client:
-            head = f"PUT /kv/x HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
+    with connect(server, issuer) as known, connect(server, issuer) as other:
+        for client, token in ((known, "known"), (other, "other")):
+            head = f"POST /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
             client.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body[:1000])
-            client.settimeout(2.5)
-            if is_known:
-                with pytest.raises(TimeoutError):
-                    client.recv(1)
-            else:
-                assert b"401" in client.recv(100) or not client.recv(100)
+        wait(lambda: server.call(lambda: not all(one.is_unauthenticated for one in server.server.connections)))
+        monkeypatch.setattr(server_module, "AUTHENTICATION_TIMEOUT_S", 0.0)
+        assert read_all(other) == b"", "the server's timer has ended it"
+        known.sendall(body[1000:])
+        assert known.recv(1 << 16).split()[1] == b"200"

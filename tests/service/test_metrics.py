@@ -10,7 +10,7 @@ import pytest
 
 from ddb.operations.doctor import samples
 from ddb.verify import hostile_values
-from tests.support.harness import Cluster, Server
+from tests.support.harness import Cluster, Server, wait
 from tests.support.processes import REPOSITORY
 from tests.support.talk import Talk, frame, http, line
 
@@ -20,7 +20,7 @@ SAMPLE = re.compile(rf'(\w+?)(?:_bucket|_sum|_count)?(?:\{{\w+="[^"\\]*"(?:,\w+=
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("metrics"), 3) as cluster:
+    with Cluster(tmp_path_factory.mktemp("metrics"), 3, election_timeout=5) as cluster:
         yield cluster
 
 
@@ -66,8 +66,8 @@ def test_requests_are_counted_where_they_arrive_by_operation_and_error(three: Cl
     assert counted(follower, "get", "bad_request") == 2
     assert not any(counted(leader, op, error) for op in ("put", "incr") for error in ("", "bad_request"))
     assert after[leader]["ddb_commit_seconds_count"] > before[leader]["ddb_commit_seconds_count"]
-    for server in after:
-        assert after[server]["ddb_log_fsync_seconds_count"] > before[server]["ddb_log_fsync_seconds_count"]
+    fsyncs = "ddb_log_fsync_seconds_count"  # a majority may have done without one of the two
+    wait(lambda: all(samples(scrape(server))[fsyncs] > before[server][fsyncs] for server in before))
 
 
 def test_the_metrics_in_the_documentation_exist(three: Cluster) -> None:
@@ -92,11 +92,11 @@ def test_no_key_adds_a_series(three: Cluster) -> None:
 def test_without_a_majority_a_node_is_up_and_not_ready(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         stays, *others = cluster.nodes
-        assert samples(scrape(cluster.leader()))["ddb_failure_tolerance"] == 1
+        wait(lambda: samples(scrape(cluster.leader()))["ddb_failure_tolerance"] == 1)
         for node in others:
             node.kill()
         cluster.wait(lambda: samples(scrape(stays))["ddb_has_leader"] == 0)
         for path, status in (("/healthz", 200), ("/readyz", 503)):
             with Talk(stays.address) as talk:
                 assert talk.send(http("GET", path)).response().status == status
-        assert samples(scrape(stays))["ddb_unreached_members"] == 2
+        wait(lambda: samples(scrape(stays))["ddb_unreached_members"] == 2)

@@ -476,10 +476,10 @@ def test_each_watcher_gets_each_change_once_in_order_or_an_error(
         patch.setattr(streams, "STREAM_BYTES_MAX", room)
         patch.setattr(watchers, "STREAM_BYTES_MAX", room)
         patch.setattr(watchers, "CHANGES_A_TURN", a_turn)
-        run(script, Node(CheckpointPolicy(retain_entries=entries)))
+        play(script, Node(CheckpointPolicy(retain_entries=entries)))
 
 
-def run(script: list[Any], node: Node) -> None:
+def play(script: list[Any], node: Node) -> None:
     responders: list[tuple[FakeResponder, dict[str, str]]] = []
     for step, *parts in script:
         if step == "apply":

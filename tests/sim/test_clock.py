@@ -22,7 +22,7 @@ class Host:
         fn(*args)
 
 
-def run(clock: Clock, until: float = 1e9) -> int:
+def count_steps(clock: Clock, until: float = 1e9) -> int:
     count = 0
     while clock.step(until):
         count += 1
@@ -39,7 +39,7 @@ def test_events_happen_in_the_order_of_time_and_then_of_scheduling() -> None:
 
     for when, name in ((7.5, "d"), (1.0, "a"), (1.0, "b"), (1.0, "c")):
         clock.at(when, None, note, name)
-    assert run(clock) == clock.steps == 5
+    assert count_steps(clock) == clock.steps == 5
     assert seen == [(1.0, "a"), (1.0, "b"), (1.0, "c"), (1.0, "after all that was due now"), (7.5, "d")]
 
 
@@ -57,7 +57,7 @@ def test_events_of_an_earlier_life_of_a_host_are_dropped_and_count_for_nothing()
     host.life += 1
     clock.at(3.0, host, seen.append, "second life")
     assert not clock.step(2.0) and clock.steps == 0
-    assert run(clock) == 1 == host.events and seen == ["second life"]
+    assert count_steps(clock) == 1 == host.events and seen == ["second life"]
 
 
 def test_an_exception_leaves_the_clock_usable() -> None:

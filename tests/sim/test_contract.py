@@ -28,6 +28,7 @@ from ddb.sim.host import PORT, Host, SimOperatingSystem
 from ddb.sim.network import Network
 from ddb.storage.log import Log
 from ddb.storage.log_writer import LogWriter
+from tests.support.harness import hold_port
 
 PATIENCE_S = 10.0
 HOME = Path("/log")
@@ -401,7 +402,7 @@ class OnSockets:
         self._loop = Loop()
         self.loop: Loop = self._loop
         self.service = Service()
-        self._server = Server(self._loop, "127.0.0.1", 0, Limits())
+        self._server = Server(self._loop, "127.0.0.1", hold_port(self, "127.0.0.1"), Limits())
         self._server.serve(self.service)
         self.address = self._server.address
 
@@ -477,7 +478,7 @@ def place(request: pytest.FixtureRequest) -> Iterator[Place]:
 class Caller:
     """One dialled connection."""
 
-    def __init__(self, place: Place, timeout_s: float = 3.0) -> None:
+    def __init__(self, place: Place, timeout_s: float = PATIENCE_S) -> None:
         self.news: list[str] = []
         self.heard: list[bytes] = []
         self.channel: Connection = place.loop.connect(place.address, timeout_s)
@@ -499,9 +500,10 @@ def peers(place: Place) -> tuple[Caller, Any]:
 
 def test_a_call_later_happens_once_and_a_cancelled_one_never(place: Place) -> None:
     done = list[str]()
+    place.loop.call_later(3600.0, lambda: done.append("much later"))
+    place.loop.call_later(0.0, lambda: done.append("now"))
     place.loop.call_later(0.02, lambda: done.append("late"))
     never = place.loop.call_later(0.01, lambda: done.append("never"))
-    place.loop.call_later(0.0, lambda: done.append("now"))
     never.cancel()
     never.cancel()
     place.until(lambda: len(done) == 2)

@@ -77,14 +77,14 @@ def test_a_write_may_end_its_own_session(db: MemoryMachine, end: list[Any]) -> N
         prepare({"op": end[0], "name": "ada", "allow": {}, "client": 1, "seq": 1})
     ada = db.ask("user_add", name="ada", hash="0" * 64, allow={"": "admin"})["rev"]
 
-    def ask(command: list[Any]) -> dict[str, Any]:
+    def applied(command: list[Any]) -> dict[str, Any]:
         """Apply an entry as it may stand in a log, whatever is refused today."""
         entry = ["as", ada, command]
         (reply,) = db.machine.apply_batch(encode_batch(db.machine.applied + 1, 1, 0, [encode(entry)], [entry]))
         return dict(decode(reply))
 
-    client = ask(["session_open"])["client"]
-    assert ask(["once", client, 1, end])["ok"] and not len(db.machine.sessions)
+    client = applied(["session_open"])["client"]
+    assert applied(["once", client, 1, end])["ok"] and not len(db.machine.sessions)
 
 
 def test_what_was_overloaded_may_be_sent_again(db: MemoryMachine, monkeypatch: pytest.MonkeyPatch) -> None:

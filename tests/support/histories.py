@@ -24,10 +24,10 @@ def op(client: str, called: float, returned: float | None, asked: str, **reply: 
     No reply where `returned` is None. The reply is `ok`, with whatever else is given.
     """
     told = None if returned is None else {"ok": True, **reply}
-    return Operation(client, ask(asked), called, returned, told)
+    return Operation(client, _request_in(asked), called, returned, told)
 
 
-def ask(asked: str) -> Request:
+def _request_in(asked: str) -> Request:
     """The request that `asked` says in short."""
     if asked.startswith("{"):
         return dict(json.loads(asked))
