@@ -6,6 +6,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.support.processes import REPOSITORY
 
 PACKAGE = REPOSITORY / "ddb"
 FILES = sorted(PACKAGE.rglob("*.py"))
+KNOWN = frozenset(FILES)
 SHIPPED = [*FILES, *sorted((REPOSITORY / "bench").rglob("*.py")), *sorted((REPOSITORY / "bin").glob("ddb*"))]
 
 LAYERS = (
@@ -66,16 +68,23 @@ EFFECTS = {
 }  # fmt: skip
 
 
-@cache
 def parsed(path: Path) -> ast.Module:
     """The file as a tree."""
     return ast.parse(path.read_text(encoding="utf-8"), str(path))
 
 
+def statements(tree: ast.AST) -> Iterator[ast.AST]:
+    """All statements of `tree`, however deep. Unlike `ast.walk`, this spares the expressions."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for node in getattr(tree, block, ()):
+            yield node
+            yield from statements(node)
+
+
 def imports_in(tree: ast.AST) -> list[str]:
     """The full names of all that `tree` imports, also inside functions and for types alone."""
     found: list[str] = []
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.Import):
             found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -84,10 +93,24 @@ def imports_in(tree: ast.AST) -> list[str]:
     return found
 
 
+def undocumented_in(module: ast.Module) -> list[str]:
+    """The module and those of its public functions and classes that have no docstring."""
+    public = [n for n in module.body if isinstance(n, ast.FunctionDef | ast.ClassDef) and not n.name.startswith("_")]
+    return [getattr(node, "name", "the module") for node in (module, *public) if not ast.get_docstring(node)]
+
+
+@cache
+def summary(path: Path) -> tuple[list[str], list[str]]:
+    """The imports of a file, and what it leaves undocumented. The trees of all files would be too large to keep."""
+    module = parsed(path)
+    return imports_in(module), undocumented_in(module)
+
+
 def imports(path: Path) -> list[str]:
-    return imports_in(parsed(path))
+    return summary(path)[0]
 
 
+@cache
 def file_of(name: str) -> Path:
     """The file of ddb that is imported with the full `name` of a module, or of something in one."""
     path = REPOSITORY.joinpath(*name.split("."))
@@ -97,17 +120,17 @@ def file_of(name: str) -> Path:
         path.parent.with_suffix(".py"),
         path.parent / "__init__.py",
     )
-    return next(file for file in candidates if file in FILES)
+    return next(file for file in candidates if file in KNOWN)
 
 
-def imported_files(tree: ast.AST) -> set[Path]:
-    return {file_of(name) for name in imports_in(tree) if name.split(".")[0] == "ddb"}
+def imported_files(names: list[str]) -> set[Path]:
+    return {file_of(name) for name in names if name.split(".")[0] == "ddb"}
 
 
 @cache
 def import_graph() -> dict[Path, set[Path]]:
     """The files of ddb that each one imports."""
-    return {path: imported_files(parsed(path)) for path in FILES}
+    return {path: imported_files(imports(path)) for path in FILES}
 
 
 def top_of(path: Path) -> str:
@@ -115,6 +138,7 @@ def top_of(path: Path) -> str:
     return path.relative_to(PACKAGE).with_suffix("").parts[0]
 
 
+@cache
 def layer(path: Path) -> int:
     found = [number for number, names in enumerate(LAYERS) if top_of(path) in names.split()]
     assert len(found) == 1, f"give {top_of(path)} its place in LAYERS"
@@ -134,10 +158,10 @@ def name_of(path: Path) -> str:
     return path.relative_to(REPOSITORY).as_posix()
 
 
-@pytest.mark.parametrize("path", FILES, ids=name_of)
-def test_packages_import_in_one_direction(path: Path) -> None:
-    for imported in import_graph()[path]:
-        assert layer(imported) <= layer(path), f"{name_of(path)} imports {name_of(imported)}"
+def test_packages_import_in_one_direction() -> None:
+    for path, files in import_graph().items():
+        for imported in files:
+            assert layer(imported) <= layer(path), f"{name_of(path)} imports {name_of(imported)}"
 
 
 def test_there_is_no_import_cycle() -> None:
@@ -155,7 +179,7 @@ def test_there_is_no_import_cycle() -> None:
     ],
 )
 def test_a_cycle_is_found_wherever_its_import_hides(planted: str) -> None:
-    graph = {**import_graph(), PACKAGE / "replication.py": imported_files(ast.parse(planted))}
+    graph = {**import_graph(), PACKAGE / "replication.py": imported_files(imports_in(ast.parse(planted)))}
     assert set(cycle_in(graph)) == {"ddb/raft.py", "ddb/replication.py"}
 
 
@@ -180,10 +204,10 @@ def test_no_statement_is_squeezed_past_the_formatter() -> None:
     assert [name_of(path) for path in FILES if "# fmt: skip" in path.read_text(encoding="utf-8")] == []
 
 
-@pytest.mark.parametrize("path", SHIPPED, ids=name_of)
-def test_nothing_but_the_standard_library_is_imported(path: Path) -> None:
-    foreign = {name.split(".")[0] for name in imports(path)} - set(sys.stdlib_module_names) - {"ddb", "bench"}
-    assert not foreign
+def test_nothing_but_the_standard_library_is_imported() -> None:
+    for path in SHIPPED:
+        foreign = {name.split(".")[0] for name in imports(path)} - sys.stdlib_module_names - {"ddb", "bench"}
+        assert not foreign, name_of(path)
 
 
 @pytest.mark.parametrize("name", PURE)
@@ -195,13 +219,9 @@ def test_what_decides_has_no_effects(name: str) -> None:
             assert node.attr == "Random", "chance comes in as an argument"
 
 
-@pytest.mark.parametrize("path", FILES, ids=name_of)
-def test_modules_and_what_they_offer_are_documented(path: Path) -> None:
-    module = parsed(path)
-    assert ast.get_docstring(module)
-    for node in module.body:
-        if isinstance(node, ast.FunctionDef | ast.ClassDef) and not node.name.startswith("_"):
-            assert ast.get_docstring(node), node.name
+def test_modules_and_what_they_offer_are_documented() -> None:
+    for path in FILES:
+        assert summary(path)[1] == [], name_of(path)
 
 
 def test_the_files_that_the_documentation_names_exist() -> None:

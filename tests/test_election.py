@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from ddb.election import STRATEGIES, Answer, Bully, Election, Move, View, Vote, decide_vote
 from ddb.messages import ElectionReply, ElectionRequest, RaftMessage, Role, VoteRequest
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.raft_net import Net, with_log
 
 TIMEOUT_S = 0.75
@@ -245,7 +245,7 @@ def test_a_fresh_cluster_gets_a_leader(election: str, size: int) -> None:
 
 
 @both
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", few(range(10), 3))
 def test_a_killed_leader_is_replaced_within_half_a_time_out(election: str, seed: int) -> None:
     net = Net(5, election, seed)
     net.crash(net.elect().id)
@@ -253,7 +253,7 @@ def test_a_killed_leader_is_replaced_within_half_a_time_out(election: str, seed:
 
 
 @both
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", few(range(10), 3))
 def test_a_silent_leader_is_replaced_after_a_time_out(election: str, seed: int) -> None:
     net = Net(5, election, seed)
     net.elect()
@@ -299,7 +299,7 @@ def test_a_member_whose_log_is_behind_a_majority_never_wins(election: str, behin
 
 @both
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", range(size(10, 50)))
+@pytest.mark.parametrize("seed", few(range(size(10, 50)), 3))
 def test_once_the_network_has_healed_there_is_a_leader_within_a_bound(election: str, seed: int) -> None:
     rng = random.Random(seed)
     net = Net(5, election, seed)
@@ -316,7 +316,7 @@ def test_once_the_network_has_healed_there_is_a_leader_within_a_bound(election: 
 # --- the bully's rules -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", few(range(10), 3))
 @pytest.mark.parametrize(
     "dead", [{"n5"}, {"n5", "n4"}, {"n5", "n3"}, {"n5", "n1"}, {"n5", "n2"}], ids=lambda dead: "+".join(sorted(dead))
 )
@@ -331,7 +331,7 @@ def test_the_highest_name_among_the_living_wins_with_equal_logs(seed: int, dead:
     assert net.leading.term == 2, "in one election"
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", few(range(10), 3))
 def test_an_older_log_under_the_highest_name_neither_wins_nor_blocks(seed: int) -> None:
     net = Net(3, "bully", seed)
     net.elect("n2")
@@ -367,7 +367,7 @@ def test_a_returning_highest_name_leaves_a_healthy_leader_alone(noticed: bool) -
     assert (net.leader, net.leading.term) == ("n2", 2)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", few(range(10), 3))
 def test_a_highest_name_that_can_be_pinged_but_not_win_blocks_nobody(seed: int) -> None:
     """n5's questions and requests reach nobody, and its answers `alive` everybody."""
     net = Net(5, "bully", seed)

@@ -1,6 +1,6 @@
 """Planted bugs (tests/mutants) are noticed by a test or by the simulator. Each is planted in a process of its own.
 
-The default run plants one bug in five, and the others are `slow`. The simulator looks for those that no test notices
+The default run plants one bug in eight, and the others are `slow`. The simulator looks for those that no test notices
 and a few more. In the long form, it looks for all that it can find.
 """
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning
 SEEDS_MORE = range(1, 31)  # where the code has changed, the bug may be found in other seeds than was recorded
 CLAIMED = [bug for bug in CATALOGUE if bug.claim]
 CLAIMS = sorted({bug.claim for bug in CLAIMED})
-SAMPLE = CLAIMED[::5]
+SAMPLE = CLAIMED[::8]
 FOUND = recorded()
 SIMULATED = [bug for bug in CATALOGUE if bug.name in FOUND]
 SIMULATED = size([bug for number, bug in enumerate(SIMULATED) if not bug.claim or number % 5 == 0], SIMULATED)
@@ -95,10 +95,15 @@ def test_what_was_found_is_of_bugs_that_there_are() -> None:
     assert FOUND.keys() <= {bug.name for bug in CATALOGUE}
 
 
-@pytest.mark.parametrize("bug", CATALOGUE, ids=str)
-def test_a_mutant_fits_the_code_and_is_taken_out_again(bug: Mutant) -> None:
-    with planted(bug):
-        pass
+def test_every_mutant_fits_the_code_and_is_taken_out_again() -> None:
+    rotten = []
+    for bug in CATALOGUE:
+        try:
+            with planted(bug):
+                pass
+        except Rotten as error:
+            rotten.append(f"{bug}: {error}")
+    assert not rotten, "\n".join(rotten)
 
 
 @pytest.mark.parametrize("bug", sampled(CLAIMED, SAMPLE), ids=str)
@@ -119,6 +124,7 @@ def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> Non
     assert_is_the_planted_bug(outcome)
 
 
+@pytest.mark.slow
 def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() -> None:
     (bug,) = [bug for bug in CATALOGUE if bug.name == "a replay does not escape strings"]
     with planted(bug):

@@ -4,14 +4,16 @@ cluster heals."""
 from __future__ import annotations
 
 import re
+from itertools import product
 from pathlib import Path
-from unittest.mock import MagicMock
 
 import pytest
 
 from ddb.config import CheckpointPolicy
 from ddb.sim import cluster
 from ddb.storage.log_record import lines
+from ddb.tracing.observer import Observer
+from tests.support.proving import few
 from tests.support.simulated import Simulated
 
 
@@ -82,13 +84,20 @@ def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
 # --- disks that lose what they have acknowledged
 
 
+class Unchecked(Observer):
+    """In the place of invariants."""
+
+    def watch(self, node: object) -> None:
+        pass
+
+
 class Accident:
     """Three nodes. While `away` is down, `witness` and `forgetful` acknowledge writes. Both die, `forgetful` loses the
     writes, and goes on with `away`. Only `witness` still has them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, loss: str, leads: str, writes: int = 5, **plan) -> None:
         for checks in ("Invariants", "LeaseInvariants"):  # they would end the run at the loss itself
-            monkeypatch.setattr(cluster, checks, MagicMock())
+            monkeypatch.setattr(cluster, checks, lambda *_: Unchecked())
         self.sim = sim = settled(**plan)
         sim.cluster.may_lose_writes = True
         self.witness = sim.leader
@@ -142,9 +151,7 @@ class Accident:
         return [warning for node in sim.cluster.running for warning in node.service.status.warnings()]
 
 
-@pytest.mark.parametrize("leads", ["forgetful", "away"])
-@pytest.mark.parametrize("loss", ["copy", "tail"])
-@pytest.mark.parametrize("writes", [1, 5])
+@pytest.mark.parametrize(("writes", "loss", "leads"), few(product([1, 5], ["copy", "tail"], ["forgetful", "away"])))
 def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypatch, loss, leads, writes) -> None:
     accident = Accident(monkeypatch, loss, leads, writes)
     (warning,) = accident.heal()
@@ -157,7 +164,7 @@ def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypa
     assert accident.heal() == [warning], "a restart does not end the warning"
 
 
-@pytest.mark.parametrize(("later_writes", "leader_changes"), [(0, False), (2, False), (9, False), (9, True)])
+@pytest.mark.parametrize(("later_writes", "leader_changes"), few([(9, True), (0, False), (2, False), (9, False)]))
 def test_lost_writes_are_noticed_if_the_others_use_their_term_again(monkeypatch, later_writes, leader_changes) -> None:
     accident = Accident(monkeypatch, "copy of an earlier term", leads="")
     sim = accident.sim
@@ -174,7 +181,7 @@ def test_an_old_copy_that_lacks_no_write_is_taken_in_without_a_warning(monkeypat
     assert Accident(monkeypatch, "copy", "forgetful", writes=0).heal() == []
 
 
-@pytest.mark.parametrize("later_writes", [0, 60])
+@pytest.mark.parametrize("later_writes", few([0, 60]))
 def test_lost_writes_are_noticed_if_the_logs_no_longer_reach_back_to_them(monkeypatch, later_writes) -> None:
     monkeypatch.setattr("ddb.engine.log_retention.CATCH_UP_TIMEOUT_S", 0.0)  # a member may have joined by a snapshot
     policy = CheckpointPolicy(entries=3, retain_entries=0)

@@ -24,6 +24,9 @@ from ddb.sim import cluster
 from tests.support.proving import few
 from tests.support.simulated import Simulated
 
+SPARSE = Timing(tick_s=0.1, heartbeat_s=0.2)
+"""For tests that wait for tens of seconds: ticks and heartbeats are nearly all the work."""
+
 
 def test_a_lost_reply_of_the_registry_delays_the_first_cluster_and_no_more() -> None:
     sim = Simulated(1)
@@ -86,7 +89,7 @@ def test_a_node_that_the_others_refuse_answers_in_time(monkeypatch: pytest.Monke
 
 
 def test_a_second_node_whose_disk_hangs_does_not_get_a_vote() -> None:
-    sim = Simulated(2)
+    sim = Simulated(2, timing=SPARSE)
     sim.wait(lambda: sim.cluster.leader and sim.learners)
     leader, learner = sim.leader, sim.learners
     sim.cluster.hosts[learner].fsync_s = 1e9
@@ -113,7 +116,7 @@ def test_a_leader_whose_disk_hangs_hands_over_before_it_can_take_no_more(monkeyp
 
 
 def test_healthy_members_are_alive_also_between_rare_heartbeats() -> None:
-    sim = Simulated(3, timing=Timing.of(10.0))
+    sim = Simulated(3, timing=replace(Timing.of(10.0), tick_s=0.1))
     sim.wait(lambda: sim.voters == "n1 n2 n3", 120.0)
     sim.run(5.0)
     for _ in range(20):
@@ -162,7 +165,7 @@ def test_a_leader_that_leaves_hands_over_to_a_member_that_has_applied_the_log() 
 
 
 def test_a_node_that_was_started_by_mistake_never_votes_and_is_forgotten() -> None:
-    sim = Simulated(3)
+    sim = Simulated(3, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.cluster.join()
     sim.wait(lambda: sim.learners == "n4")
@@ -174,7 +177,7 @@ def test_a_node_that_was_started_by_mistake_never_votes_and_is_forgotten() -> No
 
 
 def test_a_removed_node_is_refused_and_its_machine_too_unless_another_node_uses_its_certificate() -> None:
-    sim = Simulated(3)
+    sim = Simulated(3, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     node, raft = sim.node(sim.followers[0]), sim.raft(sim.leader)
     former = Member(f"{node.identity.id}+1", "former", "nowhere:1", voter=False)
@@ -258,7 +261,7 @@ def test_three_nodes_that_start_together_vote_within_a_second() -> None:
 
 
 def test_a_cluster_forgets_dead_voters_and_takes_them_back_as_learners() -> None:
-    sim = Simulated(5)
+    sim = Simulated(5, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3 n4 n5")
     dead = [name for name in sim.cluster.nodes if name != sim.cluster.leader][:2]
     for name in dead:
@@ -305,7 +308,7 @@ def test_nodes_that_were_started_by_mistake_may_stop_again(
     monkeypatch: pytest.MonkeyPatch, nodes: int, down: int, mistakes: int, pause_s: float
 ) -> None:
     monkeypatch.setattr(cluster, "JOINING_MAX", mistakes)
-    sim = Simulated(nodes, replace_after_s=1000.0)
+    sim = Simulated(nodes, replace_after_s=1000.0, timing=SPARSE)
     sim.wait(lambda: len(sim.voters.split()) == nodes)
     for name in [name for name in sim.cluster.nodes if name != sim.cluster.leader][:down]:
         sim.cluster.kill(name, power=False, restart_s=1e9)
@@ -320,9 +323,9 @@ def test_nodes_that_were_started_by_mistake_may_stop_again(
     assert sim.node(sim.leader).engine.replica.raft.has_committed_in_term
 
 
-@pytest.mark.parametrize("order", ["n1 n2 n3", "n3 n2 n1", "n2 n3 n1"])
+@pytest.mark.parametrize("order", few(["n1 n2 n3", "n3 n2 n1", "n2 n3 n1"]))
 def test_three_voters_that_are_stopped_in_turn_stay_voters_and_any_two_serve_again(order: str) -> None:
-    sim = Simulated(3)
+    sim = Simulated(3, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     for name in order.split():
         sim.run(10.0)
@@ -347,7 +350,7 @@ def test_a_leader_that_was_started_by_mistake_may_stop_again() -> None:
 
 
 def test_a_rolling_restart_of_three_nodes_changes_no_member() -> None:
-    sim = Simulated(3)
+    sim = Simulated(3, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.run(1.0)
     index = sim.node("n1").engine.replica.raft.config_index
@@ -398,7 +401,7 @@ def test_a_whole_cluster_that_stops_keeps_its_voters() -> None:
 
 def test_a_node_that_is_no_member_yet_contacts_all_nodes_that_the_registry_knows() -> None:
     """The leader that was about to add it may have died."""
-    sim = Simulated(3)
+    sim = Simulated(3, timing=SPARSE)
     sim.settle()
     leader, followers = sim.leader, sim.followers
     sim.cluster.join()

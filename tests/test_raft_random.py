@@ -18,7 +18,7 @@ import pytest
 from ddb.config import Timing
 from ddb.errors import BadRequest, NoLeader, Overloaded
 from ddb.messages import Member, Role, SnapshotRequest
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.raft_net import Net, RaftPeer
 
 SEEDS = (
@@ -231,7 +231,7 @@ class Chaos:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", few(SEEDS, 15))
 def test_no_committed_entry_is_ever_lost_and_a_healed_cluster_agrees(seed: int) -> None:
     chaos = Chaos(seed)
     try:

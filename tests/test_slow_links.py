@@ -14,6 +14,7 @@ from ddb.net.peers import IDLE_S, Peers
 from ddb.sim.host import SimWriter
 from ddb.sim.network import Connection
 from ddb.tracing.observer import hook
+from tests.support.proving import few
 from tests.support.secured import Talk
 from tests.support.simulated import Simulated
 
@@ -64,7 +65,15 @@ LOADS: dict[str, list[dict[str, Any]]] = {
 
 @pytest.mark.parametrize(
     ("load", "role"),
-    [(load, role) for load in LOADS for role in ("leader", "follower") if (load, role) != ("a large reply", "leader")],
+    few(
+        [
+            ("a large put", "follower"),
+            ("a large put", "leader"),
+            ("medium puts", "follower"),
+            ("medium puts", "leader"),
+            ("a large reply", "follower"),
+        ]
+    ),
 )
 def test_a_narrow_link_unseats_nobody_and_holds_up_no_keepalive_and_no_read(load: str, role: str) -> None:
     sim = settled()
@@ -154,20 +163,20 @@ def test_no_connection_with_the_leader_is_idle_for_long() -> None:
 # --- long distances and slow disks --------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("seed", few(range(6)))
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_distant_members_keep_their_leader_and_replace_it_in_time(election: str, fault: str) -> None:
-    for seed in range(6):
-        sim = settled(seed=seed, election=election)
-        (term,), old = terms(sim), sim.leader
-        move_apart(sim)
-        assert sim.put(old)["ok"] and terms(sim) == {term}
-        if fault == "kill":
-            sim.cluster.kill(old, power=False, restart_s=600.0)
-        else:
-            sim.cluster.hosts[old].pause()
-        took_s = sim.wait(lambda sim=sim, old=old: sim.cluster.leader not in (None, old))
-        assert took_s < (1.0 + 3 * ROUND_TRIP_S if election == "bully" else 12.0)
+def test_distant_members_keep_their_leader_and_replace_it_in_time(election: str, fault: str, seed: int) -> None:
+    sim = settled(seed=seed, election=election)
+    (term,), old = terms(sim), sim.leader
+    move_apart(sim)
+    assert sim.put(old)["ok"] and terms(sim) == {term}
+    if fault == "kill":
+        sim.cluster.kill(old, power=False, restart_s=600.0)
+    else:
+        sim.cluster.hosts[old].pause()
+    took_s = sim.wait(lambda: sim.cluster.leader not in (None, old))
+    assert took_s < (1.0 + 3 * ROUND_TRIP_S if election == "bully" else 12.0)
 
 
 def test_distant_members_hand_over_while_writes_go_on() -> None:
@@ -193,19 +202,20 @@ def test_a_distant_follower_knows_the_leaders_clock_but_for_the_way_of_one_messa
     assert ahead_s is not None and -ROUND_TRIP_S / 2 - 0.01 < ahead_s <= 0
 
 
-@pytest.mark.parametrize("election", ["bully", "raft"])
-def test_five_members_with_slow_disks_replace_their_leader(election: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for seed in range(3):
-        sim = settled(5, seed, election=election)
-        with monkeypatch.context() as slow:
-            slow.setattr(SimWriter, "is_quick", False)
-            slow.setattr(SimWriter, "_begin", begin_slow_save)
-            (term,), old = terms(sim), sim.leader
-            assert Talk(sim, old, "").ask(op="put", key="k", value=1)["ok"]
-            sim.run(2.0)
-            sim.cluster.hosts[old].pause()
-            sim.wait(lambda sim=sim, old=old: sim.leader != old and sim.raft(sim.leader).has_committed_in_term)
-            assert sim.raft(sim.leader).term <= term + 2
+@pytest.mark.parametrize("seed", few(range(3)))
+@pytest.mark.parametrize("election", few(["bully", "raft"]))
+def test_five_members_with_slow_disks_replace_their_leader(
+    election: str, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sim = settled(5, seed, election=election)
+    monkeypatch.setattr(SimWriter, "is_quick", False)
+    monkeypatch.setattr(SimWriter, "_begin", begin_slow_save)
+    (term,), old = terms(sim), sim.leader
+    assert Talk(sim, old, "").ask(op="put", key="k", value=1)["ok"]
+    sim.run(2.0)
+    sim.cluster.hosts[old].pause()
+    sim.wait(lambda: sim.leader != old and sim.raft(sim.leader).has_committed_in_term)
+    assert sim.raft(sim.leader).term <= term + 2
 
 
 def test_a_leader_stays_while_saves_in_place_hold_up_all_its_followers() -> None:

@@ -36,8 +36,8 @@ from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk
 from ddb.storage.sqlite_snapshot import Meta, verify
 from ddb.store import Store
-from tests.support.processes import REPOSITORY
-from tests.support.proving import size
+from tests.support.processes import environment
+from tests.support.proving import few, size
 from tests.support.random_requests import REQUESTS, cut
 from tests.support.state_machines import batch_of, digest_of
 from tests.support.stores import CONFIGURATION, checkpoint, fill, put, remove, row_of
@@ -188,7 +188,7 @@ def test_a_value_of_any_size_takes_the_place_of_one_of_any_other_size(path: Path
         assert target._file._connection.execute("SELECT count(*) FROM parts").fetchone() == (0,)
 
 
-@pytest.mark.parametrize("size", [100, 950, 1000, 1100, 2100, 2700, 4100, 5200, 10_000, 100_000])
+@pytest.mark.parametrize("size", few([1000, 100_000, 100, 950, 1100, 2100, 2700, 4100, 5200, 10_000], 2))
 def test_a_file_is_little_larger_than_its_data_and_shrinks_when_they_are_deleted(path: Path, size: int) -> None:
     count = min(6000, 3_000_000 // size)
     with Store.open(path) as target:
@@ -469,7 +469,7 @@ def change_some(target: Store, rows: dict[str, Row], chance: random.Random, rev:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", range(size(8, 25)))
+@pytest.mark.parametrize("seed", few(range(size(8, 25)), 2))
 def test_scans_and_counts_see_every_layer_in_order(path: Path, seed: int, small_steps: None) -> None:
     chance = random.Random(seed)
     rows: dict[str, Row] = {}
@@ -598,7 +598,7 @@ def test_a_kill_during_a_checkpoint_leaves_one_whole_checkpoint(path: Path) -> N
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            cwd=REPOSITORY,
+            env=environment(),
         ) as child:
             assert child.stdin is not None and child.stdout is not None
             child.stdin.write("\n" * (lines - 1 if delay_s is None else 1000))
@@ -936,6 +936,7 @@ def test_a_damaged_schema_is_refused_also_where_sqlite_quotes_what_is_no_utf_8(
             Store.open(path)
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_no_flipped_bit_is_served_before_a_store_was_verified(
     path: Path, healthy: tuple[bytes, dict[str, Row]]

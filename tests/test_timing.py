@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 
 from ddb.sim.disk import SimDisk
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.simulated import Simulated
 
 pytestmark = [
     pytest.mark.proof,
-    pytest.mark.parametrize("election", ["bully", "raft"]),
+    pytest.mark.parametrize("election", few(["bully", "raft"])),
     pytest.mark.parametrize("seed", range(size(1, 20))),
 ]
 

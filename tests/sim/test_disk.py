@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import random
 import sqlite3
 import subprocess
@@ -17,7 +16,7 @@ import pytest
 from ddb.bootstrap import Grant, GrantFile
 from ddb.sim.disk import Crash, SimConnection, SimDisk
 from ddb.storage.disk import Disk, fsync_directory, read_file, remove_if_there, replace_durably, write_all
-from tests.support.processes import REPOSITORY
+from tests.support.processes import REPOSITORY, environment
 
 HOME = Path("/data/n1")
 FILE = HOME / "file"
@@ -545,7 +544,7 @@ def test_a_seed_decides_everything_whatever_the_hash_seed() -> None:
     traces = {
         subprocess.run(
             [sys.executable, "-c", TRACE],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            env=environment(PYTHONHASHSEED=hash_seed),
             cwd=REPOSITORY,
             capture_output=True,
             check=True,

@@ -1,6 +1,7 @@
 """The simulator as a whole: a seed decides the run, many seeds find no violation, and they cover what is rare.
 
-`DDB_SIM_SEED` is the first seed (random if not given), and `DDB_SIM_SEEDS` says how many runs there are at least.
+The default run tries the same seeds each time, so that it fails only for a change. The long form draws new ones.
+`DDB_SIM_SEED` is the first seed, and `DDB_SIM_SEEDS` says how many runs there are at least.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import os
 import random
 import subprocess
 import sys
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -22,14 +24,15 @@ from ddb.sim.invariants import MAJORITY
 from ddb.sim.report import Tally, describe
 from ddb.sim.run import LINEARIZABLE, Options, Result, Simulation, minimize, run
 from ddb.sim.watchers import BEGINS
-from tests.support.proving import few, size
+from tests.support.processes import environment
+from tests.support.proving import LONG, few, size
 
 ROOT = Path(__file__).parents[2]
 JOBS = max(1, min(4, os.cpu_count() or 1))
-FIRST = int(os.environ.get("DDB_SIM_SEED") or random.randrange(1 << 32))
+FIRST = int(os.environ.get("DDB_SIM_SEED") or size(100, random.randrange(1 << 32)))
 COUNT = int(os.environ.get("DDB_SIM_SEEDS") or size(8, 64))
 COUNT_MAX = COUNT + 400
-EVENTFUL = (21, 63, 17, 2)  # seeds that show everything in `RARE`, until the code changes and others are needed
+EVENTFUL = (19, 52, 2, 6)  # seeds that show everything in `RARE`, until the code changes and others are needed
 
 RARE = {
     "append of an old leader refused",
@@ -68,11 +71,23 @@ def missing(results: list[Result]) -> list[str]:
     return sorted(RARE - set().union(*(result.events for result in results)))
 
 
-@pytest.fixture(scope="module")
-def results() -> list[Result]:
-    """`COUNT` runs: the eventful ones, and others from the seed `FIRST` on."""
+def run_all(seeds: Sequence[int]) -> list[Result]:
+    """A few runs take less time here than other processes need to start."""
+    if len(seeds) <= 8 and not LONG:
+        return [run(Options(seed)) for seed in seeds]
     with ProcessPoolExecutor(JOBS) as pool:
-        return list(pool.map(run, map(Options, [*EVENTFUL, *range(FIRST + len(EVENTFUL), FIRST + COUNT)])))
+        return list(pool.map(run, map(Options, seeds)))
+
+
+@pytest.fixture(scope="module")
+def eventful() -> list[Result]:
+    return run_all(EVENTFUL)
+
+
+@pytest.fixture(scope="module")
+def results(eventful: list[Result]) -> list[Result]:
+    """`COUNT` runs: the eventful ones, and others from the seed `FIRST` on."""
+    return eventful + run_all(range(FIRST + len(EVENTFUL), FIRST + COUNT))
 
 
 def assert_no_violation(results: list[Result]) -> None:
@@ -81,18 +96,17 @@ def assert_no_violation(results: list[Result]) -> None:
 
 
 @pytest.mark.proof
-def test_no_seed_finds_a_violation(results: list[Result]) -> None:
-    assert_no_violation(results)
+def test_no_seed_finds_a_violation(eventful: list[Result]) -> None:
+    assert_no_violation(eventful)
 
 
 @pytest.mark.slow
 def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
     """It runs more seeds as long as something rare has not happened."""
     results = list(results)
-    with ProcessPoolExecutor(JOBS) as pool:
-        while missing(results) and len(results) < COUNT_MAX:
-            first = FIRST + len(results)
-            results += pool.map(run, map(Options, range(first, first + 4)))
+    while missing(results) and len(results) < COUNT_MAX:
+        first = FIRST + len(results)
+        results += run_all(range(first, first + 4))
     assert_no_violation(results)
     tally = Tally()
     for result in results:
@@ -102,7 +116,7 @@ def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
     assert tally.operations > 10 * len(results)
 
 
-@pytest.mark.proof
+@pytest.mark.slow
 def test_most_histories_can_be_judged(results: list[Result]) -> None:
     undecided = sum(result.events["history too hard to judge"] for result in results)
     assert undecided <= 1 + len(results) / 20
@@ -110,14 +124,14 @@ def test_most_histories_can_be_judged(results: list[Result]) -> None:
 
 def trace(seed: int, hash_seed: str) -> str:
     command = [sys.executable, "-m", "ddb", "sim", "--seed", str(seed), "--trace"]
-    environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+    variables = environment(PYTHONHASHSEED=hash_seed)
     return subprocess.run(
-        command, env=environment, cwd=ROOT, capture_output=True, text=True, check=True, timeout=120
+        command, env=variables, cwd=ROOT, capture_output=True, text=True, check=True, timeout=120
     ).stdout
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", size([6], [6, 33]))
+@pytest.mark.parametrize("seed", size([19], [6, 19, 33]))
 def test_the_same_seed_gives_the_same_trace_in_every_process(seed: int) -> None:
     first = trace(seed, "0")
     assert first.count("\n") > 500
@@ -213,6 +227,7 @@ def test_a_violation_is_described_and_can_be_replayed() -> None:
     assert run(replace(result.options, until=result.steps - 1)).violation is None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("half_is_a_majority")
 def test_minimize_finds_fewer_faults_that_violate_the_same_invariant(capsys: pytest.CaptureFixture[str]) -> None:
     first = broken_seed()

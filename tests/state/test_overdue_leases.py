@@ -12,6 +12,7 @@ from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
 from tests.support import replica_cluster
 from tests.support.lease_cluster import LeaseCluster
+from tests.support.proving import few
 from tests.support.state_machines import MemoryMachine, whole_digest
 
 Change = Callable[[LeaseCluster], None]
@@ -80,7 +81,7 @@ def test_a_late_keepalive_is_in_the_log_when_it_is_answered() -> None:
 
 
 @pytest.mark.parametrize("change", [transfer, crash_leader, crash_all])
-@pytest.mark.parametrize(("ttl_s", "every_s"), [(15, 8), (15, 14), (15, 5.5), (15, 1), (1, 0.6)])
+@pytest.mark.parametrize(("ttl_s", "every_s"), few([(1, 0.6), (15, 8), (15, 14), (15, 5.5), (15, 1)], 2))
 def test_a_lease_ends_within_twice_its_ttl_while_the_leader_keeps_changing(
     change: Change, ttl_s: float, every_s: float
 ) -> None:

@@ -12,6 +12,7 @@ from ddb.state.commands import overwritten_keys, prepare, written_keys
 from ddb.state.kv import StateMachine
 from ddb.storage.header_cache import HeaderCache
 from ddb.store import Store
+from tests.support.proving import few
 
 KEYS = [
     *("a", "aa", "a 1 2", "1", "\xff", "\xfe", "\xffa\xfe", '"', "\\", "😀", "\0", "\n", "%b", "\U0010ffff"),
@@ -71,7 +72,7 @@ def test_a_plain_put_does_not_read_the_row_that_it_replaces(tmp_path):
         assert not statements
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", few(range(10), 2))
 def test_a_store_with_little_memory_answers_like_a_table_in_memory(tmp_path, seed):
     rng = random.Random(seed)
 

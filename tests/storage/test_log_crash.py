@@ -18,6 +18,7 @@ from ddb.sim.disk import Crash, SimDisk
 from ddb.storage.log import Log
 from ddb.storage.log_record import Header, encode, encode_group
 from tests.support import proving
+from tests.support.proving import few
 
 DIRECTORY = Path("/data/log")
 FIRST, SECOND = DIRECTORY / "00000001.log", DIRECTORY / "00000002.log"
@@ -104,6 +105,7 @@ def test_a_changed_byte_before_a_later_group_is_refused_with_file_and_offset() -
             assert disk.content(FIRST) == damaged, "what is refused is not changed"
 
 
+@pytest.mark.slow
 def test_a_changed_byte_anywhere_in_a_last_group_of_three_records_is_a_torn_write() -> None:
     built = build([1, 3])
     content = built.disk.content(FIRST)
@@ -385,7 +387,7 @@ def crashed(seed: int, crash_at: int | None = None, steps: int = 14) -> tuple[Si
     return disk, writer
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", few(range(24), 6))
 def test_a_crash_at_every_operation_loses_nothing_acknowledged(seed: int) -> None:
     disk, writer = crashed(seed)
     writer.check(Log(DIRECTORY, disk=disk))
@@ -394,7 +396,7 @@ def test_a_crash_at_every_operation_loses_nothing_acknowledged(seed: int) -> Non
         writer.check(Log(DIRECTORY, disk=disk))
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", few(range(30), 8))
 def test_a_crash_at_every_operation_of_a_recovery_loses_nothing(seed: int) -> None:
     disk, _ = crashed(seed, crash_at=seed % 23)
     whole = disk.copy()
@@ -411,7 +413,7 @@ def test_a_crash_at_every_operation_of_a_recovery_loses_nothing(seed: int) -> No
             assert contents(recovered) == contents(log)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", few(range(30), 8))
 def test_a_log_goes_on_after_crash_after_crash(seed: int) -> None:
     rng = random.Random(seed)
     disk = SimDisk()

@@ -8,12 +8,13 @@ import pytest
 
 from ddb.storage import checkpoint_writer, memtable
 from ddb.storage.memtable import UNKNOWN, Memtable, RowCache, row_bytes
+from tests.support.proving import few
 
 KEYS = [f'"\\😀{number}' for number in range(150)]
 BYTES_MAX = 40_000
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", few(range(20), 4))
 def test_the_cache_has_the_newest_row_or_none_however_it_shrinks(seed, monkeypatch):
     monkeypatch.setattr(memtable, "MOVED_MAX", 12)
     rng = random.Random(seed)

@@ -31,6 +31,7 @@ from ddb.store import Store
 from tests.compatibility.fixtures import unpack
 from tests.support.harness import NodeServer, wait
 from tests.support.processes import REPOSITORY, ddb, environment, run
+from tests.support.proving import few
 from tests.support.stores import CONFIGURATION, checkpoint, fill, put
 
 PATIENCE_S = 60.0
@@ -51,7 +52,7 @@ class LimitedDisk(Disk):
 # -------------------------------------------------------------------- limits
 
 
-@pytest.mark.parametrize("variables", [999, 100, 10])
+@pytest.mark.parametrize("variables", few([10, 100, 999]))
 def test_no_statement_has_more_variables_than_sqlite_allows(tmp_path: Path, variables: int) -> None:
     path, disk = tmp_path / "state.db", LimitedDisk(variables)
     keys = [f'"\\😀{n}' for n in range(600)]
@@ -178,7 +179,7 @@ def main(arguments: list[str]) -> None:
     sys.exit("It never succeeds.")
 
 
-@pytest.mark.parametrize("flow", FLOWS)
+@pytest.mark.parametrize("flow", few(FLOWS))
 def test_a_lack_of_descriptors_is_called_that(tmp_path: Path, flow: str) -> None:
     files = tmp_path / "files"
     unpack("4.0.0", files)

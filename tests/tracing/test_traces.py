@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from ddb.config import Timing
 from ddb.errors import DdbError
 from ddb.messages import VoteRequest
 from ddb.state.commands import prepare
@@ -154,7 +155,7 @@ def test_a_member_keeps_its_name_when_it_is_removed() -> None:
 
 
 def test_an_isolation_for_a_test_lasts_until_it_is_ended() -> None:
-    sim = Simulated(3)
+    sim = Simulated(3, timing=Timing(tick_s=0.1, heartbeat_s=0.2))
     sim.settle()
     name = sim.leader
     faults = Faults(sim.node(name).cluster.peers, sim.node(name).loop)
@@ -181,11 +182,12 @@ def test_an_isolated_leader_is_replaced_and_comes_back_by_itself() -> None:
     assert sim.node(leader).engine.replica.machine.applied == rev
 
 
+@pytest.mark.slow
 def test_the_log_of_an_isolated_leader_is_traced_until_its_entry_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FILE, str(tmp_path / "faults"))
-    sim = Simulated(3)
+    sim = Simulated(3, timing=Timing(tick_s=0.1, heartbeat_s=0.2))
     sim.settle()
     old, here, reader = sim.leader, sim.followers[0], Reader()
     term, index = sim.raft(old).term, sim.raft(old).log.last_index + 1
