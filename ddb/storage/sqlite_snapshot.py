@@ -190,7 +190,8 @@ def errors(path: Path) -> Iterator[None]:
     try:
         yield
     except FAILURES as error:
-        raise translated(error, path) from error
+        # From Python 3.12 on, the traceback of `error` leads back to it, and that cycle would hold the caller's rows.
+        raise translated(error, path) from error.with_traceback(None)
 
 
 # ------------------------------------------------------------------- files
