@@ -381,6 +381,7 @@ def test_malformed_messages_of_a_peer_end_its_connection_and_nothing_else(victim
 # --- a registry that is not ours
 
 
+@pytest.mark.slow
 def test_a_node_of_another_cluster_is_told_so_and_goes_on_with_its_own(tmp_path: Path) -> None:
     registry = RegistryServer("registry", tmp_path / "registry")
     ours, theirs = (NodeServer(name, tmp_path / name) for name in ("ours", "theirs"))
@@ -388,6 +389,7 @@ def test_a_node_of_another_cluster_is_told_so_and_goes_on_with_its_own(tmp_path:
         theirs.start()
         wait(lambda: theirs.status()["role"] == "leader")
         theirs.kill()
+        registry.remember_no_cluster()
         registry.start()
         ours.registry = registry
         ours.start()

@@ -428,7 +428,6 @@ def test_a_member_whose_old_data_is_restored_joins_anew_and_loses_nothing(tmp_pa
             lambda: [m["id"] for m in cluster.leader().ask(op="members")["members"] if m["role"] != "learner"].count(
                 restored.status()["id"]
             ),
-            timeout_s=15.0,
             what="it votes again",
         )
         (aside,) = restored.directory.glob("set-aside-*")
@@ -438,6 +437,7 @@ def test_a_member_whose_old_data_is_restored_joins_anew_and_loses_nothing(tmp_pa
             assert restored.ask(op="get", key=key)["value"] == value
 
 
+@pytest.mark.slow
 def test_an_old_copy_of_the_founder_that_was_removed_never_leads_by_itself(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with Cluster(tmp_path, 1) as cluster:
@@ -448,7 +448,7 @@ def test_an_old_copy_of_the_founder_that_was_removed_never_leads_by_itself(tmp_p
         for _ in range(2):
             cluster.new_node().start()
         cluster.wait_ready()
-        wait(lambda: cluster.leader().ask(op="member_remove", name="n1")["ok"], 10, "the members can be changed")
+        wait(lambda: cluster.leader().ask(op="member_remove", name="n1")["ok"], what="the members can be changed")
         assert founder.wait_ended() == 3
         bring_back(founder, backup)
         founder.spawn()  # in this copy, it is the only member

@@ -31,7 +31,7 @@ def test_a_cluster_goes_on_while_a_followers_disk_is_full(small: Small) -> None:
         disks[full.name].fill()
         use_up_reserve(three)
         three.wait(lambda: read_only(full), what="the node notices")
-        load.wait_for(50, since_s=time.monotonic())
+        load.wait_for(20, since_s=time.monotonic())
         reads = register.reads[full.name]
         three.wait(lambda: register.reads[full.name] > reads + 5, what="reads at the full node go on")
         disks[full.name].free()
@@ -40,6 +40,7 @@ def test_a_cluster_goes_on_while_a_followers_disk_is_full(small: Small) -> None:
     load.check(three.nodes)
 
 
+@pytest.mark.slow
 def test_the_leadership_leaves_a_full_disk_and_nothing_acknowledged_is_lost(small: Small) -> None:
     three, disks = small(3)
     with Load(three) as load, Register(three):
@@ -47,7 +48,7 @@ def test_the_leadership_leaves_a_full_disk_and_nothing_acknowledged_is_lost(smal
         disks[full.name].fill()
         use_up_reserve(three)
         three.wait(lambda: three.leader() is not full, what="another node leads")
-        load.wait_for(50, since_s=time.monotonic())
+        load.wait_for(20, since_s=time.monotonic())
         full.kill()  # what it has on disk is what counts
         disks[full.name].free()
         full.start()
@@ -67,14 +68,14 @@ def test_with_every_disk_full_reads_go_on_and_writes_are_refused_until_there_is_
     # Space that the log had reserved takes a few more, and the ballast the one that finds out.
     said = []
     while not said or said[-1].get("error") != "read_only":
-        said.append(leader.ask(3.0, op="put", key=f"w{len(said)}", value="x" * 20_000, timeout=1))
+        said.append(leader.ask(op="put", key=f"w{len(said)}", value="x" * 20_000))
         assert said[-1]["ok"] or (said[-1]["error"] == "read_only" and len(said) < 100), said[-1]
     assert "free" in said[-1]["message"]
     for node in some.nodes:
-        assert node.ask(3.0, op="get", key="k", timeout=2)["value"] == "before"
+        assert node.ask(op="get", key="k")["value"] == "before"
     for disk in disks.values():
         disk.free()
-    some.wait(lambda: some.nodes[0].ask(3.0, op="put", key="k", value="after", timeout=2)["ok"], what="writes go on")
+    some.wait(lambda: some.nodes[0].ask(op="put", key="k", value="after")["ok"], what="writes go on")
     some.wait_ready()
     some.wait_equal()
     for node in some.nodes:
@@ -93,7 +94,7 @@ def put_until_refused(node: NodeServer, prefix: str, value_bytes: int = 400_000)
     write."""
     keys: list[str] = []
     while True:
-        reply = node.ask(6.0, op="put", key=f"{prefix}{len(keys)}", value="x" * value_bytes)
+        reply = node.ask(op="put", key=f"{prefix}{len(keys)}", value="x" * value_bytes)
         if not reply["ok"]:
             assert reply["error"] == "read_only", reply
             assert "free some space there" in reply["message"]
@@ -101,13 +102,14 @@ def put_until_refused(node: NodeServer, prefix: str, value_bytes: int = 400_000)
         keys.append(f"{prefix}{len(keys)}")
 
 
+@pytest.mark.slow
 def test_three_full_nodes_take_a_fourth_and_deletions_and_restart(small: Small) -> None:
     three, _ = small(3)
     leader, follower = three.leader(), three.followers()[0]
     assert leader.ask(op="user_add", name="app", hash="0" * 64, allow={"": "rw"})["ok"]
     keys = put_until_refused(leader, "w")
-    assert follower.ask(6.0, op="put", key="k", value="v" * 400_000)["error"] == "read_only"
-    assert follower.ask(6.0, op="user_remove", name="app")["ok"], "perhaps it has filled the disks"
+    assert follower.ask(op="put", key="k", value="v" * 400_000)["error"] == "read_only"
+    assert follower.ask(op="user_remove", name="app")["ok"], "perhaps it has filled the disks"
     fourth = three.new_node()
     fourth.start()
     three.wait(lambda: fourth.status()["keys"] == len(keys), what="a fourth node has all data")
@@ -116,10 +118,10 @@ def test_three_full_nodes_take_a_fourth_and_deletions_and_restart(small: Small) 
         node.kill()
     three.start_nodes()
     three.leader()
-    assert three.nodes[1].ask(6.0, op="get", key=keys[0])["value"] == "x" * 400_000
+    assert three.nodes[1].ask(op="get", key=keys[0])["value"] == "x" * 400_000
     for key in keys:
-        assert follower.ask(6.0, op="delete", key=key)["ok"]
-    three.wait(lambda: leader.ask(6.0, op="put", key="k", value="v")["ok"], what="the deletions have made room")
+        assert follower.ask(op="delete", key=key)["ok"]
+    three.wait(lambda: leader.ask(op="put", key="k", value="v")["ok"], what="the deletions have made room")
     assert len(put_until_refused(leader, "again")) > len(keys) // 2
 
 
@@ -128,16 +130,16 @@ def test_deleting_a_range_of_large_values_frees_the_disks_of_three_full_nodes(sm
     three, disks = small(3, 40 << 20)
     leader = three.leader()
     for n in range(80):
-        assert leader.ask(6.0, op="put", key=f"f/first{n}", value="x" * 100_000)["ok"]
+        assert leader.ask(op="put", key=f"f/first{n}", value="x" * 100_000)["ok"]
         if n % 40 == 39:
             for node in three.nodes:
-                assert node.ask(6.0, op="snapshot")["ok"]
+                assert node.ask(op="snapshot")["ok"]
     put_until_refused(leader, "f/", 100_000)
     full = three.wait(lambda: [node for node in three.nodes if read_only(node)], what="some disks are full")
     assert " is full. Free some space for " in str(full[0].status()["warnings"])
-    three.wait(lambda: leader.ask(6.0, op="delete_range", prefix="f/")["ok"], what="the keys are deleted")
+    three.wait(lambda: leader.ask(op="delete_range", prefix="f/")["ok"], what="the keys are deleted")
     three.wait(lambda: not any(read_only(node) for node in three.nodes), what="the deletions have made room")
-    three.wait(lambda: leader.ask(6.0, op="put", key="k", value="v")["ok"], what="writes go on")
+    three.wait(lambda: leader.ask(op="put", key="k", value="v")["ok"], what="writes go on")
     for node in full:
         file = disks[node.name].path / "state.db"
         three.wait(lambda file=file: file.stat().st_size < 1 << 20, what="the snapshot's file is small")

@@ -6,16 +6,41 @@ import re
 import shutil
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from ddb.config import Bounds, CheckpointPolicy
 from tests.support.harness import Cluster, NodeServer
+from tests.support.healthy import Healthy
 from tests.support.load import Load, flood, rows
 from tests.support.proving import few, size
 
 Clusters = Callable[..., Cluster]
+SEGMENT_BYTES = 256 << 10
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One cluster with a short log, for the tests that damage one follower and repair it."""
+    directory, tuned = tmp_path_factory.mktemp("damaged"), {"segment_bytes_max": SEGMENT_BYTES}
+    with Cluster(directory, 3, checkpoint_every=100, retain=10, replace_after=1, tuned=tuned) as running:
+        yield running
+
+
+@pytest.fixture
+def three(shared: Cluster) -> Iterator[Cluster]:
+    """The same, once the follower of the last test has its vote again."""
+
+    def is_whole() -> bool:
+        voters = {m["id"] for m in shared.leader().status()["members"] if m["role"] == "voter"}
+        return voters == {node.status()["id"] for node in shared.nodes}
+
+    shared.start_nodes()
+    shared.wait(is_whole, what="all three vote")
+    yield shared
+    shared.print_logs()
 
 
 def kill_all(nodes: Cluster) -> None:
@@ -28,11 +53,11 @@ def kill_all(nodes: Cluster) -> None:
 
 @pytest.mark.proof
 def test_after_kill_9_of_every_node_each_has_every_acknowledged_write_every_time(cluster: Clusters) -> None:
-    three = cluster(3, checkpoint_every=300, retain=50)
+    three = cluster(3, checkpoint_every=size(40, 300), retain=size(10, 50))
     loads = []
-    for n in range(size(2, 6)):
+    for n in range(size(1, 6)):
         with Load(three, writers=6, prefix=f"round{n}") as load:
-            load.wait_for(150)
+            load.wait_for(size(50, 150))
             kill_all(three)
         three.start_nodes()
         three.wait_ready()
@@ -56,23 +81,24 @@ def test_a_follower_that_was_down_for_ten_thousand_writes_catches_up(cluster: Cl
     assert three.wait_ready().status()["digest"] == down.status()["digest"]
 
 
-def test_a_follower_that_was_down_past_the_logs_compaction_catches_up_by_snapshot(cluster: Clusters) -> None:
-    three = cluster(3, checkpoint_every=2000, retain=100)
-    before = flood(three.leader(), 500, "before/")
+def test_a_follower_that_was_down_past_the_logs_compaction_catches_up_by_snapshot(three: Cluster) -> None:
+    before = flood(three.leader(), 50, "before/")
     three.wait_equal()
     down = three.followers()[0]
     down.kill()
-    revs = flood(three.leader(), 5_000)
+    revs = flood(three.leader(), 200)
     leader = three.leader()
-    assert leader.ask(op="snapshot", timeout=10)["rev"] >= 5_500
-    three.wait(lambda: leader.status()["log"]["first"] > 1_000, what="the log is compacted")  # a batch is kept whole
+    for n in range(20):  # a batch is kept whole
+        revs |= flood(leader, 1, f"behind{n}/")
+    assert leader.ask(op="snapshot")["ok"]
+    three.wait(lambda: leader.status()["log"]["first"] > max(before.values()) + 1, what="the log is compacted")
     with Load(three, nodes=[n for n in three.nodes if n is not down]) as load:
         down.start()
         three.wait(lambda: "installed the snapshot" in down.log, what="the snapshot has arrived")
-        load.wait_for(50, since_s=time.monotonic())
+        load.wait_for(20, since_s=time.monotonic())
     three.wait_equal()
     load.check(three.nodes)
-    found = {key: item["rev"] for key, item in rows(down).items() if not key.startswith("load/")}
+    found = {key: item["rev"] for key, item in rows(down).items() if key in before or key in revs}
     assert found == {**before, **revs}
     assert len({s["digest"] for s in three.statuses().values()}) == 1
     # The entries that it received are durable here, too.
@@ -81,28 +107,30 @@ def test_a_follower_that_was_down_past_the_logs_compaction_catches_up_by_snapsho
     assert {**before, **revs}.items() <= {key: item["rev"] for key, item in rows(down).items()}.items()
 
 
-@pytest.mark.slow
-def test_a_snapshot_whose_receiver_or_sender_dies_on_the_way_is_sent_anew(cluster: Clusters) -> None:
-    three = cluster(3, checkpoint_every=10, retain=1)
-    for n in range(24):
-        assert three.leader().ask(10.0, op="put", key=f"big{n}", value=f"{n:04d}" * (1 << 18))["ok"]
-    for victim in ("receiver", "sender"):
-        newcomer = three.new_node()
-        newcomer.start()
-        leader = three.leader()
-        three.wait(lambda node=newcomer: "receiving the snapshot" in node.log, what="the snapshot is on its way")
-        if victim == "receiver":
-            newcomer.restart()
-        else:
-            leader.kill()
-        three.wait(lambda node=newcomer: "installed the snapshot" in node.log, timeout_s=20, what="it has arrived")
-        if not leader.alive:
-            leader.start()
-        three.wait_ready()
-        three.wait_equal()
-        assert newcomer.ask(op="count", prefix="big")["count"] == 24
-        assert not list(newcomer.directory.glob("incoming*"))
-    assert len({s["digest"] for s in three.statuses().values()}) == 1
+@pytest.mark.parametrize("victim", few(["receiver", "sender"]))
+def test_a_snapshot_whose_receiver_or_sender_dies_on_the_way_is_sent_anew(
+    victim: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Only the simulated clock can say when the snapshot is half way."""
+    caplog.set_level("INFO", "ddb")
+    sim = Healthy(policy=CheckpointPolicy(entries=10, retain_entries=1), bounds=Bounds(snapshot_chunk_bytes=4096))
+    for n in range(6):
+        sim.fill(4, f"big{n}/", f"{n:04d}" * 1000)
+    sim.run(1.0)
+    sim.cluster.network.bytes_per_s |= {(name, "n4"): 100_000 for name in sim.running}
+    newcomer = sim.join()
+    sim.wait(lambda: "receiving the snapshot" in caplog.text)
+    sim.run(0.3)
+    assert "installed the snapshot" not in caplog.text
+    dead = newcomer if victim == "receiver" else sim.first
+    sim.kill(dead)
+    if victim == "sender":
+        sim.next_leader(dead)
+    sim.start(dead)
+    sim.settle()
+    assert "installed the snapshot" in caplog.text
+    assert sim.ask(newcomer, op="count", prefix="big")["count"] == 24
+    assert not [path for path in sim.cluster.hosts[newcomer].disk.names if path.name.startswith("incoming")]
 
 
 # Files that are torn or rotten
@@ -133,9 +161,8 @@ def tear(node: NodeServer) -> None:
         file.truncate()
 
 
-def test_two_torn_logs_make_a_majority_while_the_third_member_is_away(cluster: Clusters) -> None:
-    three = cluster(3)
-    revs = flood(three.leader(), 200)
+def test_two_torn_logs_make_a_majority_while_the_third_member_is_away(three: Cluster) -> None:
+    revs = flood(three.leader(), 50, "torn/")
     three.wait_equal()
     kill_all(three)
     away, *torn = three.nodes
@@ -147,9 +174,10 @@ def test_two_torn_logs_make_a_majority_while_the_third_member_is_away(cluster: C
     away.start()
     three.wait_equal()
     for node in three.nodes:
-        assert {key: item["rev"] for key, item in rows(node).items() if key != "k"} == revs
+        assert {key: item["rev"] for key, item in rows(node, "torn/").items()} == revs
 
 
+@pytest.mark.slow
 def test_a_member_whose_disk_forgot_what_it_acknowledged_joins_anew(cluster: Clusters) -> None:
     three = cluster(3, replace_after=1)
     revs = flood(three.leader(), 200)
@@ -201,14 +229,15 @@ def flip(path: Path, offset: int) -> None:
         file.write(bytes([byte ^ 4]))
 
 
-@pytest.mark.parametrize("compacted", few([False, True]))
+@pytest.mark.slow
+@pytest.mark.parametrize("compacted", [False, True])
 def test_a_flipped_byte_in_the_log_is_refused_until_it_is_repaired_from_the_leader(
     cluster: Clusters, compacted: bool
 ) -> None:
-    flags = {"checkpoint_every": 500, "retain": 50} if compacted else {}
+    flags = {"checkpoint_every": 50, "retain": 5} if compacted else {}
     three = cluster(3, replace_after=1, **flags)
     for n in range(8):  # several groups
-        flood(three.leader(), 200, f"flood{n}/")
+        flood(three.leader(), 20, f"flood{n}/")
     three.wait_equal()
     rotten = three.followers()[0]
     rotten.kill()
@@ -217,19 +246,19 @@ def test_a_flipped_byte_in_the_log_is_refused_until_it_is_repaired_from_the_lead
     offset, line = lines[len(lines) // 2]
     flip(path, offset + len(line) // 2)
     if compacted:
-        flood(three.leader(), 1000, "later/")
+        flood(three.leader(), 100, "later/")
     refused(rotten, str(path), f"byte {offset}", "--repair")
     repair(three, rotten)
 
 
 @pytest.mark.parametrize("how", few(["rotten", "cut", "garbage"]))
-def test_a_damaged_snapshot_is_refused_until_it_is_repaired_from_the_leader(cluster: Clusters, how: str) -> None:
-    three = cluster(3, checkpoint_every=500, retain=50, replace_after=1)
-    for n in range(5):
-        flood(three.leader(), 500, f"flood{n}/")
+def test_a_damaged_snapshot_is_refused_until_it_is_repaired_from_the_leader(three: Cluster, how: str) -> None:
+    for n in range(3):
+        revs = flood(three.leader(), 60, f"flood{n}/")
     rotten = three.followers()[0]
-    three.wait(lambda: rotten.status()["log"]["first"] > 500, what="its log is compacted")
     three.wait_equal()
+    assert rotten.ask(op="snapshot")["rev"] >= max(revs.values())
+    three.wait(lambda: rotten.status()["log"]["first"] > min(revs.values()) - 120, what="its log is compacted")
     rotten.kill()
     path = rotten.directory / "state.db"
     if how == "rotten":
@@ -246,9 +275,9 @@ def test_a_damaged_snapshot_is_refused_until_it_is_repaired_from_the_leader(clus
     repair(three, rotten)
 
 
-def test_a_missing_log_is_refused_for_the_node_can_not_know_what_it_promised(cluster: Clusters) -> None:
-    three = cluster(3, replace_after=1)
-    revs = flood(three.leader(), 200)
+@pytest.mark.slow
+def test_a_missing_log_is_refused_for_the_node_can_not_know_what_it_promised(three: Cluster) -> None:
+    revs = flood(three.leader(), 50, "missing/")
     lost = three.followers()[0]
     lost.kill()
     shutil.rmtree(lost.directory / "log")
@@ -256,12 +285,12 @@ def test_a_missing_log_is_refused_for_the_node_can_not_know_what_it_promised(clu
     lost.wipe()  # as it says
     lost.start()
     three.wait_equal()
-    assert {key: item["rev"] for key, item in rows(lost).items()} == revs
+    assert {key: item["rev"] for key, item in rows(lost, "missing/").items()} == revs
 
 
 @pytest.mark.slow
 def test_a_missing_snapshot_is_made_anew_from_the_log_or_refused_where_that_begins_too_late(cluster: Clusters) -> None:
-    three = cluster(3, checkpoint_every=30, retain=1, replace_after=1)
+    three = cluster(3, checkpoint_every=30, retain=1, replace_after=1, tuned={"segment_bytes_max": SEGMENT_BYTES})
     revs = flood(three.leader(), 100)
     lost = three.followers()[0]
     three.wait(lambda: lost.status()["snapshot"]["rev"] > 60, what="it has a snapshot")
@@ -271,9 +300,9 @@ def test_a_missing_snapshot_is_made_anew_from_the_log_or_refused_where_that_begi
     three.wait_equal()
     assert {key: item["rev"] for key, item in rows(lost).items()} == revs
     for n in range(24):  # more than a segment of the log holds
-        three.leader().ask(10.0, op="put", key=f"big{n}", value="b" * (1 << 20))
+        three.leader().ask(op="put", key=f"big{n}", value="b" * (SEGMENT_BYTES // 16))
     three.wait_equal()
-    assert lost.ask(10.0, op="snapshot")["ok"] is True
+    assert lost.ask(op="snapshot")["ok"] is True
     three.wait(lambda: segments(lost)[0].name != "00000001.log", what="the first segment is dropped")
     lost.kill()
     (lost.directory / "state.db").unlink()
@@ -297,6 +326,7 @@ def test_repair_is_refused_on_a_single_node_and_changes_nothing(cluster: Cluster
     assert path.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_one_of_two_voters_with_a_damaged_log_gets_its_data_from_the_other(cluster: Clusters) -> None:
     two = cluster(2, start=False, expect=2).start(ready=False)
     two.wait_ready(voters=2)

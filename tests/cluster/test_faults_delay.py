@@ -19,6 +19,7 @@ Clusters = Callable[..., Cluster]
 HOSTS = [f"127.0.9.{n}" for n in range(1, 4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("election", cases("bully", "raft", brief=1))
 @pytest.mark.parametrize("most_s", cases(0.05, 0.2, brief=1))  # there and back in less than an election takes (§5.6)
 def test_a_cluster_whose_messages_are_late_is_slow_and_nothing_worse(
@@ -38,6 +39,7 @@ def test_a_cluster_whose_messages_are_late_is_slow_and_nothing_worse(
             network.heal()
 
 
+@pytest.mark.slow
 def test_keepalives_and_reads_overtake_a_large_put_on_a_narrow_link(cluster: Clusters) -> None:
     three = cluster(3, start=False, hosts=HOSTS)
     with Network(three) as network, ThreadPoolExecutor(1) as thread:
@@ -46,8 +48,8 @@ def test_keepalives_and_reads_overtake_a_large_put_on_a_narrow_link(cluster: Clu
         lease = leader.ask(60, op="lease_grant", ttl=3600, timeout=60)["lease"]
         three.wait_equal()
         last = leader.status()["log"]["last"]
-        network.throttle(20_000)  # the put would take ten minutes
-        put = thread.submit(leader.ask, 120, op="put", key="large", value="x" * 12_000_000, timeout=120)
+        network.throttle(20_000)  # the put would take over three minutes
+        put = thread.submit(leader.ask, 120, op="put", key="large", value="x" * 4_000_000, timeout=120)
         try:
             three.wait(lambda: leader.status()["log"]["last"] > last, what="the put is on its way")
             for node in three.nodes * 4:

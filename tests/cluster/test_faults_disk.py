@@ -75,6 +75,7 @@ def test_a_node_whose_log_fails_ends_and_takes_nothing_with_it(
         node.start()
 
 
+@pytest.mark.slow
 def test_when_every_disk_fails_at_once_nothing_acknowledged_is_lost(failing: Failing, tmp_path: Path) -> None:
     three, disks = failing
     with judged(three, tmp_path):
@@ -125,6 +126,7 @@ def test_a_leader_that_can_not_read_its_log_leaves_the_lead_to_one_that_can(fail
         leader.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", cases("leader", "follower", brief=1))
 def test_one_disk_that_takes_a_second_for_each_fsync_holds_up_nobody(
     failing: Failing, tmp_path: Path, role: str
@@ -153,11 +155,11 @@ def test_a_quota_ends_no_node_and_writing_goes_on_when_it_is_raised(failing: Fai
     for disk in disks.values():
         disk.order(f"write /log/ errno {errno.EDQUOT}", f"write /state.db errno {errno.EDQUOT}")
     for node in three.nodes:
-        assert node.ask(6.0, op="snapshot")["error"] == "read_only"
-    three.wait(lambda: three.nodes[0].ask(3.0, op="put", key="k", value=1, timeout=1)["error"] == "read_only")
+        assert node.ask(op="snapshot")["error"] == "read_only"
+    three.wait(lambda: three.nodes[0].ask(op="put", key="k", value=1, timeout=1)["error"] == "read_only")
     for disk in disks.values():
         disk.mend()
-    three.wait(lambda: three.nodes[0].ask(3.0, op="put", key="k", value=2, timeout=1)["ok"], what="writes go on")
+    three.wait(lambda: three.nodes[0].ask(op="put", key="k", value=2, timeout=1)["ok"], what="writes go on")
     assert len(three.running) == 3
 
 
@@ -165,7 +167,7 @@ def test_a_quota_ends_no_node_and_writing_goes_on_when_it_is_raised(failing: Fai
 def test_disks_that_fill_up_one_after_the_other_lose_nothing(small: Small, tmp_path: Path) -> None:
     three, disks = small(3)
     with judged(three, tmp_path) as load:
-        for node in cases(three.leader(), *three.followers(), brief=2):
+        for node in cases(three.leader(), *three.followers(), brief=1):
             disks[node.name].fill()
             use_up_reserve(three)
             three.wait(lambda node=node: read_only(node), what="the node notices")
@@ -215,7 +217,8 @@ def serves(node: NodeServer) -> bool:
     return False
 
 
-@pytest.mark.parametrize("what", few(["log", "snapshot"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["log", "snapshot"])
 def test_a_bit_that_rotted_while_a_node_was_down_is_never_served(cluster: Clusters, tmp_path: Path, what: str) -> None:
     three = cluster(3, checkpoint_every=200, retain=100, replace_after=1)
     lot = random.Random(SEED)

@@ -4,8 +4,8 @@ While clients write, read and race each other, the network is broken in every sh
 every way of tests/support/netns.py. Where a majority is left that can talk, writes go on; afterwards everybody agrees,
 nothing acknowledged is lost, and the clients' histories are linearizable.
 
-The default run takes two shapes, and `.ci/run` every other one. `tox -e faults` takes each in every way, under both
-elections, with three and with five nodes.
+The default run takes one shape, and `.ci/run` one for each way; test_failover_simulated.py has all shapes. `tox -e faults`
+takes each in every way, under both elections, with three and with five nodes.
 
 Disks, clocks and long ways have files of their own (tests/cluster/test_faults_disk.py, …_clock.py,
 …_delay.py); tests/cluster/test_faults_swarm.py does everything at once.
@@ -28,9 +28,9 @@ from tests.support.shapes import SHAPES, Shape
 
 HELD_S = 1.0  # longer than an election takes: a member that hears nobody has stood for leader
 HOSTS = [f"127.0.7.{n}" for n in range(1, 6)]
-KINDS = [(5, "bully"), (3, "raft"), (3, "bully"), (5, "raft")]
+KINDS = [(3, "bully"), (3, "raft"), (5, "bully"), (5, "raft")]
 CASES = list(itertools.product(SHAPES, Break))
-FEW = list(zip(SHAPES[::2], itertools.cycle(Break)))
+FEW = list(zip(SHAPES[::2], Break))
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def name(case: Shape | Break) -> str:
     return case.value if isinstance(case, Break) else case.__name__
 
 
-@pytest.mark.parametrize("shape,how", few(CASES if LONG else FEW, 2), ids=name)
+@pytest.mark.parametrize("shape,how", few(CASES if LONG else FEW), ids=name)
 def test_a_network_that_breaks_stops_no_majority_and_spoils_nothing(
     some: Cluster, firewall: Firewall, tmp_path: Path, shape: Shape, how: Break
 ) -> None:
@@ -75,6 +75,7 @@ def test_a_network_that_breaks_stops_no_majority_and_spoils_nothing(
             firewall.heal()
 
 
+@pytest.mark.slow
 def test_an_old_leader_that_is_cut_off_answers_no_read_that_others_have_overtaken(
     some: Cluster, firewall: Firewall
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.netns import Break, Firewall, Namespace, Unavailable, Way
 __all__ = ["shim"]
 
 SECONDS = 60.0 if LONG else 2.5
-RUNS = [(SEED + n, (3, 5)[n % 2], ("bully", "raft")[n // 2 % 2]) for n in (range(12) if LONG else [1])]
+RUNS = [(SEED + n, (3, 5)[n % 2], ("bully", "raft")[n // 2 % 2]) for n in (range(12) if LONG else [0])]
 HOSTS = [f"127.0.8.{n}" for n in range(1, 6)]
 EIO_RULES = [f"{call} {part} errno {errno.EIO}" for call in ("sync", "write") for part in ("/log/", "state.db")]
 
@@ -149,6 +149,7 @@ class Swarm:
         return f"by {off_s:.0f} s, rate {rate}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed,count,election", RUNS)
 def test_no_history_breaks_whatever_fails_together(
     firewall: Firewall, shim: Path, tmp_path: Path, seed: int, count: int, election: str

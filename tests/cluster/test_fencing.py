@@ -159,6 +159,7 @@ class Harm:
             leader.cont()
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_no_stale_holder_writes_where_its_token_is_checked_while_holders_and_leaders_are_frozen_and_killed(
     cluster: Callable[..., Cluster], record_property: State

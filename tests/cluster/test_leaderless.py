@@ -7,12 +7,15 @@ import json
 from pathlib import Path
 from subprocess import CompletedProcess
 
+import pytest
+
 from ddb.security.credentials import Credentials, hash_token
 from ddb.service.authentication import LEADERLESS_METRICS
 from tests.support import processes
 from tests.support.harness import Cluster, wait
 
 
+@pytest.mark.slow
 def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, secure=True) as cluster:
         assert cluster.registry

@@ -1,11 +1,10 @@
-"""Sessions and leases through the death of processes: real nodes on loopback.
+"""Sessions and leases through the death of nodes: whole nodes on the simulated clock, and a real one that is stopped.
 
-No lease ends early here. That none ends late is tested on a simulated clock, in tests/engine/test_lease_expiry.py.
+tests/engine/test_lease_expiry.py has the rules by which a leader ends leases.
 """
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,233 +12,170 @@ from typing import Any
 
 import pytest
 
+from ddb.config import CheckpointPolicy
 from tests.support.alone import node_alone
 from tests.support.harness import Cluster, NodeServer, wait
-from tests.support.proving import State, few, times
+from tests.support.healthy import Healthy
 from tests.support.talk import Talk, frame
 
-Clusters = Callable[..., Cluster]
 TTL_S = 1.5
-REPEATED = times(3)
 
 
-def insist(nodes: list[NodeServer], **request: Any) -> dict[str, Any]:
-    """Send the same request to one node after the other until one gives an answer that settles it."""
-    replies: list[object] = []
-
-    def settled() -> dict[str, Any] | None:
-        for node in nodes:
-            try:
-                reply = node.ask(**request)
-            except OSError as error:
-                replies.append(error)
-                continue
-            if reply["ok"] or reply["error"] not in (
-                "no_leader",
-                "not_leader",
-                "timeout",
-                "overloaded",
-                "shutting_down",
-            ):
-                return reply
-            replies.append(reply)
-        return None
-
-    found = wait(settled, 15.0, f"an answer to {request}")
-    assert found is not None
-    return {name: value for name, value in found.items() if name not in ("leader", "id")}
+def leased(sim: Healthy, at: str, ttl_s: float = TTL_S) -> int:
+    """A new lease, which has the key `k`."""
+    lease: int = sim.ask(at, op="lease_grant", ttl=ttl_s)["lease"]
+    assert sim.ask(at, op="put", key="k", value=1, lease=lease)["ok"]
+    return lease
 
 
-def found(node: NodeServer, key: str) -> bool:
-    return bool(node.ask(op="get", key=key)["found"])
+def keep_alive(sim: Healthy, at: str, lease: int, times: int) -> float:
+    """Renew the lease three times in each TTL, and see that its key stays. Returns when that was last done."""
+    for _ in range(times):
+        kept_at = sim.clock.now
+        assert sim.insist(at, op="lease_keepalive", lease=lease)["ttl"] == TTL_S
+        sim.run(TTL_S / 3)
+        assert sim.insist(at, op="get", key="k")["found"]
+    return kept_at
 
 
-def gone_after(node: NodeServer, key: str, since: float, timeout_s: float = 10.0) -> float:
-    """Wait until `node` has `key` no more; how many seconds after `since` that was seen."""
-    wait(lambda: not found(node, key), timeout_s, f"{key} is gone")
-    return time.monotonic() - since
+def gone_at(sim: Healthy, at: str) -> float:
+    """Wait until the node `at` has the key `k` no more, and return that moment."""
+    sim.wait(lambda: sim.node(at).engine.replica.machine.table.row("k") is None)
+    return sim.clock.now
 
 
 # ---------------------------------------------------------------- sessions
 
 
-def test_a_write_sent_again_to_another_node_after_the_leader_s_death_gets_its_first_reply(cluster: Clusters) -> None:
-    three = cluster(3)
-    leader = three.wait_ready()
-    client = leader.ask(op="session_open")["client"]
-    firsts = {seq: insist([leader], op="incr", key="n", client=client, seq=seq) for seq in range(1, 6)}
+def test_a_write_sent_again_to_another_node_after_the_leader_s_death_gets_its_first_reply() -> None:
+    sim = Healthy()
+    incr = {"op": "incr", "key": "n", "client": sim.ask(sim.first, op="session_open")["client"]}
+    firsts = {seq: sim.insist(sim.first, **incr, seq=seq) for seq in range(1, 6)}
     assert [first["value"] for first in firsts.values()] == [1, 2, 3, 4, 5]
-    leader.kill()
-    others = three.running
+    sim.kill(sim.first)
     for seq, first in firsts.items():
-        for node in others:
-            assert insist([node], op="incr", key="n", client=client, seq=seq) == first
-    assert insist(others, op="incr", key="n", client=client, seq=6)["value"] == 6
+        for name in sim.running:
+            assert sim.insist(name, **incr, seq=seq) == first
+    assert sim.insist(sim.follower, **incr, seq=6)["value"] == 6
 
 
-def test_a_write_whose_reply_the_leader_s_death_took_is_done_once_however_often_it_is_sent(cluster: Clusters) -> None:
-    three = cluster(3)
-    client = three.wait_ready().ask(op="session_open")["client"]
-    acknowledged = 0
-    for seq in range(1, 13):
-        leader = three.wait_ready()
-        if seq % 3 == 0:
-            leader.stop_signal()  # frozen with the request in its socket
-            with contextlib.suppress(OSError):
-                leader.ask(0.05, op="incr", key="n", client=client, seq=seq)
-            leader.kill()
-        reply = insist(three.running, op="incr", key="n", client=client, seq=seq)
+def test_a_write_whose_reply_the_leader_s_death_took_is_done_once_however_often_it_is_sent() -> None:
+    sim = Healthy()
+    incr = {"op": "incr", "key": "n", "client": sim.ask(sim.first, op="session_open")["client"]}
+    for seq in range(1, 9):
+        sim.send(sim.first, **incr, seq=seq)
+        sim.run(seq * 0.0004)  # the leader dies before it reads the write, or while the write is replicated
+        sim.kill(sim.first)
+        reply = sim.insist(sim.follower, **incr, seq=seq)
         assert reply["value"] == seq
-        assert insist(three.running[::-1], op="incr", key="n", client=client, seq=seq) == reply
-        acknowledged += 1
-        three.start_nodes()
-    assert insist(three.nodes, op="get", key="n")["value"] == acknowledged
-    three.wait_ready()
-    three.wait_equal()
+        assert sim.insist(sim.other, **incr, seq=seq) == reply
+        sim.start(sim.first)
+        sim.settle()
+    assert sim.ask(sim.first, op="get", key="n")["value"] == 8
 
 
-def test_sessions_and_leases_survive_the_restart_of_all_nodes_with_and_without_a_snapshot(cluster: Clusters) -> None:
+def test_sessions_and_leases_survive_the_restart_of_all_nodes_with_and_without_a_snapshot(
+    cluster: Callable[..., Cluster],
+) -> None:
     three = cluster(3)
-    leader = three.wait_ready()
+    leader = three.leader()
+
+    def incr(node: NodeServer, seq: int) -> dict[str, Any]:
+        return {**node.ask(op="incr", key="n", client=client, seq=seq), "leader": None}
+
     client = leader.ask(op="session_open")["client"]
-    lease = leader.ask(op="lease_grant", ttl=600)["lease"]
-    first = insist([leader], op="incr", key="n", client=client, seq=1)
+    lease = leader.ask(op="lease_grant", ttl=6000)["lease"]
+    first = incr(leader, 1)
+    three.wait_equal()
     for node in three.nodes:
-        assert node.ask(5.0, op="snapshot")["ok"]
-    insist([leader], op="put", key="k", value=1, lease=lease)
-    second = insist([leader], op="incr", key="n", client=client, seq=2)
+        assert node.ask(op="snapshot")["ok"]
+    assert leader.ask(op="put", key="k", value=1, lease=lease)["ok"]
+    second = incr(leader, 2)
+    assert (first["value"], second["value"]) == (1, 2)
     for node in three.nodes:
         node.kill()
     three.start_nodes()
-    three.wait_ready()
-    for node in three.nodes:
-        assert insist([node], op="incr", key="n", client=client, seq=1) == first
-        assert insist([node], op="incr", key="n", client=client, seq=2) == second
-    (entry,) = insist([three.leader()], op="lease_list")["leases"]
-    assert (entry["lease"], entry["ttl"], entry["keys"]) == (lease, 600, 1) and entry["remaining"] > 590
-    assert insist(three.nodes, op="lease_revoke", lease=lease)["deleted"] == 1
-    three.wait_equal()
-
-
-def test_a_node_that_was_sent_a_snapshot_knows_the_sessions_and_leases_in_it(cluster: Clusters) -> None:
-    three = cluster(3, checkpoint_every=50, retain=10)
     leader = three.wait_ready()
-    client = leader.ask(op="session_open")["client"]
-    lease = leader.ask(op="lease_grant", ttl=600)["lease"]
-    insist([leader], op="put", key="k", value=1, lease=lease)
-    first = insist([leader], op="incr", key="n", client=client, seq=1)
-    lost = three.followers()[0]
-    lost.kill()
-    for number in range(200):
-        insist([leader], op="put", key=f"fill{number}", value=number)
-    assert leader.ask(5.0, op="snapshot")["ok"]
-    lost.start()
-    three.wait(lambda: "installed the snapshot" in lost.log, what="it installs a snapshot")
-    three.wait_ready()
+    for node in three.nodes:
+        assert (incr(node, 1), incr(node, 2)) == (first, second)
+    (entry,) = leader.ask(op="lease_list")["leases"]
+    assert (entry["lease"], entry["ttl"], entry["keys"]) == (lease, 6000, 1) and entry["remaining"] > 5900
+    assert leader.ask(op="lease_revoke", lease=lease)["deleted"] == 1
     three.wait_equal()
+
+
+def test_a_node_that_was_sent_a_snapshot_knows_the_sessions_and_leases_in_it(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "ddb")
+    sim = Healthy(policy=CheckpointPolicy(entries=20, retain_entries=5))
+    lost = sim.follower
+    incr = {"op": "incr", "key": "n", "client": sim.ask(sim.first, op="session_open")["client"], "seq": 1}
+    sim.kill(lost)
+    lease = leased(sim, sim.first, 600)
+    first = sim.insist(sim.first, **incr)
+    for _ in range(3):
+        sim.fill(20)
+    assert sim.ask(sim.first, op="snapshot")["ok"]
+    sim.run(3.0)
+    sim.start(lost)
+    sim.settle()
+    assert "installed the snapshot" in caplog.text
     # Now let it lead: it must remember what only the snapshot told it.
-    assert insist(three.nodes, op="transfer", to=lost.name)["ok"]
-    assert insist([lost], op="incr", key="n", client=client, seq=1) == first
-    assert insist([lost], op="lease_keepalive", lease=lease)["ok"]
-    assert insist([lost], op="lease_revoke", lease=lease)["deleted"] == 1
+    assert sim.insist(lost, op="transfer", to=lost)["ok"]
+    assert sim.insist(lost, **incr) == first
+    assert sim.insist(lost, op="lease_keepalive", lease=lease)["ok"]
+    assert sim.insist(lost, op="lease_revoke", lease=lease)["deleted"] == 1
 
 
 # ------------------------------------------------------------------ leases
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("repetition", REPEATED)
-@pytest.mark.parametrize("asked_node", few(["follower", "leader"]))
-def test_a_lease_ends_after_its_ttl_and_never_before(
-    cluster: Clusters, asked_node: str, repetition: int, record_property: State
-) -> None:
-    three = cluster(3)
-    leader = three.wait_ready()
-    at = leader if asked_node == "leader" else three.followers()[0]
-    lease = insist([at], op="lease_grant", ttl=TTL_S)["lease"]
-    insist([at], op="put", key="k", value=1, lease=lease)
-    for _ in range(4):
-        asked = time.monotonic()
-        assert insist([at], op="lease_keepalive", lease=lease)["ttl"] == TTL_S
-        wait(lambda due=asked + TTL_S / 3: time.monotonic() >= due)
-        assert found(leader, "k")
-    asked = time.monotonic()
-    insist([at], op="lease_keepalive", lease=lease)
-    gone_s = gone_after(at, "k", asked)
-    record_property("seconds from the last keep-alive to the end", round(gone_s, 3))
-    assert gone_s >= TTL_S
-    reply = insist([at], op="lease_keepalive", lease=lease)
+@pytest.mark.parametrize("asked", ["follower", "first"])
+def test_a_lease_ends_after_its_ttl_and_never_before(asked: str) -> None:
+    sim = Healthy()
+    at = getattr(sim, asked)
+    lease = leased(sim, at)
+    kept_at = keep_alive(sim, at, lease, 5)
+    assert TTL_S <= gone_at(sim, at) - kept_at < TTL_S + 0.5
+    reply = sim.ask(at, op="lease_keepalive", lease=lease)
     assert (reply["error"], reply["lease"]) == ("bad_request", lease)
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("repetition", REPEATED)
-def test_a_lease_lives_through_the_leader_s_death_and_then_for_its_ttl(
-    cluster: Clusters, repetition: int, record_property: State
-) -> None:
-    three = cluster(3)
-    leader = three.wait_ready()
-    lease = insist([leader], op="lease_grant", ttl=TTL_S)["lease"]
-    insist([leader], op="put", key="k", value=1, lease=lease)
-    asked = time.monotonic()
-    insist([leader], op="lease_keepalive", lease=lease)
-    leader.kill()
-    three.wait(lambda: three.leader() is not leader)
-    led = time.monotonic()
-    gone_s = gone_after(three.running[0], "k", asked)
-    record_property("seconds from the last keep-alive to the end", round(gone_s, 3))
-    record_property("from the new leader to it", round(gone_s - (led - asked), 3))
-    assert gone_s >= TTL_S
+def test_a_lease_lives_through_the_leader_s_death_and_then_for_its_ttl() -> None:
+    sim = Healthy()
+    keep_alive(sim, sim.first, leased(sim, sim.first), 1)
+    sim.kill(sim.first)
+    killed_at = sim.clock.now
+    assert TTL_S <= gone_at(sim, sim.follower) - killed_at < TTL_S + 1.0
+
+
+def test_a_leader_that_was_frozen_ends_no_lease_that_was_kept_alive_meanwhile() -> None:
+    """It wakes up with every deadline long passed. No majority follows what it proposes then."""
+    sim = Healthy()
+    lease = leased(sim, sim.first)
+    sim.cluster.hosts[sim.first].pause()
+    sim.next_leader(sim.first)
+    keep_alive(sim, sim.follower, lease, 6)
+    sim.cluster.hosts[sim.first].resume()
+    kept_at = keep_alive(sim, sim.follower, lease, 4)
+    assert gone_at(sim, sim.follower) - kept_at >= TTL_S
 
 
 @pytest.mark.slow
-@pytest.mark.proof
-@pytest.mark.parametrize("repetition", REPEATED)
-def test_a_leader_that_was_frozen_ends_no_lease_that_was_kept_alive_meanwhile(
-    cluster: Clusters, repetition: int, record_property: State
-) -> None:
-    """It wakes up with every deadline long passed. No majority follows what it proposes then."""
-    three = cluster(3)
-    leader = three.wait_ready()
-    lease = insist([leader], op="lease_grant", ttl=TTL_S)["lease"]
-    insist([leader], op="put", key="k", value=1, lease=lease)
-    leader.stop_signal()
-    frozen = time.monotonic()
-    others = [node for node in three.nodes if node is not leader]
-    three.wait(lambda: any(node.role() == "leader" for node in others), what="another leader")
-    while time.monotonic() - frozen < 2 * TTL_S:
-        kept = time.monotonic()
-        assert insist(others, op="lease_keepalive", lease=lease)["ok"]
-        wait(lambda due=kept + TTL_S / 3: time.monotonic() >= due)
-    leader.cont()
-    for _ in range(4):
-        kept = time.monotonic()
-        assert insist(others, op="lease_keepalive", lease=lease)["ok"]
-        assert insist(others, op="get", key="k")["found"]
-        wait(lambda due=kept + TTL_S / 3: time.monotonic() >= due)
-    gone_s = gone_after(others[0], "k", kept)
-    record_property("seconds from the last keep-alive to the end", round(gone_s, 3))
-    assert gone_s >= TTL_S
-
-
-@pytest.mark.proof
-@pytest.mark.parametrize("repetition", REPEATED)
-def test_a_short_pause_of_the_only_leader_ends_no_lease_whose_keepalive_waits_in_its_socket(
-    tmp_path: Path, repetition: int
-) -> None:
-    with node_alone(tmp_path) as node:
-        lease = node.ask(op="lease_grant", ttl=0.5)["lease"]
-        node.ask(op="put", key="k", value=1, lease=lease)
-        with Talk(node.address) as talk:
-            assert talk.ask(op="lease_keepalive", lease=lease)["ok"]
-            node.stop_signal()
-            stopped = time.monotonic()
-            talk.send(frame({"op": "lease_keepalive", "lease": lease}))
-            wait(lambda: time.monotonic() - stopped > 1.5)
-            node.cont()
-            assert talk.reply()["ok"]
-        assert found(node, "k")
-        assert gone_after(node, "k", stopped) >= 2.0
+def test_a_short_pause_of_the_only_leader_ends_no_lease_whose_keepalive_waits_in_its_socket(tmp_path: Path) -> None:
+    """Only the real loop shows that the socket is read before the timer acts."""
+    with node_alone(tmp_path) as node, Talk(node.address) as talk:
+        lease = talk.ask(op="lease_grant", ttl=TTL_S)["lease"]
+        assert talk.ask(op="put", key="k", value=1, lease=lease)["ok"]
+        assert talk.ask(op="lease_keepalive", lease=lease)["ok"]
+        node.stop_signal()
+        stopped_at = time.monotonic()
+        talk.send(frame({"op": "lease_keepalive", "lease": lease}))
+        wait(lambda: time.monotonic() - stopped_at > TTL_S + 0.5)
+        resumed_at = time.monotonic()
+        node.cont()
+        assert talk.reply()["ok"]
+        wait(lambda: not talk.ask(op="get", key="k")["found"], what="the key is gone")
+        assert time.monotonic() - resumed_at >= TTL_S
 
 
 def test_pipelined_requests_see_the_leases_before_them(tmp_path: Path) -> None:

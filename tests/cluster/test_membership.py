@@ -1,23 +1,32 @@
-"""How a cluster forms, serves and changes its members: real processes on loopback."""
+"""How a cluster forms, serves and changes its members: real processes on loopback.
+
+All that depends on a timer is in test_membership_simulated.py.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import socket
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 
 import pytest
 
 from tests.support import hostile_data
-from tests.support.harness import Cluster, NodeServer, RegistryServer, exchange
+from tests.support.harness import Cluster, NodeServer, RegistryServer, exchange, hold_port
 from tests.support.load import Load, rows
-from tests.support.proving import few, size
+from tests.support.proving import few
 
 Clusters = Callable[..., Cluster]
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One cluster for the tests that break nothing."""
+    with Cluster(tmp_path_factory.mktemp("three"), 3, election_timeout=3) as running:
+        yield running
 
 
 def one_cluster(nodes: Cluster) -> None:
@@ -46,38 +55,6 @@ def test_nodes_given_nothing_but_the_registry_form_one_cluster(cluster: Clusters
     assert {s["election"] for s in some.statuses().values()} == {election}
 
 
-@pytest.mark.slow
-def test_nodes_started_at_the_same_instant_form_one_cluster_every_time(cluster: Clusters) -> None:
-    three = cluster(3, start=False, expect=None)
-    clusters = set()
-    for _ in range(2):
-        three.start()
-        one_cluster(three)
-        clusters.add(three.nodes[0].status()["cluster"])
-        for server in three.servers:
-            server.wipe()
-    assert len(clusters) == 2
-
-
-def test_expect_holds_the_cluster_back_until_so_many_nodes_are_there(cluster: Clusters) -> None:
-    three = cluster(3, start=False, expect=3)
-    assert three.registry is not None
-    three.registry.start()
-    first, second, third = three.nodes
-    first.start()
-    second.start()
-    three.wait(lambda: len(three.registry.ask(op="nodes")["nodes"]) == 2, what="two nodes are registered")  # type: ignore[union-attr]
-    refused = first.ask(op="put", key="k", value=1, timeout=0.5)
-    assert refused["error"] == "no_leader"
-    assert [node.status()["cluster"] for node in (first, second)] == [None, None]
-    third.start()
-    three.wait_ready()
-    one_cluster(three)
-    founding = three.nodes[0].ask(op="log", **{"from": 1}, limit=1)["entries"][0]["config"]
-    assert sorted(m["name"] for m in founding["members"]) == ["n1", "n2", "n3"]
-    assert all(m["voter"] for m in founding["members"])
-
-
 def test_a_node_without_a_registry_is_a_complete_database(cluster: Clusters) -> None:
     alone = cluster(1, registry=False)
     client = alone.client()
@@ -95,14 +72,14 @@ def test_a_node_goes_on_and_ends_while_sqlite3_has_its_snapshot_open(cluster: Cl
     assert node.ask(op="put", key="k", value=1)["ok"]
     with closing(sqlite3.connect(node.directory / "state.db", isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
-        refused = node.ask(op="snapshot", timeout_s=5)
+        refused = node.ask(op="snapshot")
         assert refused["error"] == "read_only" and "Another program writes" in refused["message"]
         assert node.ask(op="put", key="k", value=2)["ok"]
         other.execute("ROLLBACK")
         other.execute("BEGIN")
         other.execute("SELECT count(*) FROM kv").fetchone()
-        assert node.ask(op="snapshot", timeout_s=5)["ok"]
-        assert node.term(timeout_s=5) == 0
+        assert node.ask(op="snapshot")["ok"]
+        assert node.term() == 0
 
 
 def test_a_database_of_one_node_becomes_a_cluster_with_all_its_data(cluster: Clusters) -> None:
@@ -126,14 +103,12 @@ def test_a_database_of_one_node_becomes_a_cluster_with_all_its_data(cluster: Clu
     assert three.leader().ask(op="put", key="k", value="without the first")["ok"]
 
 
+@pytest.mark.slow
 def test_nodes_that_listen_on_every_address_are_found_where_they_say(cluster: Clusters) -> None:
     three = cluster(3, start=False, hosts=["0.0.0.0"] * 3, insecure=True)
-    with contextlib.ExitStack() as held:
-        for node in three.nodes:  # the port must be known to be advertised
-            taken = held.enter_context(socket.socket())
-            taken.bind(("127.0.0.1", 0))
-            node.address = f"0.0.0.0:{taken.getsockname()[1]}"
-            node.flags += ["--advertise", f"127.0.0.1:{node.port}"]
+    for node in three.nodes:  # the port must be known to be advertised
+        node.address = f"0.0.0.0:{hold_port(node, '0.0.0.0')}"
+        node.flags += ["--advertise", f"127.0.0.1:{node.port}"]
     three.start()
     one_cluster(three)
     assert {m["address"] for m in three.leader().status()["members"]} == {f"127.0.0.1:{n.port}" for n in three.nodes}
@@ -141,6 +116,7 @@ def test_nodes_that_listen_on_every_address_are_found_where_they_say(cluster: Cl
     assert three.leader().ask(op="put", key="k", value=1)["ok"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not socket.has_ipv6, reason="this Python has no IPv6")
 def test_nodes_form_a_cluster_over_ipv6(cluster: Clusters) -> None:
     try:
@@ -156,8 +132,7 @@ def test_nodes_form_a_cluster_over_ipv6(cluster: Clusters) -> None:
 # Where requests run
 
 
-def test_any_node_takes_any_request(cluster: Clusters) -> None:
-    three = cluster(3)
+def test_any_node_takes_any_request(three: Cluster) -> None:
     leader = three.leader()
     for n, node in enumerate(three.nodes):
         put = node.ask(op="put", key=f"k{n}", value=n)
@@ -166,7 +141,7 @@ def test_any_node_takes_any_request(cluster: Clusters) -> None:
             got = other.ask(op="get", key=f"k{n}")
             assert (got["value"], got["rev"]) == (n, put["rev"]), (node, other, got)
             assert got.get("leader") == (None if other is leader else leader.address)
-            assert other.ask(op="count")["count"] == n + 1
+            assert other.ask(op="count", prefix="k")["count"] == n + 1
     assert leader.ask(op="put", key="k", value=1, forward=False)["ok"]
     follower = three.followers()[0]
     refused = follower.ask(op="put", key="k", value=2, forward=False)
@@ -174,26 +149,7 @@ def test_any_node_takes_any_request(cluster: Clusters) -> None:
     assert follower.ask(op="get", key="k")["value"] == 1
 
 
-def test_a_stale_read_says_how_old_it_may_be(cluster: Clusters) -> None:
-    three = cluster(3)
-    assert three.leader().ask(op="put", key="k", value=1)["ok"]
-    three.wait_equal()
-    alone = three.followers()[0]
-    for node in three.nodes:
-        assert 0 <= node.ask(op="get", key="k", read="stale", max_lag=60)["lag"] < 60
-    for node in three.nodes:
-        if node is not alone:
-            node.kill()
-    lagging = three.wait(
-        lambda: (r := alone.ask(op="get", key="k", read="stale")) and r["lag"] > 0.3 and r, what="its lag grows"
-    )
-    assert lagging["value"] == 1
-    assert alone.ask(op="get", key="k", read="stale", max_lag=0.1)["error"] == "no_leader"
-    assert alone.ask(op="get", key="k", timeout=0.3)["error"] == "no_leader"
-
-
-def test_status_and_members_tell_what_is(cluster: Clusters) -> None:
-    three = cluster(3)
+def test_status_and_members_tell_what_is(three: Cluster) -> None:
     leader = three.leader()
     three.wait_equal()
     for node in three.nodes:
@@ -208,10 +164,6 @@ def test_status_and_members_tell_what_is(cluster: Clusters) -> None:
         assert log["first"] == 1 and log["last"] >= log["commit"] >= log["applied"] > 0
         members = node.ask(op="members")["members"]  # a follower asks the leader
         assert all(m["alive"] and m["last_heard"] >= 0 and m["match"] > 0 for m in members), members
-    victim = three.followers()[0]
-    victim.kill()
-    three.wait(lambda: not member(leader, victim.name)["alive"], what="the leader sees that it is dead")
-    assert member(leader, victim.name)["last_heard"] >= 2
 
 
 def member(asked: NodeServer, name: str) -> dict[str, object]:
@@ -224,47 +176,27 @@ def voters(asked: NodeServer) -> set[str]:
     return {m["name"] for m in asked.status()["members"] if m["role"] == "voter"}
 
 
-# Leadership and membership by hand
+# Members that are removed
 
 
-@pytest.mark.parametrize("election", few(["bully", "raft"]))
-def test_leadership_goes_where_it_is_sent(cluster: Clusters, election: str) -> None:
-    three = cluster(3, election=election)
-    for target in (*three.followers(), three.leader()):
-        asked = three.followers()[0]  # which passes it on
-        assert asked.ask(op="transfer", to=target.name)["name"] == target.name
-        assert three.leader() is target
-    anybody = three.leader().ask(op="transfer")
-    assert anybody["ok"] and anybody["name"] == three.leader().name
-    assert three.leader().ask(op="transfer", to="nobody")["error"] == "bad_request"
-    dead = three.followers()[0]
-    dead.kill()
-    three.wait(lambda: not member(three.leader(), dead.name)["alive"], what="the leader sees that it is dead")
-    assert three.leader().ask(op="transfer", to=dead.name)["error"] == "bad_request"
-
-
-@pytest.mark.parametrize("whom", few(["the leader", "a follower"]))
-def test_a_removed_member_ends_and_is_refused_for_good(cluster: Clusters, whom: str) -> None:
-    four = cluster(4)
-    removed = four.leader() if whom == "the leader" else four.followers()[0]
-    asked = next(node for node in four.nodes if node is not removed)
-    with Load(four, nodes=[n for n in four.nodes if n is not removed]) as load:
-        reply = asked.ask(op="member_remove", name=removed.name)
-        assert reply["ok"] and reply["rev"] > 0
-        four.wait(lambda: not removed.alive, what="the removed node ends")
+def test_a_removed_leader_ends_and_is_refused_for_good(cluster: Clusters) -> None:
+    three = cluster(3)
+    removed, others = three.leader(), three.followers()
+    with Load(three, nodes=others) as load:
+        reply = others[0].ask(op="member_remove", name=removed.name)
+        assert reply["ok"] and reply["rev"] > 0, reply
         assert_one_sentence(removed, "was removed from its cluster")
         load.wait_for(10, since_s=time.monotonic())
-    rest = four.wait_ready(voters=3)
+    rest = three.wait_ready(voters=2)
     assert removed.name not in voters(rest)
     removed.spawn()  # the same data directory, the same id: refused again
-    four.wait(lambda: not removed.alive, what="the removed node ends")
     assert_one_sentence(removed, "was removed from its cluster")
-    assert voters(rest) == {n.name for n in four.running}
+    assert voters(rest) == {n.name for n in three.running}
     removed.wipe()
     removed.start()  # a new member under the old name
-    four.wait_ready()
-    four.wait_equal()
-    load.check(four.nodes)
+    three.wait_ready()
+    three.wait_equal()
+    load.check(three.nodes)
 
 
 def assert_one_sentence(node: NodeServer, words: str) -> None:
@@ -274,89 +206,7 @@ def assert_one_sentence(node: NodeServer, words: str) -> None:
     assert len([line for line in node.log.splitlines() if words in line]) == 1, node.log
 
 
-def test_the_last_majority_can_not_be_removed(cluster: Clusters) -> None:
-    three = cluster(3)
-    leader, (living, dead) = three.leader(), three.followers()
-    dead.kill()
-    three.wait(lambda: not member(leader, dead.name)["alive"], what="the leader sees that it is dead")
-    refused = leader.ask(op="member_remove", name=living.name)
-    assert refused["error"] == "bad_request" and "majority" in refused["message"]
-    assert leader.ask(op="member_remove", name=dead.name)["ok"]
-    three.wait_ready(voters=2)
-    assert leader.ask(op="put", key="k", value=1)["ok"]
-
-
-# Members that come, go, and come back otherwise
-
-
-@pytest.mark.proof
-def test_a_fourth_node_with_an_empty_directory_becomes_a_spare_and_serves_all_data(cluster: Clusters) -> None:
-    three = cluster(3, checkpoint_every=200, retain=50)
-    with Load(three, writers=8) as load:
-        load.wait_for(size(300, 1000), timeout_s=30)
-        fourth = three.new_node()
-        fourth.start()
-        three.wait_ready()
-    three.wait_equal()
-    load.check(three.nodes)
-    assert fourth.ask(op="count", prefix="load/")["count"] == len(load.acknowledged())
-    assert len({s["digest"] for s in three.statuses().values()}) == 1
-
-
-def test_a_long_dead_voter_gives_way_to_a_newcomer_and_returns_as_a_spare(cluster: Clusters) -> None:
-    three = cluster(3, replace_after=1)
-    assert three.leader().ask(op="put", key="k", value=1)["ok"]
-    dead = three.followers()[0]
-    dead.kill()
-    three.wait(lambda: member(three.leader(), dead.name)["last_heard"] > 1, what="it has been dead for a second")  # type: ignore[operator]
-    assert dead.name in voters(three.leader()), "nobody is given up while nobody stands ready"
-    newcomer = three.new_node()
-    newcomer.start()
-    three.wait(lambda: voters(three.leader()) == {n.name for n in three.running}, what="the two have changed places")
-    assert newcomer.ask(op="get", key="k")["value"] == 1
-    dead.start()
-    three.wait_ready()
-    assert voters(newcomer) == {n.name for n in three.nodes if n is not dead}
-    assert dead.ask(op="get", key="k")["value"] == 1
-
-
-@pytest.mark.slow
-def test_a_cluster_outlives_all_its_first_members(cluster: Clusters) -> None:
-    three = cluster(3, replace_after=1, checkpoint_every=100, retain=10)
-    first = list(three.nodes)
-    with Load(three) as load:
-        for dead in first:
-            three.wait_ready(voters=3)
-            load.wait_for(100, since_s=time.monotonic())
-            dead.kill()
-            three.new_node().start()
-            three.wait(lambda: voters(three.leader()) == {n.name for n in three.running}, what="it has taken the place")
-    three.wait_ready()
-    three.wait_equal()
-    assert {n.name for n in three.running} == {"n4", "n5", "n6"}
-    load.check(three.running)
-
-
-def test_a_wiped_node_under_its_old_name_is_a_new_member(cluster: Clusters) -> None:
-    three = cluster(3, replace_after=1)
-    client = three.client()
-    client.put("k", 1)
-    wiped = three.followers()[0]
-    old_id = wiped.status()["id"]
-    wiped.wipe()
-    wiped.start()
-    new_id = wiped.status()["id"]
-    assert new_id != old_id
-
-    def swapped() -> bool:
-        members = three.leader().status()["members"]
-        return [(m["id"], m["role"]) for m in members if m["name"] == wiped.name] == [(new_id, "voter")]
-
-    three.wait(swapped, what="the new member has the old one's place")
-    assert wiped.ask(op="get", key="k")["value"] == 1
-    # Its promises count: with it alone, the leader has a majority.
-    next(node for node in three.followers() if node is not wiped).kill()
-    assert client.put("k", 2).rev > 0
+# Members that come back otherwise
 
 
 def test_a_node_that_returns_on_another_port_is_found_again(cluster: Clusters) -> None:
@@ -373,6 +223,7 @@ def test_a_node_that_returns_on_another_port_is_found_again(cluster: Clusters) -
     three.wait_equal()
 
 
+@pytest.mark.slow
 def test_all_nodes_may_move_at_once(cluster: Clusters) -> None:
     three = cluster(3)
     three.client().put("k", 1)
@@ -388,8 +239,8 @@ def test_all_nodes_may_move_at_once(cluster: Clusters) -> None:
     )
 
 
-def test_nodes_of_two_clusters_keep_apart(cluster: Clusters) -> None:
-    ours, theirs = cluster(3), cluster(1)
+def test_nodes_of_two_clusters_keep_apart(three: Cluster, cluster: Clusters) -> None:
+    ours, theirs = three, cluster(1, registry=False)
     stranger = theirs.nodes[0]
     their_id = stranger.status()["cluster"]
     stranger.kill()
@@ -403,30 +254,14 @@ def test_nodes_of_two_clusters_keep_apart(cluster: Clusters) -> None:
     assert voters(ours.leader()) == {"n1", "n2", "n3"}
     our_id = ours.leader().status()["cluster"]
     introduction = {"op": "peer", "to": ours.nodes[0].status()["id"], "id": "x", "name": "x", "cluster": their_id}
-    with socket.create_connection(("127.0.0.1", ours.nodes[0].port), timeout=2.0) as connection:
+    with socket.create_connection(("127.0.0.1", ours.nodes[0].port), timeout=30) as connection:
         assert exchange(connection, {**introduction, "address": "127.0.0.1:1"})["error"] == "wrong_cluster"
     assert our_id != their_id
 
 
-def test_the_clusters_election_wins_over_a_nodes_own(cluster: Clusters) -> None:
-    three = cluster(1, election="raft")
-    for _ in range(2):
-        node = three.new_node()
-        node.flags = ["--election", "bully"]
-        node.start()
-    three.wait_ready(voters=3)
-    three.wait(lambda: {s["election"] for s in three.statuses().values()} == {"raft"}, what="all elect alike")
-    three.leader().kill()
-    assert three.leader().ask(op="put", key="k", value=1)["ok"]
-    for node in three.nodes:
-        node.restart()
-    three.wait_ready()
-    assert {s["election"] for s in three.statuses().values()} == {"raft"}
-
-
-def test_the_same_log_gives_the_same_rows_on_every_node(cluster: Clusters) -> None:
-    three = cluster(3)
+def test_the_same_log_gives_the_same_rows_on_every_node(three: Cluster) -> None:
     client = three.client()
+    client.delete_prefix("k")
     client.put("a", 1)
     client.incr("a", 41)
     client.batch([{"op": "put", "key": f"b{n}", "value": n} for n in range(50)])

@@ -11,14 +11,11 @@ import subprocess
 import sys
 import tracemalloc
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
-from ddb.config import Bounds, CheckpointPolicy, node_settings
-from ddb.node import main as node_main
+from ddb.config import Bounds
 from tests.support.alone import memory_bytes, memory_peak_bytes
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.processes import ddb, environment
@@ -171,26 +168,16 @@ def test_a_leader_without_memory_for_more_changes_applies_what_it_has_proposed()
     assert some.answer(write)["ok"] and some.answer(some.read(leader, "k"))["value"] == 1
 
 
-def main(arguments: list[str]) -> int:
-    """A node at which a MiB of log makes a checkpoint due."""
-    settings = replace(node_settings(arguments), policy=CheckpointPolicy(bytes=MIB))
-    with mock.patch("ddb.node.node_settings", return_value=settings):
-        return node_main(arguments)
-
-
 @pytest.mark.slow
 def test_a_follower_whose_checkpoints_stand_still_stops_applying_and_catches_up_later(
     cluster: Callable[..., Cluster],
 ) -> None:
-    some = cluster(3, start=False, election_timeout=3)
-    for node in some.nodes:
-        node.module = __name__
-    some.start()
+    some = cluster(3, election_timeout=3, tuned={"policy.bytes": MIB // 16})
     leader, (slow, _) = some.leader(), some.followers()
     with contextlib.closing(sqlite3.connect(slow.directory / "state.db", timeout=PATIENCE_S)) as other:
         other.execute("BEGIN IMMEDIATE")
         for n in range(10):
-            rev = done(leader, op="put", key=f"k{n}", value=LARGE)["rev"]
+            rev = done(leader, op="put", key=f"k{n}", value=LARGE[: MIB // 16])["rev"]
             wait(lambda rev=rev: slow.status(PATIENCE_S)["log"]["commit"] >= rev, PATIENCE_S)
         status = slow.status(PATIENCE_S)
         assert status["keys"] < 10 and any("falls behind" in warning for warning in status["warnings"])
@@ -200,6 +187,7 @@ def test_a_follower_whose_checkpoints_stand_still_stops_applying_and_catches_up_
 # ------------------------------------------ requests that wait for a leader
 
 
+@pytest.mark.slow
 def test_requests_that_wait_for_a_leader_fill_no_memory(cluster: Callable[..., Cluster]) -> None:
     (node,) = cluster(1, start=False, expect=3).start(ready=False).nodes
     before_bytes = memory_bytes(node)

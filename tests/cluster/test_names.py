@@ -43,6 +43,7 @@ def invite(registry: RegistryServer, *flags: object) -> str:
     return done.stdout.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="there is no IPv6 here")
 def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path: Path) -> None:
     cluster, file = Cluster(tmp_path, 3, secure=True), tmp_path / "join.txt"
@@ -163,6 +164,7 @@ def test_a_node_tells_each_new_cause_why_it_can_not_reach_its_registry(tmp_path:
         tells("its certificate is not from the authority of this cluster")
 
 
+@pytest.mark.slow
 def test_a_node_tells_why_it_can_not_reach_a_member(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes

@@ -29,7 +29,7 @@ from ddb.registry import Registry
 from ddb.state.commands import REMOVALS, WRITES
 from tests.support.harness import Cluster, NodeServer, Server
 from tests.support.operations import Given, Place, Reply, Row, table
-from tests.support.proving import few
+from tests.support.proving import few, size
 from tests.support.small_disks import Disk
 from tests.support.talk import Talk, line
 
@@ -83,7 +83,7 @@ def requested(node: Server, place: Place) -> tuple[int, Any]:
     is_text = isinstance(place.body, str)
     headers = {"Accept": "application/json", "Content-Type": "text/plain" if is_text else "application/json"}
     body = None if place.method in ("GET", "DELETE") else place.body if is_text else json.dumps(place.body)
-    connection = http.client.HTTPConnection(node.host, node.port, timeout=10)
+    connection = http.client.HTTPConnection(node.host, node.port, timeout=30)
     try:
         connection.request(place.method, place.target, body and body.encode(), headers | place.headers)
         response = connection.getresponse()
@@ -136,9 +136,10 @@ DIALECTS: dict[str, tuple[Callable[[Server, Row], None], str]] = {
     "client": (by_method, "method"),
 }
 """How a row is asked, and the column without which it can't be."""
+PASSES = [(dialect, role) for role in ("follower", "leader") for dialect in DIALECTS]
 
 
-def ask(dialect: str, node: Server, row: Row) -> None:
+def ask_in(dialect: str, node: Server, row: Row) -> None:
     """Ask `node` for what the row says, and hold the reply against it."""
     way, column = DIALECTS[dialect]
     (way if getattr(row, column) is not None else by_frames)(node, row)
@@ -194,7 +195,7 @@ class Stages:
 
 @pytest.fixture(scope="module")
 def stages(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stages]:
-    cluster = Cluster(tmp_path_factory.mktemp("operations"), 3, expect=3)
+    cluster = Cluster(tmp_path_factory.mktemp("operations"), 3, election_timeout=1.5)
     with contextlib.ExitStack() as stack:
         disks = [Disk(node.directory) for node in cluster.nodes] if os.geteuid() == 0 else []
         for disk in disks:
@@ -216,7 +217,7 @@ def go_through_table(stages: Stages, dialect: str, role: str) -> None:
     g = stages.given()
     node = stages.node(role)
     for row in table(g):
-        ask(dialect, node, row)
+        ask_in(dialect, node, row)
     stages.remember(g)
 
 
@@ -228,8 +229,7 @@ def read_again(stages: Stages) -> None:
                 by_frames(node, row)
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize("dialect", DIALECTS)
+@pytest.mark.parametrize(("dialect", "role"), few(PASSES, len(DIALECTS) + 1))
 def test_every_operation_answers_as_the_table_says(stages: Stages, dialect: str, role: str) -> None:
     go_through_table(stages, dialect, role)
 
@@ -238,8 +238,8 @@ def test_every_node_answers_the_same(stages: Stages) -> None:
     read_again(stages)
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize("dialect", few(DIALECTS))
+@pytest.mark.proof
+@pytest.mark.parametrize(("dialect", "role"), few(size([*PASSES[:6:2], *PASSES[7::2]], PASSES)))  # each dialect once
 def test_every_operation_answers_as_the_table_says_after_a_restart(restarted: Stages, dialect: str, role: str) -> None:
     go_through_table(restarted, dialect, role)
 
@@ -276,6 +276,7 @@ def full_disks(stages: Stages) -> Iterator[None]:
     stages.cluster.wait(lambda: leader.ask(op="members")["survives"] == 1, what="the last node has recovered, too")
 
 
+@pytest.mark.slow
 def test_with_full_disks_all_writes_but_deletions_are_refused_and_reads_go_on(stages: Stages) -> None:
     if not stages.disks:
         pytest.skip("a small file system can't be mounted here: that needs root")
@@ -298,7 +299,7 @@ def test_with_full_disks_all_writes_but_deletions_are_refused_and_reads_go_on(st
             for role in ("leader", "follower"):
                 node = stages.node(role)
                 for row in [*writes.values(), deletion, *reads]:
-                    ask(dialect, node, row)
+                    ask_in(dialect, node, row)
 
 
 # ------------------------------------------------------------ the registry
@@ -329,7 +330,7 @@ def test_every_operation_of_the_registry_answers_as_its_table_says(stages: Stage
     assert registry is not None
     for dialect in ("frames", "lines", "rpc", "HTTP"):
         for row in registry_table(stages.node("leader").status()):
-            ask(dialect, registry, row)
+            ask_in(dialect, registry, row)
 
 
 def test_a_node_and_the_registry_refuse_a_host_that_is_not_theirs(stages: Stages) -> None:

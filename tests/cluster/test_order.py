@@ -17,7 +17,7 @@ from ddb.raft import Raft
 from ddb.service import reading
 from ddb.state import kv
 from tests.support.healthy import Healthy, Reply
-from tests.support.proving import few
+from tests.support.proving import few, size
 
 
 def put(key: str, value: object, **fields: object) -> Reply:
@@ -105,8 +105,10 @@ def written(sim: Healthy, key: str) -> list[Any]:
     return [c[2] for e in entries if (c := e.get("command")) and c[0] == "put" and c[1] == key]
 
 
-@pytest.mark.parametrize("at", ["first", "follower", "other"])
-@pytest.mark.parametrize("seed", few(range(3)))
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("at", "seed"), few([(at, seed) for seed in range(size(1, 5)) for at in ("follower", "first", "other")])
+)
 def test_pipelined_writes_take_effect_in_their_order_while_the_leadership_moves(at: str, seed: int) -> None:
     sim = Healthy(seed)
     pipe = sim.pipe(getattr(sim, at))
@@ -121,7 +123,8 @@ def test_pipelined_writes_take_effect_in_their_order_while_the_leadership_moves(
     assert written(sim, "k") == list(range(300))
 
 
-@pytest.mark.parametrize("seed", few(range(3)))
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", few(range(size(2, 20))))
 def test_pipelined_writes_take_effect_once_and_in_their_order_whatever_happens_to_the_nodes(seed: int) -> None:
     sim = Healthy(seed)
     cluster, rng = sim.cluster, random.Random(seed)

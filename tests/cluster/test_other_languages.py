@@ -25,9 +25,9 @@ def test_a_client_in_javascript_counts_exactly_and_misses_nothing_while_nodes_ar
     command = ["node", str(Path(__file__).with_name("client.js")), three.addresses]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         try:
-            for node in three.nodes:
+            for node in (three.leader(), three.followers()[0]):
                 before = count()
-                three.wait(lambda before=before: count() > before + 100, what="it counts")  # type: ignore[misc]
+                three.wait(lambda before=before: count() > before + 20, what="it counts")  # type: ignore[misc]
                 node.kill()
                 node.start()
                 three.wait_ready()

@@ -12,6 +12,8 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.processes import REPOSITORY, environment, run
 
@@ -26,6 +28,7 @@ def give_away(directory: Path) -> int:
     return owner
 
 
+@pytest.mark.slow
 def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
     # test_guide.py follows the numbered steps. Here, their main commands meet hostile data and mistakes.
     shown = r"^ +(?:host1\$ )?(?:echo no \| )?((?:sqlite3|ddb restore|ddb node --data-dir|ddb recover) .*)(?<!--yes)$"
@@ -55,7 +58,9 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         """Let the registry serve the node's new cluster, and wait until it does: old members may come back then."""
         registry, said = cluster.registry, node.status()
         assert registry is not None and registry.ask(op="invite", cluster_of=said["id"])["ok"]
-        wait(lambda: registry.ask(op="status")["cluster"] == said["cluster"], 10, "the registry serves the new cluster")
+        wait(
+            lambda: registry.ask(op="status")["cluster"] == said["cluster"], what="the registry serves the new cluster"
+        )
 
     with Cluster(tmp_path, 3, secure=True) as cluster:
         assert cluster.registry is not None
@@ -77,7 +82,7 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         trial = NodeServer("trial", tmp_path / "trial")
         assert next_command()[:3] == ["node", "--data-dir", "trial"]
         trial.start()
-        wait(lambda: trial.ask(op="get", key="a")["value"] == "", 10, "the trial node serves")
+        wait(lambda: trial.ask(op="get", key="a")["value"] == "", what="the trial node serves")
         trial.kill()
 
         end(n1, n2, n3)
@@ -89,7 +94,7 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         assert {path.stat().st_uid for path in n1.directory.rglob("*")} == {owner}
         assert "--join" in n1.arguments()  # its certificate is gone, too
         n1.start()
-        wait(lambda: n1.ask(op="count")["ok"], 10, "the restored node serves")
+        wait(lambda: n1.ask(op="count")["ok"], what="the restored node serves")
         agree(n1)
         restarted_empty(n2, n3)
         cluster.wait_ready()
@@ -115,11 +120,11 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         assert run("ddb.cli.main", *command, stdin=b"y\n").returncode == 0
         assert "--join" not in n3.arguments()
         n3.start()
-        wait(lambda: n3.ask(op="count")["ok"], 10, "the recovered node serves")
+        wait(lambda: n3.ask(op="count")["ok"], what="the recovered node serves")
         agree(n3)
         n1.spawn()
         restarted_empty(n2)
-        wait(lambda: len(n3.status()["members"]) == 2, 10, "n2 joins")
+        wait(lambda: len(n3.status()["members"]) == 2, what="n2 joins")
         assert n1.wait_ended() == 3 and "is over" in n1.log, "it would take writes that nobody finds again"
         assert {member["name"] for member in n3.status()["members"]} == {"n2", "n3"}
         assert db.put("a", "").rev > told + 1_000_000

@@ -37,7 +37,7 @@ def node(number: int, cluster: str | None = None, **changes: Any) -> dict[str, A
     }
 
 
-def ask(number: int, **more: Any) -> dict[str, Any]:
+def founding(number: int, **more: Any) -> dict[str, Any]:
     """The fields of a `bootstrap` request."""
     return {"id": f"id{number}", "cluster": f"proposal{number}", **more}
 
@@ -71,7 +71,7 @@ class Service:
         return self.ask("register", **node(number, cluster, **changes))
 
     def may_found(self, number: int, **more: Any) -> bool:
-        return bool(self.ask("bootstrap", **ask(number, **more))["granted"])
+        return bool(self.ask("bootstrap", **founding(number, **more))["granted"])
 
     @property
     def listed(self) -> list[str]:
@@ -111,6 +111,13 @@ def test_a_node_is_listed_with_its_age_until_it_is_silent_for_the_ttl(fresh: Ser
         fresh.now_s = now_s
         fresh.registry.tick()
         assert fresh.listed == listed
+
+
+def test_a_node_that_registers_again_is_logged_once(fresh: Service, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "ddb")
+    fresh.register(1)
+    fresh.register(1)
+    assert caplog.text.count("Registered node id1 at IP 10.0.0.1:8050") == 1
 
 
 def test_a_node_may_move_and_leave(fresh: Service) -> None:
@@ -239,11 +246,11 @@ def test_a_cluster_that_was_made_of_old_data_replaces_one_that_has_ended(empty: 
 def test_with_expect_the_founder_waits_for_that_many(fresh: Service) -> None:
     for number in (1, 2):
         fresh.register(number)
-        reply = fresh.ask("bootstrap", **ask(1, expect=3))
+        reply = fresh.ask("bootstrap", **founding(1, expect=3))
         assert (reply["granted"], reply["waiting"]) == (False, number)
     fresh.register(3)
     assert not fresh.may_found(9, expect=3), "it has not registered"
-    reply = fresh.ask("bootstrap", **ask(2, expect=3))
+    reply = fresh.ask("bootstrap", **founding(2, expect=3))
     assert reply["granted"] and [n["id"] for n in reply["nodes"]] == ["id1", "id2", "id3"]
     assert not fresh.may_found(1, expect=3)
 
@@ -262,7 +269,7 @@ def test_with_expect_a_founder_that_asks_again_is_told_of_as_many(fresh: Service
     fresh.ask("unregister", id="id2")
     assert not fresh.may_found(1, expect=2)
     fresh.register(3)
-    assert [n["id"] for n in fresh.ask("bootstrap", **ask(1, expect=2))["nodes"]] == ["id1", "id3"]
+    assert [n["id"] for n in fresh.ask("bootstrap", **founding(1, expect=2))["nodes"]] == ["id1", "id3"]
 
 
 @pytest.mark.parametrize("expect", [0, -1, 1.0, "3", True, NODES_MAX + 1])
@@ -285,7 +292,7 @@ def test_a_lost_founder_is_reported_and_nobody_takes_its_place(
     for _ in range(3):
         assert not fresh.may_found(2)
     (warning,) = warnings()
-    assert fresh.ask("bootstrap", **ask(2))["warning"] == warning
+    assert fresh.ask("bootstrap", **founding(2))["warning"] == warning
     assert "id1" in warning and str(fresh.file.path.parent) in warning
     fresh.register(1, "proposal1")  # it was only stopped
     fresh.now_s = 30.0
@@ -318,7 +325,7 @@ def test_the_grant_is_on_disk_before_the_reply(tmp_path: Path) -> None:
         done.clear()
         responder = FakeResponder()
         responder.reply = lambda body: done.append("reply")  # type: ignore[method-assign]
-        service.registry.request({"op": "bootstrap", **ask(1)}, responder)  # type: ignore[arg-type]
+        service.registry.request({"op": "bootstrap", **founding(1)}, responder)  # type: ignore[arg-type]
         assert done == ["file", "name", "directory", "reply"]
         assert file.load() == Grant("proposal1", "id1")
     finally:
@@ -397,9 +404,9 @@ def test_every_operation_answers_as_the_protocol_says(fresh: Service) -> None:
     listed = {"id": "id1", "name": "n1", "address": "10.0.0.1:8050", "age": 0.0}
     assert fresh.register(1) == {"ok": True, "ttl": 3.0, "nodes": [listed], "cluster": None}
     assert fresh.ask("nodes") == {"ok": True, "nodes": [listed], "cluster": None}
-    granted = fresh.ask("bootstrap", **ask(1))
+    granted = fresh.ask("bootstrap", **founding(1))
     assert granted == {"ok": True, "granted": True, "cluster": "proposal1", "waiting": 1}
-    refused = fresh.ask("bootstrap", **ask(2))
+    refused = fresh.ask("bootstrap", **founding(2))
     assert refused == {"ok": True, "granted": False, "cluster": "proposal1", "waiting": 1}
     status = fresh.ask("status")
     assert (status["role"], status["nodes"], status["cluster"]) == ("registry", 1, "proposal1")
@@ -426,43 +433,31 @@ def server(tmp_path: Path) -> Iterator[RegistryServer]:
 
 def register(server: RegistryServer, **fields: Any) -> dict[str, Any]:
     """The reply to one `register`."""
-    with socket.create_connection((server.host, server.port), timeout=10) as connection:
+    with socket.create_connection((server.host, server.port), timeout=30) as connection:
         return exchange(connection, {"op": "register", **fields})
 
 
-def granted_after_listening(server: RegistryServer, number: int) -> dict[str, Any]:
-    """Ask until the registry has listened long enough to grant."""
-
-    def granted() -> dict[str, Any] | None:
-        reply = server.ask(op="bootstrap", **ask(number))
-        return reply if reply["granted"] else None
-
-    reply = wait(granted)
-    assert reply is not None
-    return reply
-
-
 def test_the_grant_survives_kill_9(server: RegistryServer) -> None:
+    server.remember_no_cluster()
     server.start()
-    granted_after_listening(server, 1)
+    assert server.ask(op="bootstrap", **founding(1))["granted"]
     server.restart()
-    refused = server.ask(op="bootstrap", **ask(2))
+    refused = server.ask(op="bootstrap", **founding(2))
     assert (refused["granted"], refused["cluster"]) == (False, "proposal1")
-    assert server.ask(op="bootstrap", **ask(1))["granted"], "the reply may have been lost"
+    assert server.ask(op="bootstrap", **founding(1))["granted"], "the reply may have been lost"
 
 
 def test_of_twenty_that_ask_at_once_one_is_granted(server: RegistryServer) -> None:
-    server.directory.mkdir()
-    (server.directory / "registry.json").write_text("{}")  # so it need not listen first
+    server.remember_no_cluster()
     server.start()
     replies: list[dict[str, Any]] = []
     together = threading.Barrier(20)
 
     def bootstrap(number: int) -> None:
         host, port = server.host, server.port
-        with socket.create_connection((host, port), timeout=10) as connection:
+        with socket.create_connection((host, port), timeout=30) as connection:
             together.wait()
-            replies.append(exchange(connection, {"op": "bootstrap", **ask(number)}))
+            replies.append(exchange(connection, {"op": "bootstrap", **founding(number)}))
 
     threads = [threading.Thread(target=bootstrap, args=(number,)) for number in range(20)]
     for thread in threads:
@@ -473,18 +468,12 @@ def test_of_twenty_that_ask_at_once_one_is_granted(server: RegistryServer) -> No
     assert len({reply["cluster"] for reply in replies if reply["cluster"]}) == 1
 
 
-def test_a_wiped_registry_grants_no_second_cluster(server: RegistryServer) -> None:
+def test_a_registry_that_learns_of_its_cluster_grants_no_second_one(server: RegistryServer) -> None:
+    """test_failover_simulated.py wipes the registry of a running cluster, while a newcomer asks it."""
     server.start()
-    granted_after_listening(server, 1)
-    server.wipe()
-    server.start()
-    host, port = server.host, server.port
-    with socket.create_connection((host, port), timeout=10) as connection:
-        assert exchange(connection, {"op": "bootstrap", **ask(2)})["granted"] is False
-        reply = exchange(connection, {"op": "register", **node(1, "proposal1")})
-        assert reply["cluster"] == "proposal1"
-        wait(lambda: server.ask(op="status")["uptime"] > 1.0)
-        assert exchange(connection, {"op": "bootstrap", **ask(2)})["granted"] is False
+    assert register(server, **node(1, "proposal1"))["cluster"] == "proposal1"
+    wait(lambda: server.ask(op="status")["uptime"] > LISTEN_S)
+    assert server.ask(op="bootstrap", **founding(2))["granted"] is False
     server.restart()
     assert server.ask(op="status")["cluster"] == "proposal1"
 
@@ -492,7 +481,6 @@ def test_a_wiped_registry_grants_no_second_cluster(server: RegistryServer) -> No
 def test_comings_and_goings_are_logged(server: RegistryServer) -> None:
     server.flags = ["--ttl", "0.3"]
     server.start()
-    register(server, **node(1))
     register(server, **node(1))
     register(server, **node(2))
     server.ask(op="unregister", id="id2")
@@ -506,7 +494,7 @@ def test_it_speaks_http(server: RegistryServer) -> None:
     server.start()
     register(server, **node(1))
     for path, field in (("nodes", "nodes"), ("status", "uptime"), ("healthz", "ok"), ("readyz", "ok")):
-        with urllib.request.urlopen(f"http://{server.address}/{path}", timeout=10) as response:
+        with urllib.request.urlopen(f"http://{server.address}/{path}", timeout=30) as response:
             assert json.load(response)[field]
 
 

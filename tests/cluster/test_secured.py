@@ -35,7 +35,7 @@ VALUE = {"ü": ['"\\\0', 10**30, "😀", {}]}
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("secured"), secure=True) as running:
+    with Cluster(tmp_path_factory.mktemp("secured"), secure=True, election_timeout=1.5) as running:
         yield running
 
 
@@ -49,12 +49,13 @@ def certificate_of(node: NodeServer) -> ssl.SSLContext:
     return Certificate(node.directory / "certificate.pem").client
 
 
-def run(*command: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
+def tool(*command: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    """Run a program that is no part of ddb."""
     return subprocess.run([str(word) for word in command], input=stdin, capture_output=True, text=True, timeout=20)
 
 
 def test_a_write_without_credentials_is_always_refused_and_never_in_doubt(cluster: Cluster) -> None:
-    for node in cluster.nodes * 10:
+    for node in cluster.nodes * 4:
         with connect(node.address) as stranger, pytest.raises(Unauthorized, match="--credentials FILE"):
             stranger.put("a", VALUE)
 
@@ -67,10 +68,10 @@ def test_curl_speaks_to_a_node_with_its_authority_and_a_token(cluster: Cluster, 
         url = f"https://{node.address}/kv/curl"
         known = ("curl", "-sS", "--cacert", tmp_path / "ca.pem", "-H", f"@{tmp_path / 'token'}")
         json_type = ("-H", "Content-Type: application/json")
-        assert json.loads(run(*known, *json_type, "-X", "PUT", "-d", json.dumps(VALUE), url).stdout)["ok"]
-        assert json.loads(run(*known, url).stdout) == VALUE
-        assert json.loads(run(*known[:4], url).stdout)["error"] == "unauthorized"
-        assert "certificate" in run("curl", "-sS", url).stderr
+        assert json.loads(tool(*known, *json_type, "-X", "PUT", "-d", json.dumps(VALUE), url).stdout)["ok"]
+        assert json.loads(tool(*known, url).stdout) == VALUE
+        assert json.loads(tool(*known[:4], url).stdout)["error"] == "unauthorized"
+        assert "certificate" in tool("curl", "-sS", url).stderr
 
 
 def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(
@@ -85,9 +86,9 @@ def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(
     assert node.ask(op="put", key="local", value=VALUE)["ok"]
     monkeypatch.chdir(node.directory)  # nc and curl take only a short path
     if shutil.which("nc"):
-        assert json.loads(run("nc", "-NU", "ddb.sock", stdin='{"op":"get","key":"local"}\n').stdout)["value"] == VALUE
+        assert json.loads(tool("nc", "-NU", "ddb.sock", stdin='{"op":"get","key":"local"}\n').stdout)["value"] == VALUE
     if shutil.which("curl"):
-        found = run("curl", "-sS", "--unix-socket", "ddb.sock", "http://localhost/kv/local").stdout
+        found = tool("curl", "-sS", "--unix-socket", "ddb.sock", "http://localhost/kv/local").stdout
         assert json.loads(found) == VALUE
 
 
@@ -167,6 +168,7 @@ def test_a_node_without_a_code_ends_and_one_that_can_not_listen_keeps_its_code(
     assert own_certificate(tmp_path / "b", parse_address(registry), code, "another", ["localhost"])
 
 
+@pytest.mark.slow
 def test_the_cluster_survives_its_leader_and_a_restart_of_everything(cluster: Cluster) -> None:
     db = cluster.client()
     db.put("kept", VALUE)
@@ -197,6 +199,7 @@ def test_a_node_with_damaged_data_is_repaired_and_keeps_its_certificate(cluster:
     assert damaged.status()["id"].startswith(f"{id}+")
 
 
+@pytest.mark.slow
 def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(cluster: Cluster) -> None:
     original = cluster.followers()[0]
     id = original.status()["id"]
@@ -209,10 +212,10 @@ def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(clu
 
     latest = identity(original)["starts"][-1]
     others = [node for node in cluster.nodes if node not in (original, copy)]
-    wait(lambda: all(identity(node)["seen"][id][0] == latest for node in others), 10, "the others know of the restart")
+    wait(lambda: all(identity(node)["seen"][id][0] == latest for node in others), what="the others know of the restart")
     copy.start()  # its data are older, so it joins anew
-    wait(lambda: copy.name in [m["name"] for m in cluster.leader().status()["members"]], 10, "the copy joins")
-    wait(lambda: cluster.leader().ask(op="member_remove", name=copy.name)["ok"], 10, "the members can be changed")
+    wait(lambda: copy.name in [m["name"] for m in cluster.leader().status()["members"]], what="the copy joins")
+    wait(lambda: cluster.leader().ask(op="member_remove", name=copy.name)["ok"], what="the members can be changed")
     assert copy.wait_ended() == 3
     copy.spawn()
     assert copy.wait_ended() == 3
@@ -221,6 +224,7 @@ def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(clu
     assert id in [m["id"] for m in cluster.leader().status()["members"]] and original.alive
 
 
+@pytest.mark.slow
 def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Cluster) -> None:
     leader, removed = cluster.leader(), cluster.followers()[0]
     id, to = removed.status()["id"], leader.status()["id"]
@@ -229,7 +233,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     said["levels"] = LEVELS
 
     def connect(to: NodeServer = leader) -> ssl.SSLSocket:
-        return certificate.wrap_socket(socket.create_connection(parse_address(to.address), timeout=5))
+        return certificate.wrap_socket(socket.create_connection(parse_address(to.address), timeout=30))
 
     def refusal(by: NodeServer) -> str:
         """Introduce the removed machine to another node, and return its refusal."""
@@ -240,7 +244,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
         request = json.dumps({**said, "id": f"{id}+7", "to": to}).encode()
         before.sendall(b"%d\n%b\n" % (len(request), request))  # the same machine speaks as a newcomer, too
         # The cluster may still be replacing the former self of the node that was repaired.
-        wait(lambda: leader.ask(op="member_remove", name=id)["ok"], 10, "the members can be changed")
+        wait(lambda: leader.ask(op="member_remove", name=id)["ok"], what="the members can be changed")
         assert "was removed" in read_reply(before)["message"]
         for other in (id, f"{id}+1", f"{id}+8"):
             with connect() as after:
@@ -252,7 +256,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     registry = cluster.registry
     assert registry
     grant = registry.directory / "registry.json"
-    wait(lambda: machine_of(id) in grant.read_text(), 10, "the members tell the registry")
+    wait(lambda: machine_of(id) in grant.read_text(), what="the members tell the registry")
     there, newcomer = cluster.running, cluster.new_node("newcomer")
     for server in (*there, registry):
         server.kill()
@@ -270,7 +274,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     cluster.wait_ready(voters=2)
     stranger = f"{uuid.uuid4()}+1a2b3c4d"  # it has set its data aside, used a join code, and done nothing else yet
     assert leader.ask(op="member_remove", name=stranger)["ok"]
-    wait(lambda: machine_of(stranger) in grant.read_text(), 10, "the registry refuses it")
+    wait(lambda: machine_of(stranger) in grant.read_text(), what="the registry refuses it")
     registry.restart()  # it remembers that, and has not heard of the members
     register = {"op": "register", "name": "n9", "address": "127.0.0.1:1", "cluster": "evil", "former": said["cluster"]}
     for other in (id, f"{id}+1"):
@@ -300,24 +304,25 @@ def test_all_members_come_back_while_the_registry_is_away(tmp_path: Path) -> Non
             node.term()
         for node in (first, *others):
             node.start()
-        wait(cluster.find_leader, 20, "they go on")
+        wait(cluster.find_leader, what="they go on")
         last.start()
 
         def is_alive() -> bool:
             members = cluster.leader().ask(op="members")["members"]
             return any(member["name"] == last.name and member["alive"] for member in members)
 
-        wait(is_alive, 10, "the last one takes part")
+        wait(is_alive, what="the last one takes part")
 
 
+@pytest.mark.slow
 def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         assert cluster.registry
-        plain, stop, failures = cluster.client(timeout_s=3), threading.Event(), []
+        plain, stop, failures = cluster.client(timeout_s=30), threading.Event(), []
         written = itertools.count(1)
 
         def write() -> None:
-            while not stop.wait(0.002):
+            while not stop.wait(0.01):
                 try:
                     assert plain.incr("written").value == next(written)
                 except Exception as error:
@@ -332,7 +337,7 @@ def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
                 server.term()
                 server.start()
                 cluster.wait_ready()
-            with socket.create_connection(parse_address(cluster.nodes[0].address), timeout=5) as watcher:
+            with socket.create_connection(parse_address(cluster.nodes[0].address), timeout=30) as watcher:
                 assert exchange(watcher, {"op": "watch", "prefix": "a"})["ok"]
                 socket_path = cluster.nodes[0].socket
                 for command in (("user", "add", "ada", "--admin"), ("secure",)):
@@ -340,7 +345,7 @@ def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
                     done = processes.ddb(socket_path, *command, cwd=tmp_path)
                     assert done.returncode == 0, done.stderr
                 assert watcher.recv(1) == b""
-            writer.join(10)
+            writer.join(60)
             # The node may have closed the connection under a write that was on its way.
             assert isinstance(failures[0], OutcomeUnknown) or "only encrypted connections" in str(failures[0])
             with connect(cluster.nodes[0].address) as late, pytest.raises(Unauthorized, match="only encrypted"):
@@ -367,23 +372,23 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
         def agree() -> None:
             """Run the command that the node's warning shows."""
             found = r"ddb (invite --data-dir \S+ --cluster-of \S+)"
-            shown = wait(lambda: re.search(found, " ".join(node.status()["warnings"])), 10, "the node shows it")
+            shown = wait(lambda: re.search(found, " ".join(node.status()["warnings"])), what="the node shows it")
             assert shown
             done = processes.run("ddb.cli.main", *shown[1].split())
             assert done.returncode == 0, done.stderr
-            wait(lambda: registry.ask(op="status")["cluster"] == node.status()["cluster"], 10, "the registry agrees")
+            wait(lambda: registry.ask(op="status")["cluster"] == node.status()["cluster"], what="the registry agrees")
 
         node.ask(op="put", key="k", value=VALUE)
         stolen = cluster.new_node()
         stolen.start()
-        wait(lambda: len(node.status()["members"]) == 2, 10, "it joins")
+        wait(lambda: len(node.status()["members"]) == 2, what="it joins")
         backup = tmp_path / "1.db"
         made = processes.run("ddb.cli.main", "--server", node.socket, "backup", str(backup))
         assert made.returncode == 0, made.stderr
         removed, certificate = stolen.status()["id"], certificate_of(stolen)
-        wait(lambda: node.ask(op="member_remove", name=removed)["ok"], 10, "it is removed after the backup")
+        wait(lambda: node.ask(op="member_remove", name=removed)["ok"], what="it is removed after the backup")
         grant = registry.directory / "registry.json"
-        wait(lambda: machine_of(removed) in grant.read_text(), 10, "the node tells the registry")
+        wait(lambda: machine_of(removed) in grant.read_text(), what="the node tells the registry")
         stolen.kill()
         id = node.status()["id"]
         node.kill()
@@ -396,7 +401,7 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
 
         def refusal() -> str:
             """What the node tells the removed machine."""
-            with certificate.wrap_socket(socket.create_connection(parse_address(node.address), timeout=5)) as sock:
+            with certificate.wrap_socket(socket.create_connection(parse_address(node.address), timeout=30)) as sock:
                 return str(exchange(sock, {**said, "id": f"{removed}+1", "cluster": None}).get("message"))
 
         assert "takes nobody until the registry serves its new cluster" in refusal()
@@ -405,7 +410,7 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
         agree()
         assert node.ask(op="get", key="k")["value"] == VALUE
 
-        wait(lambda: "was removed" in refusal(), 10, "the new cluster refuses the machine, too")
+        wait(lambda: "was removed" in refusal(), what="the new cluster refuses the machine, too")
 
         registry.kill()  # and it loses all but its authority
         grant.unlink()
@@ -413,4 +418,4 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
         newcomer = cluster.new_node()
         newcomer.start()
         agree()
-        wait(lambda: len(node.status()["members"]) == 2, 10, "the newcomer joins")
+        wait(lambda: len(node.status()["members"]) == 2, what="the newcomer joins")

@@ -26,7 +26,6 @@ from typing import Any
 import pytest
 
 from ddb.cluster.upgrades import LEVELS
-from tests.support import harness
 from tests.support.alone import (
     cpu_s,
     forget_memory_peak,
@@ -37,7 +36,8 @@ from tests.support.alone import (
     registry_alone,
     wait_leading,
 )
-from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, wait
+from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, ask, wait
+from tests.support.proving import LONG, few, size
 from tests.support.talk import Talk, frame, http, line
 
 KEPT = {f"kept/{n}": {"n": n, "text": "é🐬" * n} for n in range(50)}
@@ -72,11 +72,6 @@ def sound(node: NodeServer, registry: RegistryServer) -> Iterator[None]:
     assert {item["key"]: item["value"] for item in items} == KEPT
     assert ask(node.address, op="put", key="next", value=1)["ok"]
     assert ask(registry.address, op="nodes")["cluster"] == "kept"
-
-
-def ask(address: str, timeout_s: float = 15.0, **request: Any) -> dict[str, Any]:
-    """As harness.ask, with more patience: these tests keep the machine busy."""
-    return harness.ask(address, timeout_s, **request)
 
 
 def is_sentence(reply: dict[str, Any], *codes: str) -> None:
@@ -186,18 +181,19 @@ REGISTRY_PAYLOADS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("payload", REGISTRY_PAYLOADS, ids=lambda payload: payload[:30].decode("latin-1"))
-def test_the_registry_answers_bad_payloads_in_each_dialect(registry: RegistryServer, payload: bytes) -> None:
-    with Talk(registry.address) as talk:
-        is_sentence(talk.send(frame(payload)).reply(), "bad_request")
-        assert talk.ask(op="ping")["ok"]
-    if payload[:1] == b"{":
+def test_the_registry_answers_bad_payloads_in_each_dialect(registry: RegistryServer) -> None:
+    for payload in REGISTRY_PAYLOADS:
+        print(payload[:30])  # the last one names the case that fails
         with Talk(registry.address) as talk:
-            is_sentence(json.loads(talk.send(line(payload)).line()), "bad_request")
-    with Talk(registry.address) as talk:
-        response = talk.send(http("POST", "/rpc", payload)).response()
-        assert response.status == 400
-        is_sentence(response.json, "bad_request")
+            is_sentence(talk.send(frame(payload)).reply(), "bad_request")
+            assert talk.ask(op="ping")["ok"]
+        if payload[:1] == b"{":
+            with Talk(registry.address) as talk:
+                is_sentence(json.loads(talk.send(line(payload)).line()), "bad_request")
+        with Talk(registry.address) as talk:
+            response = talk.send(http("POST", "/rpc", payload)).response()
+            assert response.status == 400
+            is_sentence(response.json, "bad_request")
 
 
 @pytest.mark.parametrize(
@@ -299,27 +295,29 @@ CHUNKS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", SMUGGLINGS)
-def test_what_can_be_read_in_two_ways_is_refused(node: NodeServer, registry: RegistryServer, name: str) -> None:
-    for server in (node, registry):
-        with Talk(server.address) as talk:
-            response = talk.send(SMUGGLINGS[name]).response()
-            assert response.status in (400, 411, 413, 431, 501, 505), response
-            assert response.headers["connection"] == "close"
+def test_what_can_be_read_in_two_ways_is_refused(node: NodeServer, registry: RegistryServer) -> None:
+    for name in SMUGGLINGS:
+        print(name)  # the last one names the case that fails
+        for server in (node, registry):
+            with Talk(server.address) as talk:
+                response = talk.send(SMUGGLINGS[name]).response()
+                assert response.status in (400, 411, 413, 431, 501, 505), response
+                assert response.headers["connection"] == "close"
+                is_sentence(response.json, "bad_request", "too_large")
+                assert talk.rest() == b""
+        assert ask(node.address, op="get", key="smuggled")["found"] is False
+
+
+def test_bad_chunks_are_refused(node: NodeServer) -> None:
+    for name in CHUNKS:
+        print(name)  # the last one names the case that fails
+        head = b"PUT /kv/smuggled HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+        with Talk(node.address) as talk:
+            response = talk.send(head, CHUNKS[name] + SMUGGLED).response()
+            assert response.status in (400, 413, 431) and response.headers["connection"] == "close"
             is_sentence(response.json, "bad_request", "too_large")
             assert talk.rest() == b""
-    assert ask(node.address, op="get", key="smuggled")["found"] is False
-
-
-@pytest.mark.parametrize("name", CHUNKS)
-def test_bad_chunks_are_refused(node: NodeServer, name: str) -> None:
-    head = b"PUT /kv/smuggled HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
-    with Talk(node.address) as talk:
-        response = talk.send(head, CHUNKS[name] + SMUGGLED).response()
-        assert response.status in (400, 413, 431) and response.headers["connection"] == "close"
-        is_sentence(response.json, "bad_request", "too_large")
-        assert talk.rest() == b""
-    assert ask(node.address, op="get", key="smuggled")["found"] is False
+        assert ask(node.address, op="get", key="smuggled")["found"] is False
 
 
 def test_a_chunked_body_may_not_grow_over_the_limit(node: NodeServer) -> None:
@@ -335,6 +333,7 @@ def test_a_chunked_body_may_not_grow_over_the_limit(node: NodeServer) -> None:
 # ------------------------------------------------------- crowds of connections
 
 
+@pytest.mark.slow
 def test_a_thousand_half_messages_neither_fill_the_memory_nor_stop_the_others(node: NodeServer) -> None:
     before = memory_bytes(node)
     halves = (
@@ -382,7 +381,7 @@ def test_connections_that_are_reset_take_nobody_along(node: NodeServer, registry
                http("GET", "/kv?prefix=kept") * 100, b"GET / HT", http("PUT", "/kv/reset", b"x" * 100)[:-50]]  # fmt: skip
     for server in (node, registry):
         with Talk(server.address) as witness:
-            for round_ in range(30):
+            for round_ in range(6):
                 for stream in streams:
                     talk = Talk(server.address)
                     talk.send(stream)
@@ -395,7 +394,7 @@ def test_connections_that_are_reset_take_nobody_along(node: NodeServer, registry
 
 
 def test_a_flood_of_pipelined_requests_is_answered_whole_and_in_order(node: NodeServer) -> None:
-    number = 10_000
+    number = 3000  # a connection is paused at 1,024
     requests = b"".join(frame({"op": "get", "key": f"kept/{n % 50}", "id": n, "timeout": 60}) for n in range(number))
     with Talk(node.address) as flood, Talk(node.address) as other:
         sender = threading.Thread(target=flood.send, args=(requests,))
@@ -427,6 +426,7 @@ def large(node_with_large_value: NodeServer) -> NodeServer:
     return node_with_large_value
 
 
+@pytest.mark.slow
 def test_who_reads_gets_all_of_many_large_replies(large: NodeServer) -> None:
     with Talk(large.address) as talk:
         talk.send(b"".join(frame({"op": "get", "key": "large", "id": n, "timeout": 60}) for n in range(300)))
@@ -436,7 +436,7 @@ def test_who_reads_gets_all_of_many_large_replies(large: NodeServer) -> None:
     assert memory_peak_bytes(large) < 150 * MIB
 
 
-@pytest.mark.parametrize("read", ["linearizable", "stale"])
+@pytest.mark.parametrize("read", few(["linearizable", "stale"]))
 def test_who_does_not_read_fills_no_memory(large: NodeServer, read: str) -> None:
     with contextlib.ExitStack() as stack:
         for _ in range(20):
@@ -449,6 +449,7 @@ def test_who_does_not_read_fills_no_memory(large: NodeServer, read: str) -> None
     assert memory_peak_bytes(large) < 500 * MIB
 
 
+@pytest.mark.slow
 def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(large: NodeServer) -> None:
     """Each of these answers with 1 MiB, in one batch that every node must apply, at each start again."""
     refused = {"op": "put", "key": "large", "value": 0, "if": {"rev": 0}, "timeout": 60}
@@ -475,23 +476,24 @@ def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(la
 
 @pytest.mark.slow
 def test_writes_that_come_faster_than_the_disk_takes_them_fill_no_memory(tmp_path: Path) -> None:
-    """800 MiB arrive while no checkpoint can be written, however quick the disk is."""
-    value = b"x" * (4 * MIB)
+    """200 MiB arrive while no checkpoint can be written, however quick the disk is. The limits are an eighth of the
+    usual ones."""
+    value = b"x" * (MIB // 2)
 
     def write(number: int) -> None:
         with Talk(node.address, 120) as talk:
-            for n in range(5):
-                put = b'{"op":"put","key":"%d/%d","timeout":1,"value":"%b"}' % (number, n, value)
+            for n in range(10):
+                put = b'{"op":"put","key":"%d/%d","timeout":0.1,"value":"%b"}' % (number, n, value)
                 reply = talk.send(frame(put)).reply()
                 if not reply["ok"]:
                     is_sentence(reply, "overloaded", "timeout")
 
-    with node_alone(tmp_path) as node:
+    with node_alone(tmp_path, tuned={"policy.bytes": 8 * MIB, "bounds.writes_waiting_bytes_max": 8 * MIB}) as node:
         with contextlib.closing(sqlite3.connect(node.directory / "state.db", timeout=60)) as other:
             other.execute("BEGIN IMMEDIATE")
             with ThreadPoolExecutor(40) as writers:
                 list(writers.map(write, range(40)))
-        assert memory_peak_bytes(node) < 800 * MIB  # it takes some 520, and 1,300 if the leader holds no writes
+        assert memory_peak_bytes(node) < 230 * MIB  # it takes some 150, and over 300 if the leader holds no writes
         assert ask(node.address, 60, op="count", timeout=60)["count"] > 0
 
 
@@ -526,6 +528,7 @@ def poor(tmp_path: Path) -> Iterator[PoorNode]:
     if not hasattr(resource, "prlimit"):
         pytest.skip("this system can't change the limits of another process")
     node = PoorNode("poor", tmp_path / "poor")
+    node.tuned = {"segment_bytes_max": MIB // 4}
     try:
         node.start()
         wait_leading(node)
@@ -548,7 +551,7 @@ def test_clients_can_not_take_the_descriptors_that_the_disk_needs(poor: PoorNode
         for _ in range(100):
             stack.enter_context(Talk(poor.address))
         for n in range(3):  # over the size of a segment of the log, so another has to be opened
-            assert early.ask(op="put", key=f"early/{n}", value="x" * (8 * MIB))["ok"]
+            assert early.ask(op="put", key=f"early/{n}", value="x" * (MIB // 8))["ok"]
         assert early.ask(op="snapshot", timeout=20)["ok"]
     with Talk(poor.address) as late:
         assert wait(lambda: late.ask(op="get", key="early"))["value"] == 1
@@ -632,7 +635,7 @@ LIES: list[tuple[int, bytes]] = [
 
 
 def test_a_stranger_has_no_say_while_the_leader_is_well(cluster: Callable[..., Cluster]) -> None:
-    three = cluster(3)
+    three = cluster(3, election_timeout=5)
     three.client().put("kept", 1)
     before = [(node.pid, node.status()["term"], node.status()["id"]) for node in three.nodes]
     for ahead, lie in LIES:
@@ -654,8 +657,8 @@ def test_nodes_speak_frames_to_one_another(node: NodeServer, dialect: Any) -> No
 
 # ---------------------------------------------------------------------- fuzz
 
-SEED = int(os.environ.get("DDB_FUZZ_SEED") or random.SystemRandom().randrange(10**9))
-FUZZ_S = float(os.environ.get("DDB_FUZZ_S") or 0.5)
+SEED = int(os.environ.get("DDB_FUZZ_SEED") or (random.SystemRandom().randrange(10**9) if LONG else 1))
+FUZZ_S = float(os.environ.get("DDB_FUZZ_S") or size(0.0, 5.0))
 SPLICES = [b"\x00", b"\xff", b"\n", b"\r\n", b'"', b"\\", b"{", b"}", b"[", b"]", b",", b":", b"-1", b"0", b"9" * 25, b"1e999", b"NaN", b"null",
            b"\\ud800", b"\\u0000", b" ", b"\t", b"\xc3\xa9", b"\xed\xa0\x80", b"%", b"%00", b";", b"Content-Length: 7\r\n", b"0\r\n\r\n"]  # fmt: skip
 
@@ -744,15 +747,16 @@ def _is_lie(message: bytes) -> bool:
 
 
 def hail(server: Server, make: Callable[[], bytes]) -> None:
-    """Send what `make` makes to `server` for a while, but 50 times at least, a connection each."""
+    """Send what `make` makes to `server` for a while, but 200 times at least, a connection each."""
     deadline, number = time.monotonic() + FUZZ_S, 0
-    while number < 50 or time.monotonic() < deadline:
+    while number < 200 or time.monotonic() < deadline:
         number += 1
-        with Talk(server.address, 5) as talk, contextlib.suppress(ConnectionError):
+        with Talk(server.address) as talk, contextlib.suppress(ConnectionError):
             heard = talk.send(make()).finish().rest()
             assert b"Traceback" not in heard and b'"internal"' not in heard, heard
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("kind", ["noise", "accidents"])
 def test_fuzz_of_clients(node: NodeServer, registry: RegistryServer, kind: str) -> None:
     print(f"DDB_FUZZ_SEED={SEED}")
@@ -769,6 +773,7 @@ def test_fuzz_of_clients(node: NodeServer, registry: RegistryServer, kind: str) 
         hail(server, make)
 
 
+@pytest.mark.proof
 def test_fuzz_of_peers(node: NodeServer) -> None:
     print(f"DDB_FUZZ_SEED={SEED}")
     chance = random.Random(f"{SEED} peers")

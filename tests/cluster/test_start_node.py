@@ -25,6 +25,7 @@ from ddb.operations.child import Child
 from ddb.operations.node_options import Tuning
 from tests.support.harness import Cluster, ask, hold_port, wait
 from tests.support.processes import BYTECODE, environment
+from tests.support.proving import few
 
 Start = Callable[..., ddb.NodeProcess]
 VALUE = ['"\\', 10**30, "😀"]
@@ -69,8 +70,7 @@ def is_gone(pid: int) -> bool:
 def free_registry(cluster: Callable[..., Cluster], **options: Any) -> Any:
     """A running registry that has no cluster, and knows that."""
     registry = cluster(0, start=False, **options).registry
-    registry.directory.mkdir()
-    (registry.directory / "registry.json").write_text("{}")
+    registry.remember_no_cluster()
     registry.start()
     return registry
 
@@ -103,6 +103,7 @@ def test_a_node_serves_at_once_and_has_its_data_and_its_port_after_a_restart(
         assert moved.address != node.address and ask(moved.address, PATIENCE_S, op="get", key="k")["value"] == VALUE
 
 
+@pytest.mark.slow
 def test_a_node_outlives_the_thread_that_started_it_and_leaves_though_that_blocked_signals(start: Start) -> None:
     def in_thread() -> ddb.NodeProcess:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -180,6 +181,7 @@ def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, t
     assert os.listdir(tmp_path) == ["notes"]
 
 
+@pytest.mark.slow
 def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_the_node(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(ddb.StartupError) as raised:
         start(port=busy.getsockname()[1])
@@ -205,6 +207,7 @@ def test_of_two_starts_at_once_in_one_directory_one_succeeds(start: Start) -> No
     assert node.running and "is in use by another process" in str(error)
 
 
+@pytest.mark.slow
 def test_a_registry_that_can_not_be_reached_is_named_at_the_timeout(start: Start, children: list[Child]) -> None:
     registry = f"127.0.0.1:{hold_port(start, '127.0.0.1')}"
 
@@ -238,6 +241,7 @@ def test_a_frozen_application_does_not_start_itself_again(start: Start, monkeypa
 # --- several nodes ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:
@@ -256,6 +260,7 @@ def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
         assert db["k"] == VALUE
 
 
+@pytest.mark.slow
 def test_a_member_does_not_wait_for_a_majority_that_is_frozen(start: Start, cluster: Callable[..., Cluster]) -> None:
     three = cluster(3)
     first, *others = three.nodes
@@ -265,6 +270,7 @@ def test_a_member_does_not_wait_for_a_majority_that_is_frozen(start: Start, clus
     assert "waits for other nodes" in start(first.directory, three.registry.address).log_path.read_text()
 
 
+@pytest.mark.slow
 def test_a_node_joins_a_secured_cluster_with_a_code_that_other_users_do_not_see(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:
@@ -310,7 +316,7 @@ def program(directory: Path, code: str) -> Iterator[tuple[subprocess.Popen[str],
             raise
 
 
-@pytest.mark.parametrize("code", ["del node", "sys.exit(3)"], ids=["end", "exception"])
+@pytest.mark.parametrize("code", few(["del node", "sys.exit(3)"]), ids=["end", "exception"])
 def test_a_program_that_exits_stops_its_node_first(tmp_path: Path, code: str) -> None:
     with program(tmp_path, code) as (process, pid):
         assert process.communicate(timeout=PATIENCE_S) == ("", "")
@@ -320,10 +326,10 @@ def test_a_program_that_exits_stops_its_node_first(tmp_path: Path, code: str) ->
 @pytest.mark.parametrize(
     "code",
     [
-        pytest.param("os._exit(0)", id="os._exit"),
+        pytest.param("os._exit(0)", id="os._exit", marks=pytest.mark.slow),
         pytest.param(f"if os.fork(): {KILL}\n{STAY}", id="killed, and a fork lives on"),
-        pytest.param(f"node._child.freeze(); {KILL}", id="killed while the node is frozen"),
-        pytest.param(f"os.execv(sys.executable, [sys.executable, '-c', {STAY!r}])", id="exec"),
+        pytest.param(f"node._child.freeze(); {KILL}", id="killed while the node is frozen", marks=pytest.mark.slow),
+        pytest.param(f"os.execv(sys.executable, [sys.executable, '-c', {STAY!r}])", id="exec", marks=pytest.mark.slow),
     ],
 )
 def test_a_node_leaves_gracefully_after_a_program_that_could_not_stop_it(tmp_path: Path, code: str) -> None:
@@ -332,6 +338,7 @@ def test_a_node_leaves_gracefully_after_a_program_that_could_not_stop_it(tmp_pat
         assert (tmp_path / "data" / embedded.LOG).read_text().endswith(": left\n")
 
 
+@pytest.mark.slow
 def test_a_program_that_is_restarted_right_after_a_crash_gets_its_node_back(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,6 +348,7 @@ def test_a_program_that_is_restarted_right_after_a_crash_gets_its_node_back(
         assert start().pid != pid
 
 
+@pytest.mark.slow
 def test_a_fork_of_the_program_does_not_stop_the_node(tmp_path: Path) -> None:
     code = """
 if os.fork() == 0:

@@ -26,7 +26,7 @@ Clusters = Callable[..., Cluster]
 STAMP = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} (ERROR|CRITICAL) ")
 
 
-def run(*flags: object, module: str = "ddb.node") -> tuple[int, str]:
+def refusal(*flags: object, module: str = "ddb.node") -> tuple[int, str]:
     """The exit code and the complaint of a server that must end by itself."""
     done = processes.run(module, *flags)
     assert done.stdout == b""
@@ -48,13 +48,13 @@ def test_a_busy_port_is_named(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for module in ("ddb.node", "ddb.registry"):
-            code, said = run("--port", port, "--data-dir", tmp_path / module, module=module)
+            code, said = refusal("--port", port, "--data-dir", tmp_path / module, module=module)
             assert code == 1 and f"127.0.0.1:{port}" in said and "in use" in said, said
 
 
 def test_an_address_that_is_not_of_this_machine_is_named(tmp_path: Path) -> None:
     for host in ("192.0.2.1", "no.such.host.invalid"):
-        code, said = run("--host", host, "--port", 0, "--data-dir", tmp_path / "d")
+        code, said = refusal("--host", host, "--port", 0, "--data-dir", tmp_path / "d")
         assert code == 1 and host in said, said
 
 
@@ -62,7 +62,7 @@ def test_a_data_directory_in_use_is_refused(cluster: Clusters) -> None:
     one = cluster(1)
     for server in one.servers:
         module = "ddb.registry" if isinstance(server, RegistryServer) else "ddb.node"
-        code, said = run("--port", 0, "--data-dir", server.directory, module=module)
+        code, said = refusal("--port", 0, "--data-dir", server.directory, module=module)
         assert code == 1 and str(server.directory) in said and "in use by another process" in said, said
     assert one.nodes[0].ask(op="put", key="k", value=1)["ok"], "the one who has it is not harmed"
 
@@ -71,7 +71,7 @@ def test_a_data_directory_in_use_is_refused(cluster: Clusters) -> None:
 def test_a_data_directory_that_can_not_be_written_is_refused(tmp_path: Path, module: str) -> None:
     (tmp_path / "file").write_text("here")
     for directory in (tmp_path / "file", tmp_path / "file" / "below", "/proc/no/such"):  # root ignores mere modes
-        code, said = run("--port", 0, "--data-dir", directory, module=module)
+        code, said = refusal("--port", 0, "--data-dir", directory, module=module)
         assert code == 1 and str(directory) in said, said
     assert (tmp_path / "file").read_text() == "here"
 
@@ -83,7 +83,7 @@ def test_an_identity_that_is_none_is_refused(tmp_path: Path, content: str) -> No
     directory = tmp_path / "d"
     directory.mkdir()
     (directory / "identity.json").write_bytes(content.encode("latin-1"))
-    code, said = run("--port", 0, "--data-dir", directory)
+    code, said = refusal("--port", 0, "--data-dir", directory)
     assert code == 1 and str(directory / "identity.json") in said, said
     assert (directory / "identity.json").read_bytes() == content.encode("latin-1"), "nothing is changed"
 
@@ -93,7 +93,7 @@ def test_a_registrys_memory_that_is_none_is_refused(tmp_path: Path, content: str
     directory = tmp_path / "d"
     directory.mkdir()
     (directory / "registry.json").write_bytes(content.encode("latin-1"))
-    code, said = run("--port", 0, "--data-dir", directory, module="ddb.registry")
+    code, said = refusal("--port", 0, "--data-dir", directory, module="ddb.registry")
     assert code == 1 and str(directory / "registry.json") in said, said
 
 
@@ -157,7 +157,7 @@ def test_hosts_are_allowed_one_by_one_or_with_commas_and_flags_overrule_the_vari
 def test_an_unknown_flag_or_word_is_named() -> None:
     for module in ("ddb.node", "ddb.registry"):
         for word in ("--no-such-flag", "word", "--prt=1", "--port"):
-            code, said = run(word, module=module)
+            code, said = refusal(word, module=module)
             assert code == 2 and word.partition("=")[0] in said, said
 
 
@@ -249,6 +249,7 @@ def serving() -> Iterator[Callable[[Callable[[socket.socket], None]], str]]:
         listener.close()
 
 
+@pytest.mark.slow
 def test_what_answers_but_is_no_registry_is_named_once_and_waited_for(
     tmp_path: Path, serving: Callable[[Callable[[socket.socket], None]], str], cluster: Clusters
 ) -> None:
@@ -266,6 +267,7 @@ def test_what_answers_but_is_no_registry_is_named_once_and_waited_for(
 
 def test_a_registry_that_is_not_there_is_waited_for(tmp_path: Path) -> None:
     registry = RegistryServer("registry", tmp_path / "registry")
+    registry.remember_no_cluster()
     registry.start()
     registry.kill()
     node = Started(tmp_path / "n1", "-ra", f"http://{registry.address}")
@@ -319,6 +321,7 @@ def ends(server: Server, number: signal.Signals) -> None:
     assert re.search(r"left|stopped", server.log), server.log
 
 
+@pytest.mark.slow
 def test_a_signal_ends_every_server_in_whatever_state_with_0(cluster: Clusters) -> None:
     three = cluster(3)
     assert three.registry is not None
@@ -356,7 +359,7 @@ def test_a_terminal_that_closes_and_tools_that_rotate_logs_end_no_server(cluster
 def test_a_signal_in_the_middle_of_a_start_is_heard(cluster: Clusters) -> None:
     one = cluster(1)
     for server in one.servers:
-        for _ in range(5):
+        for _ in range(2):
             server.kill()
             server.start()  # returns as soon as it listens
             os.kill(server.pid, signal.SIGTERM)

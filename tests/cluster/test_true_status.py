@@ -19,17 +19,18 @@ __all__ = ["shim"]
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(shim, tmp_path, role) -> None:
-    cluster = Cluster(tmp_path, 4)
-    disks = {node.name: FailingDisk(node, shim) for node in cluster.nodes}
+    cluster = Cluster(tmp_path, 3)
+    hung = cluster.nodes[0]
+    disk = FailingDisk(hung, shim)
     with cluster:
-        leader = cluster.leader()
-        voters = [cluster.node(m["name"]) for m in leader.status()["members"] if m["role"] == "voter"]
-        hung = leader if role == "leader" else next(node for node in voters if node is not leader)
-        others = [node for node in cluster.nodes if node is not hung]
-        disks[hung.name].order("sync /log/ delay_ms 600000")
+        cluster.new_node().start()
+        others, leader = cluster.nodes[1:], hung if role == "leader" else cluster.nodes[1]
+        cluster.wait_ready()
+        wait(lambda: leader.ask(op="transfer", to=leader.name)["ok"] and cluster.leader() is leader)
+        disk.order("sync /log/ delay_ms 600000")
 
         def is_replaced() -> bool:
-            others[0].ask(3.0, op="put", key="k", value=1, timeout=1)
+            others[0].ask(op="put", key="k", value=1, timeout=1)
             members = others[0].status()["members"]
             return sorted(m["name"] for m in members if m["role"] == "voter") == [node.name for node in others]
 
@@ -50,13 +51,13 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         b.term()
         shutil.copytree(b.directory, tmp_path / "copy", ignore=TRANSIENT)
         b.start()
-        last = [wait(lambda n=n: a.ask(6.0, op="put", key=f'lost "{n}" 😀', value=n).get("rev")) for n in range(3)][-1]
+        last = [wait(lambda n=n: a.ask(op="put", key=f'lost "{n}" 😀', value=n).get("rev")) for n in range(3)][-1]
         a.kill()
         b.kill()
         bring_back(b, tmp_path / "copy")
         b.start()
         c.start()
-        wait(lambda: c.ask(6.0, op="count")["ok"], 20.0)
+        wait(lambda: c.ask(op="count")["ok"], 20.0)
         a.start()
         (warning,) = wait(lambda: [w for w in a.status()["warnings"] if "may be lost" in w], 30.0, "it warns")
         assert int(re.search(r"without the revisions \d+ to (\d+), which n1 had", warning)[1]) >= last

@@ -166,50 +166,50 @@ def machine_with(rows: int, value: Any = "x") -> tuple[StateMachine, Callable[..
     """A machine whose keys are k00000, k00001, …, and what applies a request to it."""
     machine = StateMachine(MemoryTable())
 
-    def ask(**request: Any) -> dict[str, Any]:
+    def apply(**request: Any) -> dict[str, Any]:
         entry, command = prepare(request)
         (reply,) = machine.apply_batch(encode_batch(machine.applied + 1, 1, 0, [entry], [command]))
         return decode(reply)
 
     for first in range(0, rows, 10_000):
         keys = range(first, min(rows, first + 10_000))
-        ask(op="batch", ops=[{"op": "put", "key": f"k{number:05}", "value": value} for number in keys])
-    return machine, ask
+        apply(op="batch", ops=[{"op": "put", "key": f"k{number:05}", "value": value} for number in keys])
+    return machine, apply
 
 
 def test_a_transaction_looks_at_so_many_keys_and_no_more() -> None:
-    machine, ask = machine_with(10_001)
+    machine, apply = machine_with(10_001)
     digest = machine.table.digest
-    assert ask(op="txn", then=[{"op": "count", "prefix": "k0"}] * 2)["ok"]
-    assert ask(op="txn", then=[{"op": "count"}] * 20)["ok"]  # the number of all keys is known
+    assert apply(op="txn", then=[{"op": "count", "prefix": "k0"}] * 2)["ok"]
+    assert apply(op="txn", then=[{"op": "count"}] * 20)["ok"]  # the number of all keys is known
     for look in ({"op": "count", "prefix": "k"}, {"op": "scan", "limit": 10_000}):
-        reply = ask(op="txn", then=[{"op": "put", "key": "new", "value": 1}, *[look] * 3])
+        reply = apply(op="txn", then=[{"op": "put", "key": "new", "value": 1}, *[look] * 3])
         assert reply["error"] == "too_large" and "20000 keys" in reply["message"]
     for conditions, error in ((1, None), (2, "too_large")):
-        reply = ask(op="txn", **{"if": [{"prefix": "k", "count": 10_001}] * conditions})
+        reply = apply(op="txn", **{"if": [{"prefix": "k", "count": 10_001}] * conditions})
         assert reply.get("error") == error
     assert machine.table.digest == digest  # nothing was done
 
 
 def test_conditions_decode_a_value_once_and_not_too_many_bytes() -> None:
-    _, ask = machine_with(3, [1] * 100_000)
+    _, apply = machine_with(3, [1] * 100_000)
     started = time.thread_time()
-    assert ask(op="txn", **{"if": [{"key": "k00000", "value": [1]}] * 10_000})["succeeded"] is False
-    assert ask(op="txn", **{"if": [{"key": "k00000", "value": [1], "op": "!="}] * 10_000})["succeeded"] is True
+    assert apply(op="txn", **{"if": [{"key": "k00000", "value": [1]}] * 10_000})["succeeded"] is False
+    assert apply(op="txn", **{"if": [{"key": "k00000", "value": [1], "op": "!="}] * 10_000})["succeeded"] is True
     assert time.thread_time() - started < 2.0  # each by itself would take a minute
     with mock.patch.object(kv, "COMPARED_BYTES_MAX", 300_000):
         unequal = [{"key": f"k0000{number}", "value": [1], "op": "!="} for number in range(3)]
-        assert ask(op="txn", **{"if": unequal[:1]})["succeeded"] is True
-        assert ask(op="txn", **{"if": unequal})["error"] == "too_large"
+        assert apply(op="txn", **{"if": unequal[:1]})["succeeded"] is True
+        assert apply(op="txn", **{"if": unequal})["error"] == "too_large"
 
 
 def test_a_range_is_deleted_in_steps_that_go_on_where_the_last_one_ended() -> None:
-    machine, ask = machine_with(5001)
-    ask(op="put", key="other", value=1)
-    first = ask(op="delete_range", prefix="k")
+    machine, apply = machine_with(5001)
+    apply(op="put", key="other", value=1)
+    first = apply(op="delete_range", prefix="k")
     assert (first["deleted"], first["next"]) == (2000, "k02000")
-    assert ask(op="delete_range", start="k02000", end="k02001")["deleted"] == 1
-    assert [ask(op="delete_range", prefix="k")["deleted"] for _ in range(3)] == [2000, 1000, 0]
+    assert apply(op="delete_range", start="k02000", end="k02001")["deleted"] == 1
+    assert [apply(op="delete_range", prefix="k")["deleted"] for _ in range(3)] == [2000, 1000, 0]
     assert [key for key, _ in machine.table.rows()] == ["other"]
 
 
@@ -226,7 +226,7 @@ def test_no_request_keeps_a_cluster_from_its_heartbeats(tmp_path: Path) -> None:
     """Requests that once deposed a leader. Each turn has 100 ms of processor time, and takes in one large message
     besides."""
     slownesses = []
-    cluster = Cluster(tmp_path, 3, expect=3)
+    cluster = Cluster(tmp_path, 3, election_timeout=3)
     for node in cluster.nodes:
         node.module = "tests.support.timed_node"
     with cluster:

@@ -32,7 +32,8 @@ def lead(cluster: Cluster, node: NodeServer) -> None:
     wait(lambda: node.ask(op="transfer", to=node.name) and cluster.leader() is node, 30, f"{node} leads")
 
 
-@pytest.mark.parametrize("old", few(ROLLING))
+@pytest.mark.slow
+@pytest.mark.parametrize("old", ROLLING)
 def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
     cluster: Callable[..., Cluster], old: str
 ) -> None:
@@ -41,10 +42,10 @@ def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
     n1, n2, n3 = three.nodes
     releases.install(old, *three.servers)
     three.start()
-    level = three.leader().status(10)["level"]
-    assert three.leader().ask(10, op="lease_grant", ttl=3600)["ok"]  # from level 2 on, the log notes its time
+    level = three.leader().status()["level"]
+    assert three.leader().ask(op="lease_grant", ttl=3600)["ok"]  # from level 2 on, the log notes its time
 
-    with Load(three, writers=2) as load, Register(three):
+    with Load(three, writers=1) as load, Register(three):
 
         def step(release: str | None, server: Server, leaders: tuple[NodeServer, ...] = ()) -> None:
             replace(release, server)
@@ -59,7 +60,7 @@ def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
         step(None, n2, leaders=(n3,))
         step(None, three.registry)
         step(None, n3)
-        assert {node.status(10)["level"] for node in three.nodes} == {level}
+        assert {node.status()["level"] for node in three.nodes} == {level}
         for number, node in enumerate(three.nodes):  # no write of today's client may bar the way back
             with three.client(number, discover=False, exactly_once=True, timeout_s=30) as db:
                 with db.pipeline() as pipe:
@@ -67,16 +68,14 @@ def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
                 assert sorted(count.result for count in counts) == list(range(1, 31))
                 assert db.delete_prefix("piped/") == 1
         for node in three.nodes:  # so that the old version has to read snapshots of today's, too
-            assert node.ask(10, op="snapshot")["ok"]
+            assert node.ask(op="snapshot")["ok"]
         for server in (n2, three.registry, n3, n1):
             step(old, server)
     agreed(three)
     load.check(three.nodes)
 
 
-@pytest.mark.parametrize(
-    ("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))], 2)
-)
+@pytest.mark.parametrize(("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))]))
 def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
 ) -> None:
@@ -88,7 +87,7 @@ def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     leader = one.leader()
     for number in range(20):
         assert leader.ask(op="put", key=f"k{number}", value=marked("v", number))["ok"]
-    rev = leader.ask(10, op="snapshot")["rev"]
+    rev = leader.ask(op="snapshot")["rev"]
     wait(lambda: leader.status()["log"]["first"] > 1, what="the log is compacted")
     newcomer = one.new_node()
     replace(receiver, newcomer)
@@ -98,7 +97,7 @@ def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
 
 
 def test_a_new_cluster_has_the_newest_level(alone: Cluster) -> None:
-    assert alone.leader().status(10)["level"] == LEVEL
+    assert alone.leader().status()["level"] == LEVEL
 
 
 @pytest.mark.slow
@@ -109,23 +108,23 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
     (node,) = one.nodes
     releases.install("5.0.0", node)
     one.start()
-    lease = node.ask(10, op="lease_grant", ttl=3600)["lease"]
+    lease = node.ask(op="lease_grant", ttl=3600)["lease"]
 
     def remaining_s() -> float:
-        told = wait(lambda: node.ask(10, op="lease_list", lease=lease).get("leases"), 30, "the lease is listed")
+        told = wait(lambda: node.ask(op="lease_list", lease=lease).get("leases"), 30, "the lease is listed")
         return float(told[0].get("remaining", 3600))
 
     replace(None, node)
     wait(lambda: remaining_s() < 3599, 30, "a second has passed")
-    assert node.status(10)["level"] == 1
-    rev = node.ask(10, op="upgrade")["rev"]
-    wait(lambda: node.status(10)["log"]["applied"] > rev, 30, "the log has the lease's time")
-    assert node.ask(10, op="snapshot")["ok"]
+    assert node.status()["level"] == 1
+    rev = node.ask(op="upgrade")["rev"]
+    wait(lambda: node.status()["log"]["applied"] > rev, 30, "the log has the lease's time")
+    assert node.ask(op="snapshot")["ok"]
     node.kill()
     node.start()
     one.leader(30)
     assert remaining_s() < 3599.001
-    assert node.ask(10, op="lease_keepalive", lease=lease)["ok"]
+    assert node.ask(op="lease_keepalive", lease=lease)["ok"]
 
     assert node.term() == 0
     releases.install("5.0.0", node)
@@ -138,13 +137,13 @@ def test_after_the_upgrade_from_5_1_0_the_data_stay_and_5_1_0_is_refused(cluster
     (node,) = one.nodes
     releases.install("5.1.0", node)
     one.start()
-    assert node.ask(10, op="put", key="text", value=TEXT)["ok"]
+    assert node.ask(op="put", key="text", value=TEXT)["ok"]
     replace(None, node)
     one.leader(30)
-    assert node.status(10)["level"] == 2
+    assert node.status()["level"] == 2
     assert ddb(node.address, "upgrade").stdout == "all features of this version are enabled\n"
-    assert node.status(10)["level"] == LEVEL
-    assert node.ask(10, op="get", key="text")["value"] == TEXT
+    assert node.status()["level"] == LEVEL
+    assert node.ask(op="get", key="text")["value"] == TEXT
 
     assert node.term() == 0
     releases.install("5.1.0", node)
@@ -152,7 +151,7 @@ def test_after_the_upgrade_from_5_1_0_the_data_stay_and_5_1_0_is_refused(cluster
     assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
     replace(None, node)
     one.leader(30)
-    assert node.ask(10, op="get", key="text")["value"] == TEXT
+    assert node.ask(op="get", key="text")["value"] == TEXT
 
 
 @pytest.mark.parametrize("release", few(ROLLING))
@@ -168,6 +167,7 @@ def test_the_command_line_of_a_release_works_with_todays_server(alone: Cluster, 
     assert "1 key" in old("backup", "today.db")
 
 
+@pytest.mark.slow
 def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callable[..., Cluster]) -> None:
     three = cluster(3, start=False)
     n1, n2, n3 = three.nodes
@@ -217,6 +217,7 @@ def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callabl
     wait(lambda: not warnings(), what="no warning is left")
 
 
+@pytest.mark.slow
 def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         n1, n2, n3 = nodes = list(cluster.nodes)

@@ -18,9 +18,9 @@ from ddb import aio
 from ddb.errors import Forbidden, Unauthorized, Unreachable
 from ddb.security.certificates import Authority
 from ddb.security.credentials import Credentials, hash_token
+from tests.support import processes
 from tests.support.harness import Cluster, Server
 from tests.support.operations import Given, table
-from tests.support.processes import ddb as run_ddb
 from tests.support.proving import few
 from tests.support.talk import Talk, http, line
 
@@ -44,7 +44,7 @@ ALLOW = {"monitor": {"": "metrics"}, "reader": {"p/": "r"}, "writer": {"p/": "rw
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("users")
-    with Cluster(directory, 3, secure=True, checkpoint_every=10, retain=0) as running:
+    with Cluster(directory, 3, secure=True, retain=0, election_timeout=1.5) as running:
         for name, allow in ALLOW.items():
             request = {"op": "user_add", "name": name, "hash": hash_token(name), "allow": allow}
             assert running.nodes[0].ask(**request)["ok"]
@@ -105,8 +105,7 @@ def check(cluster: Cluster, node: Server, ask: Ask) -> None:
         talk.socket.close()
 
 
-@pytest.mark.parametrize("role", few(["follower", "leader"]))
-@pytest.mark.parametrize("dialect", DIALECTS)
+@pytest.mark.parametrize(("dialect", "role"), few([(one, role) for role in ("follower", "leader") for one in DIALECTS]))
 def test_users_may_do_what_their_rights_allow(cluster: Cluster, dialect: str, role: str) -> None:
     check(cluster, cluster.leader() if role == "leader" else cluster.followers()[0], DIALECTS[dialect])
 
@@ -125,13 +124,18 @@ def test_a_write_that_is_forbidden_does_not_go_into_the_log(cluster: Cluster, ro
 @pytest.mark.slow
 def test_rights_are_the_same_after_a_restart_and_from_a_snapshot(cluster: Cluster) -> None:
     for node in cluster.nodes:
+        assert node.ask(op="snapshot")["ok"]
+    for node in cluster.nodes:
         node.kill()
     cluster.start_nodes()
     cluster.wait_ready()
     check(cluster, cluster.followers()[0], by_frames)
+    leader = cluster.leader()
+    assert leader.ask(op="snapshot")["ok"]
+    cluster.wait(lambda: leader.status()["log"]["first"] > 1, what="the log is compacted")
     newcomer = cluster.new_node()
     newcomer.start()
-    cluster.wait(lambda: newcomer.status()["snapshot"]["rev"] > 1, what="the newcomer has a snapshot")
+    cluster.wait(lambda: "installed the snapshot" in newcomer.log, what="the newcomer has a snapshot")
     cluster.wait_equal()
     check(cluster, newcomer, by_frames)
 
@@ -151,13 +155,14 @@ def user(cluster: Cluster, directory: Path, name: str, *allow: str) -> Path:
 def command(cluster: Cluster, *words: str) -> str:
     """The output of `ddb user` for the administrator."""
     assert cluster.registry
-    done = run_ddb(
+    done = processes.ddb(
         cluster.leader().address, "user", *words, DDB_CREDENTIALS=str(cluster.registry.directory / "admin.ddb")
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
+@pytest.mark.slow
 def test_the_right_to_one_lock_is_enough_to_pass_it_from_hand_to_hand(cluster: Cluster, tmp_path: Path) -> None:
     path = user(cluster, tmp_path, "turns", "ddb/lock/turns/:rw", "ddb/semaphore/turns/:rw")
     tokens: list[int] = []
@@ -185,7 +190,7 @@ def test_a_right_that_is_taken_away_ends_at_every_node_also_for_watches(cluster:
         assert client.put("jobs/🐬", 10**30).applied and client.get('con"fig/') is None
         with pytest.raises(Forbidden, match="You may not write the key"):
             client.put('con"fig/', 1)
-        with client.lock("backup", wait_s=5.0):
+        with client.lock("backup", wait_s=30.0):
             pass
     watches = [client.watch(prefix="jobs/") for client in clients]
     lease = clients[0].lease(3600)
@@ -207,11 +212,11 @@ def test_a_right_that_is_taken_away_ends_at_every_node_also_for_watches(cluster:
             client.get('con"fig/')
 
 
-@pytest.mark.parametrize("right", [["--allow", "low/:rw"], ["--metrics"]])
+@pytest.mark.parametrize("right", few([["--allow", "low/:rw"], ["--metrics"]]))
 def test_doctor_checks_what_a_user_may_see(cluster: Cluster, tmp_path: Path, right: list[str]) -> None:
     file = str(tmp_path / "low.ddb")
     command(cluster, "add", "low", "--file", file, *right)
-    found = run_ddb(cluster.nodes[0].address, "doctor", DDB_CREDENTIALS=file)
+    found = processes.ddb(cluster.nodes[0].address, "doctor", DDB_CREDENTIALS=file)
     assert (found.returncode, found.stderr) == (1, "") and found.stdout.count("an administrator may find more.") == 1
     assert "does not show" not in found.stdout and "has a record of a backup" in found.stdout
     command(cluster, "remove", "low")
@@ -220,9 +225,9 @@ def test_doctor_checks_what_a_user_may_see(cluster: Cluster, tmp_path: Path, rig
 # ------------------------------------------------------------------ clients
 
 
-def by_blocking(servers: Any, credentials: Any, large: str) -> list[Any]:
+def by_blocking(servers: Any, credentials: Any, large: str, unreachable_s: float = 30.0) -> list[Any]:
     """The things that a client gets: a large value, a pipeline's results, and what a watch told."""
-    with ddb.connect(servers, credentials=credentials, unreachable_s=0.5) as db:
+    with ddb.connect(servers, credentials=credentials, unreachable_s=unreachable_s) as db:
         db.ping()
         with db.watch(prefix="both/") as watch:
             db.put("both/large", large)
@@ -231,9 +236,9 @@ def by_blocking(servers: Any, credentials: Any, large: str) -> list[Any]:
             return [found[0].result.value, found[1].result.value, next(watch).value]
 
 
-def by_asyncio(servers: Any, credentials: Any, large: str) -> list[Any]:
-    async def run() -> list[Any]:
-        async with aio.connect(servers, credentials=credentials, unreachable_s=0.5) as db:
+def by_asyncio(servers: Any, credentials: Any, large: str, unreachable_s: float = 30.0) -> list[Any]:
+    async def work() -> list[Any]:
+        async with aio.connect(servers, credentials=credentials, unreachable_s=unreachable_s) as db:
             await db.ping()
             async with db.watch(prefix="both/") as watch:
                 await db.put("both/large", large)
@@ -241,7 +246,7 @@ def by_asyncio(servers: Any, credentials: Any, large: str) -> list[Any]:
                     found = [pipe.get("both/large"), pipe.incr("both/n")]
                 return [found[0].result.value, found[1].result.value, (await anext(watch)).value]
 
-    return asyncio.run(run())
+    return asyncio.run(work())
 
 
 @pytest.mark.parametrize("use", [by_blocking, by_asyncio])
@@ -265,7 +270,7 @@ def test_both_clients_say_who_they_are(cluster: Cluster, use: Any, monkeypatch: 
     ]
     for credentials, error, why in refusals:
         with pytest.raises(error, match=why):
-            use(node.address, credentials, large)
+            use(node.address, credentials, large, 0.0 if error is Unreachable else 30.0)
 
 
 def test_a_client_does_not_tell_its_token_to_a_server_that_speaks_no_tls(cluster: Cluster) -> None:

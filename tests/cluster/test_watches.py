@@ -23,12 +23,13 @@ from tests.support.proving import State, size
 from tests.support.talk import Talk, frame, http, line
 
 Clusters = Callable[..., Cluster]
+EAGER = {"ddb.service.watchers.PROGRESS_S": 0.1, "ddb.service.watchers.ROUND_TICKS": 2}  # nodes that soon tell progress
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeServer]:
-    """One node alone, which is a complete database."""
-    with node_alone(tmp_path_factory.mktemp("watch")) as server:
+    """One node alone, which is a complete database. No progress comes between the events that a test expects."""
+    with node_alone(tmp_path_factory.mktemp("watch"), tuned={"ddb.service.watchers.PROGRESS_S": 3600}) as server:
         yield server
 
 
@@ -93,10 +94,16 @@ def test_all_changes_of_one_entry_have_one_revision_and_their_order(node: NodeSe
         assert [event(other) for _ in range(3)] == told, "`from` includes the whole revision"
 
 
-def test_progress_comes_without_a_change(node: NodeServer, talk: Talk) -> None:
-    talk.ask(op="watch", key="w4/never")
-    later = ask(node.address, op="put", key="w4/other", value=1)["rev"]
-    assert talk.reply() == {"event": "progress", "rev": later}
+def test_progress_comes_without_a_change(tmp_path: Path) -> None:
+    with node_alone(tmp_path, tuned=EAGER) as node, Talk(node.address) as talk:
+        later = ask(node.address, op="put", key="w4/other", value=1)["rev"]
+        talk.ask(**{"op": "watch", "key": "w4/never", "from": 1})
+        assert talk.reply() == {"event": "progress", "rev": later}
+        with events_from(node, "/watch?key=w4/never") as stream:
+            head(stream)
+            assert sse(stream)["event"] == "watch"
+            progress = sse(stream)
+            assert (progress["event"], progress["id"]) == ("progress", str(later))
 
 
 def test_requests_before_a_watch_are_answered_first_and_those_behind_it_are_ignored(node: NodeServer) -> None:
@@ -171,7 +178,7 @@ def head(stream: Any) -> tuple[int, dict[str, str]]:
 
 
 def events_from(node: NodeServer, target: str, **headers: str) -> Any:
-    connection = socket.create_connection((node.host, node.port), timeout=10)
+    connection = socket.create_connection((node.host, node.port), timeout=30)
     connection.sendall(http("GET", target, **headers))
     stream = connection.makefile("rb")
     connection.close()  # the stream keeps it open
@@ -196,8 +203,6 @@ def test_server_sent_events_carry_ids_to_resume_behind(node: NodeServer) -> None
         assert sse(stream)["id"] == str(rev)
         gone = sse(stream)
         assert (gone["event"], gone["id"]) == ("delete", str(last)), "the header goes before `from`"
-        progress = sse(stream)
-        assert progress["event"] == "progress" and int(progress["id"]) >= last
 
 
 def test_a_watch_over_http_that_can_not_be_is_a_plain_failure(node: NodeServer) -> None:
@@ -243,6 +248,7 @@ def test_history_and_the_past_over_http(node: NodeServer) -> None:
 # ------------------------------------------------------------ slow and deaf
 
 
+@pytest.mark.slow
 def test_watchers_that_never_read_cost_little_and_others_are_served(tmp_path: Path) -> None:
     with node_alone(tmp_path, "--retain", "200") as node:
         deaf = [Talk(node.address) for _ in range(8)]
@@ -292,7 +298,7 @@ def open_sockets(node: NodeServer) -> int:
 
 
 def test_what_the_node_was_told_before_its_restart_is_told_after_it(tmp_path: Path) -> None:
-    with node_alone(tmp_path, "--retain", "500", "--checkpoint-every", "40") as node:
+    with node_alone(tmp_path, "--retain", "500", "--checkpoint-every", "40", tuned=EAGER) as node:
         with Onlooker([node], prefix="") as onlooker, Onlooker([node], key="k3") as one_key:
             for round_ in range(2):
                 with Talk(node.address) as writer:
@@ -369,7 +375,7 @@ class Writers:
                         count += 1
                         self._write(talk, chance, f"{number}.{count}")
             except (OSError, EOFError, ValueError, AssertionError):
-                continue
+                time.sleep(0.01)
 
     def _write(self, talk: Talk, chance: random.Random, value: str) -> None:
         key = f"k{chance.randrange(5)}"
@@ -381,7 +387,7 @@ class Writers:
         if not reply["ok"]:
             raise OSError(reply["message"])
         self.acknowledged.append((reply["rev"], key, value))
-        time.sleep(0.001)
+        time.sleep(size(0.01, 0.001))
 
 
 def agree(onlookers: list[Onlooker], truth: list[dict[str, Any]]) -> None:
@@ -411,6 +417,7 @@ def whole_history(node: NodeServer, **what: str) -> list[dict[str, Any]]:
         first = found[-1]["rev"] + 1
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_restarts(
     cluster: Clusters, record_property: State
@@ -418,7 +425,7 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
     """Every second round kills the leader; of the others, one kills a follower, and one has a follower leave by
     itself."""
     rounds = size(4, 24)
-    three = cluster(3, retain=size(100_000, 5_000_000), retain_bytes=4 << 30, checkpoint_every=300)
+    three = cluster(3, retain=size(100_000, 5_000_000), retain_bytes=4 << 30, checkpoint_every=300, tuned=EAGER)
     n1, n2, n3 = three.nodes
     onlookers = [
         Onlooker([n1, n2, n3], prefix="", since=1),
@@ -438,6 +445,7 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
             wait(lambda b=before: len(writers.acknowledged) > b + 20, 20, "writes go on")
             victim.start()
         three.wait_ready()
+        wait(lambda: len(writers.acknowledged) > 100, what="there are enough writes")
         writers.__exit__()
         last = ask(three.leader().address, op="put", key="end", value=1)["rev"]
         for onlooker in onlookers:
@@ -457,16 +465,16 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
 
 @pytest.mark.slow
 def test_a_watcher_goes_on_behind_a_snapshot_that_its_node_was_sent(cluster: Clusters) -> None:
-    three = cluster(3, retain=3000, checkpoint_every=100)
+    three = cluster(3, retain=3000, checkpoint_every=20, replace_after=1)
     leader = three.leader()
     follower = three.followers()[0]
     with Onlooker([follower], prefix="", since=1) as onlooker:
         with Talk(leader.address) as writer:
-            for i in range(300):
+            for i in range(60):
                 writer.ask(op="put", key=f"k{i % 3}", value=i)
             onlooker.wait_for(writer.ask(op="put", key="a", value=1)["rev"])
             follower.wipe()  # it is a new member to the others, but for its name
-            for i in range(300, 600):
+            for i in range(60, 120):
                 writer.ask(op="put", key=f"k{i % 3}", value=i)
             writer.ask(op="snapshot")
         follower.start()

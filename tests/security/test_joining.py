@@ -22,6 +22,7 @@ from ddb.security.certificates import Authority, Key, fingerprint, is_for
 from ddb.security.credentials import Credentials
 from ddb.security.joining import BEGIN, FINGERPRINT_BYTES, VALID_S, Issuer, is_exposed
 from ddb.security.secured_registry import SecuredRegistry
+from tests.support.proving import few
 
 HOUR_S = 3600.0
 PUBLIC = Key(7).public.hex()
@@ -137,7 +138,7 @@ def saved_forms(content: str) -> list[bytes]:
     ]  # fmt: skip
 
 
-@pytest.mark.parametrize("form", range(5))
+@pytest.mark.parametrize("form", few(range(5)))
 def test_files_are_read_as_people_save_them(
     form: int, begin: Callable[..., Issuer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,18 +244,19 @@ def test_a_code_is_used_only_if_that_is_on_disk(begin: Callable[..., Issuer], tm
     assert issuer.join(request(code, id="n-2"))[1]
 
 
-@pytest.mark.parametrize(
-    "wrong",
-    [
-        {"secret": "x"}, {"secret": None}, {"key": ""}, {"key": "04" * 64}, {"id": ""}, {"id": "a\n"}, {"id": 7},
-        {"id": "x" * 51}, {"hosts": []}, {"hosts": "a"}, {"hosts": [7]}, {"hosts": ["a"] * 51}, {"hosts": ["a" * 70]},
-    ],
-)  # fmt: skip
-def test_wrong_requests_are_refused_and_leave_the_code_unused(begin: Callable[..., Issuer], wrong: Any) -> None:
+WRONG = [
+    {"secret": "x"}, {"secret": None}, {"key": ""}, {"key": "04" * 64}, {"id": ""}, {"id": "a\n"}, {"id": 7},
+    {"id": "x" * 51}, {"hosts": []}, {"hosts": "a"}, {"hosts": [7]}, {"hosts": ["a"] * 51}, {"hosts": ["a" * 70]},
+]  # fmt: skip
+
+
+def test_wrong_requests_are_refused_and_leave_the_code_unused(begin: Callable[..., Issuer]) -> None:
     issuer = begin(Authority.new())
     code = issuer.invite()
-    with pytest.raises(BadRequest):
-        issuer.join(request(code, **wrong))
+    for wrong in WRONG:
+        with pytest.raises(BadRequest):
+            issuer.join(request(code, **wrong))
+            pytest.fail(f"{wrong} was taken")
     assert issuer.join(request(code))[1]
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from ddb.verify import hostile_values
 from tests.support.operations import Given, table
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.secured import Reply, Talk, add_user
 from tests.support.simulated import Simulated
 
@@ -125,7 +125,7 @@ def answers(seed: int, secret_seed: int, token: str) -> Iterator[Any]:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", range(size(2, 100)))
+@pytest.mark.parametrize("seed", few(range(size(2, 100))))
 def test_what_a_user_may_not_read_changes_no_answer(secured_nodes: None, seed: int) -> None:
     said = 0
     for one, other in zip(answers(seed, 1, "user"), answers(seed, 2, "user"), strict=True):

@@ -6,6 +6,7 @@ from typing import Any
 
 from ddb import wire
 from ddb.sim.host import PORT, Host, SimLoop
+from ddb.verify import hostile_values
 from tests.support.simulated import Simulated
 
 Reply = dict[str, Any]
@@ -37,6 +38,7 @@ class Healthy(Simulated):
     def __init__(self, seed: int = 1, nodes: int = 3, **plan: Any) -> None:
         super().__init__(nodes, seed, **{"expect": 3 if nodes == 4 else nodes, **plan})
         self.client = self.cluster._host("client")
+        self.wait(lambda: len(self.config.members) == nodes and len(self.config.voters) % 2)  # a fourth is a spare
         self.settle()
 
     def settle(self) -> None:
@@ -95,7 +97,89 @@ class Healthy(Simulated):
         self.wait(lambda: self.cluster.leader not in (None, former) and self.raft(self.leader).has_committed_in_term)
         return self.leader
 
+    def fill(self, count: int, prefix: str = "fill/", value: object = "v") -> None:
+        """Have the leader put `count` keys."""
+        pipe = self.pipe(self.leader)
+        pipe.send(*({"op": "put", "key": f"{prefix}{n:04}", "value": value} for n in range(count)))
+        self.wait(lambda: len(pipe.replies) == count)
+        assert all(reply["ok"] for reply in pipe.replies)
+
+    def rows(self, at: str, prefix: str = "") -> dict[str, Reply]:
+        """The items that the node `at` itself has, by key."""
+        reply = self.ask(at, op="scan", prefix=prefix, read="stale", limit=10_000)
+        assert not reply["more"]
+        return {item["key"]: item for item in reply["items"]}
+
+    def member(self, name: str) -> Reply:
+        """The member called `name`, as the leader shows it."""
+        (found,) = [one for one in self.ask(self.leader, op="members")["members"] if one["name"] == name]
+        return found
+
     @property
     def running(self) -> list[str]:
         """The names of the nodes that run."""
         return [name for name in self.cluster.nodes if self.cluster.node(name)]
+
+
+class Writes:
+    """A client at each node, which puts a new key every `every_s` until `check`."""
+
+    def __init__(self, sim: Healthy, every_s: float = 0.1) -> None:
+        self._sim = sim
+        self._every_s = every_s
+        self._pipes: dict[str, tuple[Pipe, list[Reply]]] = {}  # by node: the connection, and what was sent on it
+        self._all: list[tuple[Pipe, list[Reply]]] = []
+        self._count = 0
+        self._has_ended = False
+        self._write()
+
+    def _write(self) -> None:
+        if self._has_ended:
+            return
+        for name in self._sim.running:
+            if name not in self._pipes or self._pipes[name][0].closed:
+                self._pipes[name] = Pipe(self._sim.client, name), []
+                self._all.append(self._pipes[name])
+                continue
+            self._count += 1
+            key = f"load/{self._count}/{hostile_values.KEYS[self._count % len(hostile_values.KEYS)]}"
+            pipe, sent = self._pipes[name]
+            sent.append({"op": "put", "key": key, "value": hostile_values.marked("value", self._count)})
+            pipe.send(sent[-1])
+        self._sim.clock.after(self._every_s, None, self._write)
+
+    @property
+    def replies(self) -> list[Reply]:
+        """All replies so far."""
+        return [reply for pipe, _ in self._all for reply in pipe.replies]
+
+    def go_on(self, count: int = 10) -> None:
+        """Wait until `count` writes that begin after now are acknowledged."""
+        before = {id(pipe): len(sent) for pipe, sent in self._all}
+        for _ in range(300):
+            self._sim.run(0.1)
+            if sum(reply["ok"] for pipe, _ in self._all for reply in pipe.replies[before.get(id(pipe), 0) :]) >= count:
+                return
+        raise AssertionError("the writes don't go on")
+
+    def end(self) -> None:
+        """Write no more, and wait for the last replies."""
+        self._has_ended = True
+        self._sim.wait(lambda: all(pipe.closed or len(pipe.replies) == len(sent) for pipe, sent in self._all))
+
+    def check(self) -> None:
+        """End. Then each running node must have each acknowledged write once, and none that was refused."""
+        self.end()
+        sim = self._sim
+        sim.wait(lambda: sim.cluster.leader and sim.raft(sim.leader).has_committed_in_term)
+        commit = sim.raft(sim.leader).commit
+        for name in sim.running:
+            sim.wait(lambda name=name: sim.node(name).engine.replica.machine.applied >= commit)
+            rows = sim.rows(name, "load/")
+            for pipe, sent in self._all:
+                for put, reply in zip(sent, pipe.replies):
+                    row = rows.get(put["key"], {})
+                    if reply["ok"]:
+                        assert (row["value"], row["rev"], row["version"]) == (put["value"], reply["rev"], 1), name
+                    else:
+                        assert reply["error"] == "timeout" or not row, (name, reply, row)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import socket
 import threading
+import time
 from types import TracebackType
 from typing import Any, Self
 
@@ -66,7 +67,7 @@ class Onlooker:
         while not self._stopped:
             node = self.nodes[position % len(self.nodes)]
             try:
-                with socket.create_connection((node.host, node.port), timeout=2.0) as connection:
+                with socket.create_connection((node.host, node.port), timeout=SILENCE_MAX_S) as connection:
                     self._connection = connection
                     self._watch(connection)
             except (OSError, ValueError, ConnectionError) as error:
@@ -74,6 +75,7 @@ class Onlooker:
                     self.errors.append(repr(error))
             self._connection = None
             position += 1
+            time.sleep(0.01)
 
     def _watch(self, connection: socket.socket) -> None:
         request: dict[str, Any] = {"op": "watch", **self.what}

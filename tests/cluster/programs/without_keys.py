@@ -15,7 +15,8 @@ for name in ("state", "store", "reads", "writes", "replica", "engine", "service"
     sys.modules[f"ddb.{name}"] = None  # from now on, importing it fails
 
 # ruff: noqa: E402
-from ddb.bootstrap import GrantFile
+from ddb.bootstrap import Grant, GrantFile
+from ddb.cluster import departure
 from ddb.cluster.cluster import Application, Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
@@ -31,6 +32,7 @@ from ddb.replica_state import ReplicaState
 from ddb.storage.data_directory import DataDirectory
 
 TIMEOUT_S = 60.0
+departure.APPLY_S = 0.0  # a leader that leaves would wait for another member to apply the log
 
 
 def unused(*arguments):
@@ -118,7 +120,9 @@ class BareNode:
 def start_registry(directory):
     system = OperatingSystem()
     server = system.listen("127.0.0.1", 0, Limits())
-    server.serve(Registry(GrantFile(directory)))
+    file = GrantFile(directory)
+    file.save(Grant())  # so it need not listen for a cluster that it may have forgotten
+    server.serve(Registry(file))
     threading.Thread(target=system.loop.run, daemon=True).start()
     return server.address
 

@@ -1,0 +1,111 @@
+"""A leader that dies, is cut off or hands over, and who leads next: whole nodes on the simulated clock."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.healthy import Healthy, Writes
+from tests.support.proving import few
+from tests.support.shapes import SHAPES
+
+
+def test_a_leader_cut_off_from_the_rest_answers_neither_a_write_nor_a_linearizable_read() -> None:
+    sim = Healthy()
+    old = sim.first
+    assert sim.ask(old, op="put", key="k", value="before")["ok"]
+    sim.cut_off(old)
+    written, read = (sim.send(old, op=op, key="k", value="lost?", timeout=5) for op in ("put", "get"))
+    new = sim.next_leader(old)
+    assert sim.ask(new, op="put", key="k", value="after")["ok"]
+    # The old one knows no better yet, or has just found out. Either way it must not answer from what it has.
+    for request in ({"op": "put", "key": "k", "value": "wrong"}, {"op": "get", "key": "k"}):
+        assert sim.ask(old, **request, timeout=0.5)["error"] in ("no_leader", "timeout")
+    stale = sim.ask(old, op="get", key="k", read="stale")
+    assert stale["value"] == "before" and stale["lag"] > 0
+    assert sim.ask(new, op="get", key="k")["value"] == "after"
+    sim.cluster.network.unblock([link for link in sim.links if old in link])
+    sim.wait(lambda: written.replies and read.replies)
+    sim.settle()
+    assert read.replies[0].get("value") != "before", "it has missed what was acknowledged while it waited"
+    final = {sim.ask(name, op="get", key="k")["value"] for name in sim.running}
+    assert final == {"lost?"} if written.replies[0]["ok"] else final in ({"after"}, {"lost?"})
+
+
+@pytest.mark.parametrize(("nodes", "election"), few([(3, "raft"), (5, "bully")]))
+def test_a_network_that_breaks_in_any_shape_stops_no_majority_and_spoils_nothing(nodes: int, election: str) -> None:
+    sim = Healthy(nodes=nodes, election=election)
+    writes = Writes(sim, every_s=0.25)
+    for shape in SHAPES:
+        cut = shape(sim.leader, sim.followers)
+        links = [(way.src, way.dst) for way in cut.ways]
+        sim.cluster.network.block(links)
+        sim.run(1.0)
+        if cut.well:
+            writes.go_on(3)
+        sim.cluster.network.unblock(links)
+        sim.settle()
+    writes.check()
+
+
+def test_on_equal_logs_the_highest_living_name_wins_after_the_leaders_death() -> None:
+    sim = Healthy(nodes=5)
+    for _ in range(2):
+        sim.run(0.3)
+        sim.kill(sim.first)
+        assert sim.next_leader(sim.first) == max(sim.running)
+        sim.start(sim.first)
+        sim.settle()
+
+
+def test_a_node_that_returns_with_an_older_log_and_the_highest_name_neither_wins_nor_blocks() -> None:
+    sim = Healthy()
+    sim.kill("n3")
+    leader = sim.next_leader("n3")
+    sim.fill(20)
+    term = sim.raft(leader).term
+    sim.kill(leader)
+    sim.start("n3")  # in the very moment of an election, behind everybody
+    assert sim.next_leader(leader) != "n3"
+    assert sim.put(sim.leader)["ok"]
+    sim.start(leader)
+    sim.settle()
+    assert sim.raft(sim.leader).term - term <= 5
+    assert sim.ask("n3", op="count")["count"] == 21
+
+
+@pytest.mark.parametrize("wiped", [True, False])
+def test_without_its_registry_a_cluster_reads_writes_and_fails_over(wiped: bool) -> None:
+    sim = Healthy()
+    id, old = sim.config.cluster, sim.first
+    assert sim.put(old, "before")["ok"]
+    newcomer = sim.join()
+    sim.kill("registry", old, newcomer)
+    sim.cluster.wipe(newcomer)
+    if wiped:
+        sim.cluster.wipe("registry")
+    assert sim.insist(sim.follower, op="put", key="during", value=2)["ok"]
+    assert [sim.ask(sim.other, op="get", key=key)["value"] for key in ("before", "during")] == [1, 2]
+    sim.start(old)
+    assert sim.insist(old, op="get", key="during")["value"] == 2
+    # A node without a cluster comes at the same time as the registry. It must not be granted one of its own.
+    sim.start("registry", newcomer)
+    sim.settle()
+    sim.run(0.5)
+    listed = sim.ask("registry", op="nodes")
+    assert listed["cluster"] == id and {node["name"] for node in listed["nodes"]} == {"n1", "n2", "n3", "n4"}
+    assert {node.identity.cluster_id for node in sim.cluster.running} == {id}
+    assert sim.ask(newcomer, op="get", key="during")["value"] == 2
+
+
+@pytest.mark.parametrize("election", ["bully", "raft"])
+def test_a_transfer_under_load_loses_nothing(election: str) -> None:
+    sim = Healthy(election=election)
+    writes = Writes(sim, every_s=0.01)
+    for _ in range(3):
+        target = sim.followers[0]
+        reply = sim.ask(sim.leader, op="transfer", to=target)
+        assert (reply["name"], reply["leader"]) == (target, sim.node(target).identity.address)
+        writes.go_on()
+        assert sim.leader == target
+    writes.check()
+    assert all(reply["ok"] for reply in writes.replies)
