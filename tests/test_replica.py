@@ -393,9 +393,9 @@ def test_a_member_that_distrusts_its_state_leads_only_to_pass_on_what_nobody_els
     cluster.isolate(leader)
     cluster.until(lambda: cluster.replicas[behind].raft.has_committed_in_term, within_s=20.0)
     assert cluster.answer(cluster.read(behind, "k"))["value"] == 1
-    for _ in range(10_000):
-        cluster.turn()
-        assert cluster.replicas[behind].state.is_leader, "it leads from now on"
+    end = cluster.now + 10.0
+    cluster.until(lambda: cluster.now > end or not cluster.replicas[behind].state.is_leader, within_s=11.0)
+    assert cluster.replicas[behind].state.is_leader, "it leads from now on"
 
 
 def test_a_leader_knows_who_distrusts_its_state_and_the_last_member_that_does_so_ends() -> None:

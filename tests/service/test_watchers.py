@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from ddb.config import CheckpointPolicy
@@ -35,6 +35,7 @@ NAMES = ["", "a", "ab", "abc", "b", "é", "é€", "a\0"]
     st.lists(st.integers(0, 11), max_size=6),
     st.lists(st.text(alphabet="abcé€\0", max_size=5), min_size=1, max_size=8),
 )
+@example([(True, "a"), (True, "ab"), (True, "abc")], [], ["ab"])  # keys as long as a prefix, and shorter
 def test_the_index_finds_the_same_watchers_as_a_full_search(
     added: list[tuple[bool, str]], removed: list[int], keys: list[str]
 ) -> None:

@@ -161,7 +161,7 @@ def test_a_seed_uses_some_kinds_of_faults_and_only_chosen_ones() -> None:
 
 @pytest.mark.parametrize(("nodes", "election"), few([(3, "bully"), (5, "raft"), (7, "bully")]))
 def test_a_cluster_without_faults_works(nodes: int, election: str) -> None:
-    result = run(Options(1, nodes=nodes, election=election, faults=()))
+    result = run(Options(1, nodes=nodes, election=election, faults=(), steps=size(8000, None)))
     assert result.violation is None
     assert (result.plan.nodes, result.plan.election) == (nodes, election)
     assert result.operations > 40

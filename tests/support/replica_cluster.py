@@ -25,6 +25,7 @@ from ddb.state.kv import StateMachine
 from tests.support.raft_net import Disk, Net, Peer, Ticket
 
 TURN_S = 0.001
+IDLE_TURN_S = 0.01  # while `until` finds nothing under way; a real node ticks more rarely still
 
 
 class Asked:
@@ -166,9 +167,13 @@ class ReplicaCluster:
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> None:
         """Let time pass until `condition` holds; an AssertionError after `within_s` virtual seconds."""
         end = self.now + within_s
+        is_idle = False  # the test may have asked for something
         while not condition():
             assert self.now < end, f"not within {within_s} s: {list(self.replicas.values())}"
+            if is_idle:
+                self.net.now += max(0.0, IDLE_TURN_S - TURN_S)
             self.turn()
+            is_idle = not self.net.wire and not any(disk.queue and disk.writes for disk in self.disks.values())
 
     def leader(self, other_than: str = "") -> str:
         """Wait until one member leads and all that can hear it agree; return its name. `other_than` is one that doesn't
