@@ -188,9 +188,11 @@ class LeaseInvariants(Observer):
             if ok or b'"forbidden"' not in reply[:50]:
                 self._apply(rev, command[2], reply)
         elif op == "once":
-            _, session, seq, inner = command
+            _, session, seq, *_after, inner = command
             if not ok and b'"session_expired"' in reply[:50]:
                 self._count("write of a forgotten session refused")
+            elif not ok and b'"overloaded"' in reply[:50] and (session, seq) not in self._first_replies:
+                self._count("write of a session refused for now")
             elif (session, seq) not in self._first_replies:
                 self._first_replies[session, seq] = reply
                 self._apply(rev, inner, reply)
