@@ -49,6 +49,7 @@ def test_a_program_imports_the_client_from_the_file_by_either_path(tmp_path: Pat
     assert done.stdout.startswith(environment["PYTHONPATH"]), done.stderr
 
 
+@pytest.mark.slow
 def test_a_program_starts_a_node_from_the_file(tmp_path: Path) -> None:
     """The node imports nothing from the directory of that file, which is the current one."""
     code = (

@@ -1,12 +1,11 @@
 """Each program in examples/ runs by one command, and prints what it promises."""
 
 import re
-import subprocess
-import sys
 
 import pytest
 
-from tests.support.processes import REPOSITORY, environment
+from tests.support.processes import REPOSITORY, run
+from tests.support.proving import few
 
 OUTPUTS = {
     "singleton_job": r"""The job runs on host [abc]\.
@@ -30,12 +29,9 @@ The end: Orders(open={}, shipped=30)
 }
 
 
-@pytest.mark.parametrize("path", sorted((REPOSITORY / "examples").glob("*.py")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", few(sorted((REPOSITORY / "examples").glob("*.py"))), ids=lambda path: path.stem)
 def test_an_example_is_short_and_prints_what_it_promises(path):
     assert len(path.read_text(encoding="utf-8").splitlines()) < 100
-    command = [sys.executable, "-m", f"examples.{path.stem}"]
-    done = subprocess.run(
-        command, cwd=REPOSITORY, env=environment(), capture_output=True, text=True, timeout=120, check=False
-    )
+    done = run(f"examples.{path.stem}", cwd=REPOSITORY)
     assert done.returncode == 0, done.stderr
-    assert re.fullmatch(OUTPUTS[path.stem], done.stdout), done.stdout
+    assert re.fullmatch(OUTPUTS[path.stem], done.stdout.decode()), done.stdout

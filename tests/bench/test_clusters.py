@@ -13,67 +13,52 @@ import pytest
 
 from bench.databases import zookeeper
 from bench.rounds import Rounds
-from tests.support.harness import wait
-from tests.support.processes import REPOSITORY, environment
+from tests.bench.running import output_of, start
+from tests.support.parallel import in_parallel
+from tests.support.processes import REPOSITORY, gone, servers_of
 from tests.support.proving import few
 
-QUICK = ["--seconds", "0.2"]
-TIMEOUT_S = 200  # less than the time after which pytest ends its process
-
-
-def start(module: str, directory: Path, *arguments: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", f"bench.{module}", "--dir", str(directory), *arguments]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=REPOSITORY, env=environment())
-
-
-def run(module: str, directory: Path, *arguments: str) -> str:
-    """The output of a quick benchmark. It must succeed, and leave `directory` empty."""
-    with start(module, directory, *QUICK, *arguments) as process:
-        try:
-            output, _ = process.communicate(timeout=TIMEOUT_S)
-        finally:
-            process.terminate()  # if it hangs, it ends its servers
-    assert process.returncode == 0 and not list(directory.iterdir())
-    return output
+BRIEF = ["--warm-up", "0", "--keys", "100"]
 
 
 @pytest.mark.parametrize(
     ("module", "arguments", "shown"),
     few(
         [
-            ("cluster", ["--nodes", "1", "--clients", "1,8"], ["| put   |       8 |", "| stale |       8 |"]),
+            ("cluster", ["--nodes", "1", "--clients", "1,8", *BRIEF], ["| put   |       8 |", "| stale |       8 |"]),
             ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
             ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
-            ("profile", ["--clients", "4"], ["µs a request", "| all"]),
+            ("profile", ["--clients", "4", *BRIEF], ["µs a request", "| all"]),
         ]
     ),
 )
 def test_each_benchmark_prints_a_table(module: str, arguments: list[str], shown: list[str], tmp_path: Path) -> None:
-    output = run(module, tmp_path, *arguments)
+    output = output_of(module, tmp_path, *arguments)
     assert all(text in output for text in shown), output
 
 
 def compare(directory: Path, *arguments: str) -> str:
-    brief = ["--rounds", "1", "--rehearsal", "0", "--warm-up", "0", "--keys", "100", "--many-keys", "3000"]
-    return run("compare", directory, *brief, *arguments)
+    brief = ["--rounds", "1", "--rehearsal", "0", *BRIEF, "--many-keys", "3000"]
+    return output_of("compare", directory, *brief, *arguments)
 
 
-@pytest.mark.parametrize(
-    ("part", "shown"),
-    few(
-        [
-            ("small", ["put, 4 clients", "ddb, secured"]),
-            ("many", ["3,000 keys", "MiB of memory"]),
-            ("large", ["100 keys of 64 KiB"]),
-            ("locks", ["lock and release, 32 clients"]),
-            ("join", ["MB a second"]),
-            ("failover", ["leader killed", "leader frozen"]),
-        ]
-    ),
-)
-def test_each_part_of_the_comparison_prints_its_table(part: str, shown: list[str], tmp_path: Path) -> None:
-    output = compare(tmp_path, "--databases", "ddb", "--only", part, "--clients", "4", "--failovers", "1")
-    assert all(text in output for text in ["on Python 3.", "fdatasync takes", *shown]), output
+PARTS = {
+    "small": ["put, 4 clients", "ddb, secured"],
+    "failover": ["leader killed", "leader frozen"],
+    "join": ["MB a second"],
+    "many": ["3,000 keys", "MiB of memory"],
+    "large": ["100 keys of 64 KiB"],
+    "locks": ["lock and release, 32 clients"],
+}
+
+
+@pytest.mark.slow
+def test_each_part_of_the_comparison_prints_its_table(tmp_path: Path) -> None:
+    def prints_table(part: str) -> None:
+        output = compare(tmp_path / part, "--databases", "ddb", "--only", part, "--clients", "4", "--failovers", "1")
+        assert all(text in output for text in ["on Python 3.", "fdatasync takes", *PARTS[part]]), output
+
+    in_parallel(prints_table, PARTS, at_once=2)
 
 
 def test_the_table_has_medians_ratios_and_failures() -> None:
@@ -97,20 +82,13 @@ def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> 
 
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="processes are found in /proc")
 def test_an_interrupted_benchmark_ends_its_servers_and_removes_their_data(tmp_path: Path) -> None:
-    def servers() -> list[str]:
-        found = []
-        for path in Path("/proc").glob("[0-9]*/cmdline"):
-            try:
-                found.append(path.read_text())
-            except OSError:
-                continue  # it has ended meanwhile
-        return [command for command in found if str(tmp_path) in command and "\0ddb." in command]
-
-    process = start("cluster", tmp_path, "--seconds", "60")
-    wait(lambda: len(servers()) == 4, what="four servers")
+    process = start("cluster", tmp_path, *BRIEF, "--seconds", "60", stderr=subprocess.PIPE)
+    assert process.stderr.readline() == "put, 1 clients\n"
+    servers = servers_of(process.pid)
+    assert len(servers) == 4
     os.kill(process.pid, signal.SIGTERM)
     process.communicate(timeout=30)
-    assert process.returncode == 130 and not servers() and not list(tmp_path.iterdir())
+    assert process.returncode == 130 and all(map(gone, servers.values())) and not list(tmp_path.iterdir())
 
 
 def test_a_signal_that_arrives_in_a_finalizer_still_interrupts_a_benchmark() -> None:

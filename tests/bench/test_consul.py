@@ -9,15 +9,13 @@ from pathlib import Path
 import pytest
 
 from bench.consul import Connection, Query, change
-from tests.bench.test_clusters import start
+from tests.bench.running import output_of
 from tests.support.consul import Front
 from tests.support.harness import Cluster
 
 
 def test_the_benchmark_prints_its_rows_and_the_goals(tmp_path: Path) -> None:
-    process = start("consul", tmp_path, "--nodes", "1", "--queries", "9", "--changes", "20", "--seconds", "0.2")
-    output, _ = process.communicate(timeout=120)
-    assert process.returncode == 0 and not list(tmp_path.iterdir())
+    output = output_of("consul", tmp_path, "--nodes", "1", "--queries", "9", "--changes", "20")
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in output.splitlines()[-3:]]
     assert [row[:2] for row in rows] == [["keys and prefixes", "20"], ["the same key", "2"], ["goal", ""]]
     for *_, median_ms, p99_ms, max_ms in rows[:2]:

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import itertools
-import subprocess
-import sys
 from typing import Any
 
 import pytest
 
 from bench import databases
 from bench.load import Workload, fill, run
+from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
-from tests.support.processes import REPOSITORY, environment
 
 
 def workload(server: FakeServer, **settings: Any) -> Workload:
-    return Workload((server.address,), **{"clients": 4, "keys": 20, "seconds": 0.2, "warm_up_s": 0.0, **settings})
+    return Workload((server.address,), **{"clients": 4, "keys": 20, "seconds": 0.1, "warm_up_s": 0.0, **settings})
 
 
 @pytest.mark.parametrize("op", databases.OPS)
@@ -30,6 +28,7 @@ def test_each_reply_is_counted_once(op: str, pipeline: int) -> None:
         assert 0 < figures["p50_ms"] <= figures["p99_ms"] <= figures["p99.9_ms"] <= figures["max_ms"]
 
 
+@pytest.mark.slow
 def test_several_processes_share_the_clients() -> None:
     with FakeServer() as server:
         result = run(workload(server, processes=2))
@@ -65,6 +64,5 @@ def test_fill_puts_every_key() -> None:
 
 
 def test_a_server_that_is_not_there_is_an_error_message() -> None:
-    command = [sys.executable, "-m", "bench.load", "--server", "127.0.0.1:1"]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=REPOSITORY, env=environment())
-    assert done.returncode == 1 and "refused" in done.stderr and "Traceback" not in done.stderr
+    done = processes.run("bench.load", "--server", "127.0.0.1:1")
+    assert done.returncode == 1 and b"refused" in done.stderr and b"Traceback" not in done.stderr

@@ -6,7 +6,6 @@ import json
 import re
 import signal
 import subprocess
-import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -19,7 +18,8 @@ from ddb.errors import DdbError
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
 from tests.support.histories import Database
-from tests.support.processes import REPOSITORY, ddb, environment
+from tests.support.processes import DDB, Forked, ddb
+from tests.support.proving import few
 
 
 class FakeCluster:
@@ -65,7 +65,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def command(cluster: Cluster, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", "ddb", "bench", "--server", cluster.addresses, *arguments]
+    return [*DDB, "bench", "--server", cluster.addresses, *arguments]
 
 
 def test_a_real_cluster_is_measured_and_left_as_it_was(cluster: Cluster) -> None:
@@ -78,6 +78,7 @@ def test_a_real_cluster_is_measured_and_left_as_it_was(cluster: Cluster) -> None
         assert client.count() == 1
 
 
+@pytest.mark.slow
 def test_json_tells_programs_the_same(cluster: Cluster) -> None:
     report = json.loads(ddb(cluster.addresses, "bench", "--seconds", "0.5", "--clients", "2", "--json").stdout)
     assert report["ok"] and report["nodes"] == 3 and report["disk"]["ms"] > 0
@@ -88,10 +89,8 @@ def test_json_tells_programs_the_same(cluster: Cluster) -> None:
 
 
 def test_ctrl_c_shows_what_was_measured_and_removes_the_keys(cluster: Cluster) -> None:
-    process = subprocess.Popen(
-        command(cluster, "--seconds", "60", "--clients", "2"), stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        text=True, cwd=REPOSITORY, env=environment(),
-    )  # fmt: skip
+    argv = command(cluster, "--seconds", "60", "--clients", "2")
+    process = Forked(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         with cluster.client() as client:
             wait(lambda: client.count(prefix="bench/"), what="keys of the benchmark")
@@ -120,12 +119,15 @@ def test_only_keys_of_its_own_are_touched_and_all_are_removed(capsys: pytest.Cap
 
 @pytest.mark.parametrize(
     ("reply", "code", "said"),
-    [
-        (failure("no_leader"), 1, r"Some operations failed: \d+ no_leader\."),
-        (None, 5, "The connection to a node was lost"),
-        (b"3\n[1]\n", 1, "Is it a ddb server"),
-        (b"", 6, "A node has not answered for 2 s"),
-    ],
+    few(
+        [
+            (failure("no_leader"), 1, r"Some operations failed: \d+ no_leader\."),
+            (None, 5, "The connection to a node was lost"),
+            (b"3\n[1]\n", 1, "Is it a ddb server"),
+            (b"", 6, "A node has not answered for 2 s"),
+        ],
+        2,
+    ),
 )
 def test_what_goes_wrong_is_a_sentence_and_the_keys_are_removed(
     capsys: pytest.CaptureFixture[str], reply: Any, code: int, said: str

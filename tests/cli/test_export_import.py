@@ -8,7 +8,6 @@ import io
 import json
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,7 +23,7 @@ from ddb.client.generated.client import Client, connect
 from ddb.errors import BadRequest, Compacted, SessionExpired
 from tests.support import processes
 from tests.support.harness import Cluster, wait
-from tests.support.processes import environment
+from tests.support.processes import DDB, Forked
 from tests.support.proving import State, size
 from tests.support.stalling import Stalling
 
@@ -42,7 +41,8 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Cl
         yield one, other
 
 
-def ddb(client: Client, *argv: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+def run_raw(client: Client, *argv: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    """Run a command line, and leave its output as bytes."""
     return processes.run("ddb.cli.main", "--server", client.servers[0], *argv, stdin=stdin)
 
 
@@ -65,10 +65,10 @@ def test_what_goes_out_comes_in_again(source: Client, target: Client, tmp_path: 
     for key, value in ODD.items():
         source.put(key, value)
     first, second = tmp_path / "first", tmp_path / "second"
-    assert ddb(source, "export", str(first)).returncode == 0
-    assert ddb(target, "import", str(first)).returncode == 0
+    assert run_raw(source, "export", str(first)).returncode == 0
+    assert run_raw(target, "import", str(first)).returncode == 0
     assert rows(target) == rows(source) == ODD
-    assert ddb(target, "export", str(second)).returncode == 0
+    assert run_raw(target, "export", str(second)).returncode == 0
     assert last_line(first)["sha256"] == last_line(second)["sha256"]
     assert last_line(first)["consistent"] is True
     assert not list(tmp_path.glob("*.part")) and not list(tmp_path.glob("*.import*"))
@@ -77,9 +77,9 @@ def test_what_goes_out_comes_in_again(source: Client, target: Client, tmp_path: 
 def test_it_goes_through_a_pipe(source: Client, target: Client) -> None:
     source.put("user/1", "Ann")
     source.put("other", "x")
-    out = ddb(source, "export", "-", "--prefix", "user/", "-q")
+    out = run_raw(source, "export", "-", "--prefix", "user/", "-q")
     assert (out.returncode, out.stderr) == (0, b"")
-    into = ddb(target, "import", "-", "--into", "old/", stdin=out.stdout)
+    into = run_raw(target, "import", "-", "--into", "old/", stdin=out.stdout)
     assert (into.returncode, into.stderr.split(b" written")[0]) == (0, b"ddb: 1 key")
     assert rows(target) == {"old/user/1": "Ann"}
 
@@ -105,8 +105,8 @@ def lines_done(note: Path) -> int:
 def half_way(servers: Sequence[str], command: str, file: Path) -> Iterator[subprocess.Popen[bytes]]:
     """An import or export that has come half-way at the first of `servers`. That one is gone for it after the block."""
     with Stalling(servers[0], HALF_BYTES) as way:
-        argv = [sys.executable, "-m", "ddb", "--server", ",".join([way.address, *servers[1:]]), command, str(file)]
-        process = subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE)
+        argv = [*DDB, "--server", ",".join([way.address, *servers[1:]]), command, str(file)]
+        process = Forked(argv, stderr=subprocess.PIPE)
         try:
             assert way.stalled.wait(PATIENCE_S)
             yield process
@@ -125,7 +125,7 @@ def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path
         process.kill()
     lines, session = lines_done(note), json.loads(note.read_bytes())["session"]
     assert 0 < lines < LINES
-    ran = ddb(target, "import", str(file))
+    ran = run_raw(target, "import", str(file))
     assert ran.returncode == 0
     assert f"Resuming after line {lines:,}".encode() in ran.stderr
     assert rows(target) == wanted
@@ -139,12 +139,13 @@ def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path
 
 
 @pytest.mark.proof
+@pytest.mark.slow
 def test_a_pipe_whose_two_ends_were_killed_half_way_leaves_an_identical_digest_when_it_is_gone_on_with(
     source: Client, target: Client, tmp_path: Path, record_property: State
 ) -> None:
     file, note = tmp_path / "in", tmp_path / "note"
     lines = write_lines(file, KEYS, KEYS)
-    assert ddb(source, "import", str(file)).returncode == 0
+    assert run_raw(source, "import", str(file)).returncode == 0
     with Stalling(target.servers[0], HALF_BYTES) as way, Piped(source, way.address, note):
         assert way.stalled.wait(PATIENCE_S)
     behind = lines_done(note)
@@ -154,7 +155,7 @@ def test_a_pipe_whose_two_ends_were_killed_half_way_leaves_an_identical_digest_w
     assert f"Resuming after line {behind:,}" in said
     first, killed_at = export_killed(source, tmp_path / "first")
     second = tmp_path / "second"
-    assert ddb(target, "export", str(second)).returncode == 0
+    assert run_raw(target, "export", str(second)).returncode == 0
     assert last_line(first)["keys"] == last_line(second)["keys"] == KEYS
     assert last_line(first)["sha256"] == last_line(second)["sha256"] == digest(lines)
     record_property("keys", KEYS)
@@ -168,13 +169,11 @@ class Piped:
     """`ddb export - | ddb import - --state NOTE`, from one database to another; killed in the end."""
 
     def __init__(self, source: Client, target: str, note: Path) -> None:
-        command = [sys.executable, "-m", "ddb", "--server"]
-        self._out = subprocess.Popen(
-            [*command, source.servers[0], "export", "-", "-q"], env=environment(), stdout=subprocess.PIPE
-        )
-        self._in = subprocess.Popen(
+        command = [*DDB, "--server"]
+        self._out = Forked([*command, source.servers[0], "export", "-", "-q"], stdout=subprocess.PIPE)
+        self._in = Forked(
             [*command, target, "import", "-", "--state", str(note)],
-            env=environment(), stdin=self._out.stdout, stderr=subprocess.PIPE, text=True,
+            stdin=self._out.stdout, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
         assert self._out.stdout is not None
         self._out.stdout.close()  # theirs alone
@@ -203,15 +202,15 @@ def export_killed(client: Client, file: Path) -> tuple[Path, int]:
     with half_way(client.servers, "export", file) as process:
         process.kill()
     size_bytes = part.stat().st_size
-    ran = ddb(client, "export", str(file))
+    ran = run_raw(client, "export", str(file))
     assert ran.returncode == 0 and b"Resuming" in ran.stderr
     return file, size_bytes
 
 
 def test_ctrl_c_ends_an_import_whose_cluster_is_away(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, registry=False) as cluster, connect(cluster.addresses) as client:
-        argv = [sys.executable, "-m", "ddb", "--server", cluster.addresses, "import", "-"]
-        with subprocess.Popen(argv, env=environment(), stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        argv = [*DDB, "--server", cluster.addresses, "import", "-"]
+        with Forked(argv, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             assert process.stdin is not None
             process.stdin.write(b"".join(export_data.put(f"k{n:05}", n) for n in range(1200)))
             process.stdin.flush()
@@ -225,8 +224,8 @@ def test_ctrl_c_ends_an_import_whose_cluster_is_away(tmp_path: Path) -> None:
 
 def test_ctrl_c_keeps_what_is_done(target: Client, tmp_path: Path) -> None:
     note = tmp_path / "note"
-    argv = [sys.executable, "-m", "ddb", "--server", target.servers[0], "import", "-", "--state", str(note)]
-    with subprocess.Popen(argv, env=environment(), stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+    argv = [*DDB, "--server", target.servers[0], "import", "-", "--state", str(note)]
+    with Forked(argv, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdin is not None
         process.stdin.write(b"".join(export_data.put(f"k{n:05}", n) for n in range(2200)))
         process.stdin.flush()
@@ -255,12 +254,12 @@ def test_long_lists_come_in_batches_that_a_node_takes() -> None:
 def test_another_file_under_the_same_name_is_noticed(target: Client, tmp_path: Path) -> None:
     file = tmp_path / "in"
     file.write_bytes(export_data.put("a", 1) + b"nonsense\n")
-    assert ddb(target, "import", str(file)).returncode == 2
+    assert run_raw(target, "import", str(file)).returncode == 2
     file.write_bytes(export_data.put("b", 2) + export_data.put("c", 3))
-    ran = ddb(target, "import", str(file))
+    ran = run_raw(target, "import", str(file))
     assert ran.returncode == 2
     assert ran.stderr.endswith(b"To start over, add --restart.\n")
-    assert ddb(target, "import", str(file), "--restart").returncode == 0
+    assert run_raw(target, "import", str(file), "--restart").returncode == 0
     assert rows(target) == {"a": 1, "b": 2, "c": 3}
 
 
@@ -284,7 +283,7 @@ def test_a_line_that_can_t_be_taken_is_named_and_what_stands_before_it_is_in(
 ) -> None:
     file = tmp_path / "in"
     file.write_bytes(export_data.put("before", 1) + b"\n" + line + b"\n" + export_data.put("behind", 1))
-    ran = ddb(target, "import", str(file), "--into", "a/")
+    ran = run_raw(target, "import", str(file), "--into", "a/")
     assert ran.returncode == 2
     assert f"{file}:3: {why}" in ran.stderr.decode()
     assert rows(target) == {"a/before": 1}
@@ -294,29 +293,29 @@ def test_an_export_that_is_not_whole_is_said_to_be_so(source: Client, target: Cl
     file = tmp_path / "out"
     for n in range(3):
         source.put(f"k{n}", n)
-    ddb(source, "export", str(file))
+    run_raw(source, "export", str(file))
     lines = file.read_bytes().splitlines(keepends=True)
     file.write_bytes(b"".join(lines[:-1]))
-    ran = ddb(target, "import", str(file))
+    ran = run_raw(target, "import", str(file))
     assert ran.returncode == 1 and b"is incomplete: its last line is missing" in ran.stderr
     file.write_bytes(b"".join([*lines[:2], *lines[3:]]))
-    ran = ddb(target, "import", str(file))
+    ran = run_raw(target, "import", str(file))
     assert ran.returncode == 1 and b"has changed since it was exported" in ran.stderr
     file.write_bytes(b"".join([*lines, *lines[:2], b"nonsense\n"]))  # cat one two
-    assert ddb(target, "import", str(file)).returncode == 2
+    assert run_raw(target, "import", str(file)).returncode == 2
     file.write_bytes(b"".join(lines + lines))
-    ran = ddb(target, "import", str(file))
+    ran = run_raw(target, "import", str(file))
     assert ran.returncode == 0 and b"Resuming after line 7" in ran.stderr
 
 
 def test_a_file_that_is_there_is_not_overwritten(source: Client, tmp_path: Path) -> None:
     file = tmp_path / "out"
     file.write_text("precious")
-    ran = ddb(source, "export", str(file))
+    ran = run_raw(source, "export", str(file))
     assert ran.returncode == 2 and b"already exists" in ran.stderr
     assert file.read_text() == "precious"
-    assert ddb(source, "export", str(file), "--force").returncode == 0
-    assert ddb(source, "export", str(tmp_path)).returncode == 2
+    assert run_raw(source, "export", str(file), "--force").returncode == 0
+    assert run_raw(source, "export", str(tmp_path)).returncode == 2
 
 
 @pytest.mark.proof
@@ -325,11 +324,11 @@ def test_an_export_that_was_killed_goes_on_where_it_was(source: Client, tmp_path
     for n in range(0, 5000, 500):
         source.batch([{"op": "put", "key": f"k{m:05}", "value": m} for m in range(n, n + 500)])
     whole, file = tmp_path / "whole", tmp_path / "out"
-    ddb(source, "export", str(whole))
+    run_raw(source, "export", str(whole))
     text = whole.read_bytes()
     size = int(kept * len(text)) if kept <= 1 else int(kept)
     (tmp_path / "out.part").write_bytes(text[:size])
-    ran = ddb(source, "export", str(file))
+    ran = run_raw(source, "export", str(file))
     assert ran.returncode == 0, ran.stderr
     assert (b"Resuming" in ran.stderr) == (size > 100)
     assert last_line(file)["sha256"] == last_line(whole)["sha256"]
@@ -338,9 +337,9 @@ def test_an_export_that_was_killed_goes_on_where_it_was(source: Client, tmp_path
 
 def test_an_export_begins_anew_if_it_is_told_to(source: Client, tmp_path: Path) -> None:
     source.put("a", 1)
-    head, *_ = ddb(source, "export", "-").stdout.splitlines(keepends=True)
+    head, *_ = run_raw(source, "export", "-").stdout.splitlines(keepends=True)
     (tmp_path / "out.part").write_bytes(head + export_data.put("a", "wrong"))
-    assert ddb(source, "export", str(tmp_path / "out"), "--restart").returncode == 0
+    assert run_raw(source, "export", str(tmp_path / "out"), "--restart").returncode == 0
     assert (tmp_path / "out").read_bytes().splitlines(keepends=True)[1:-1] == [export_data.put("a", 1)]
 
 
@@ -351,28 +350,28 @@ def test_an_export_of_a_range_has_only_the_keys_and_the_changes_in_it(
         source.batch([{"op": "put", "key": key, "value": value} for key in ("a", "b", 'b"\\', "🌊", "🌊🌊")])
 
     write(1)
-    assert ddb(target, "import", "-", stdin=ddb(source, "export", "-", "--start", "🌊").stdout).returncode == 0
-    assert ddb(source, "export", "-", "--prefix", "a", "--end", "b").returncode == 2
+    assert run_raw(target, "import", "-", stdin=run_raw(source, "export", "-", "--start", "🌊").stdout).returncode == 0
+    assert run_raw(source, "export", "-", "--prefix", "a", "--end", "b").returncode == 2
     monkeypatch.setattr(export_data, "PAGE_ITEMS", 1)
     out = io.BytesIO()
     export_data.Exporter(source, {"start": "b", "end": "🌊"}, 10.0, lambda text: write(2)).to_stream(out)
-    assert ddb(target, "import", "-", stdin=out.getvalue()).returncode == 0
+    assert run_raw(target, "import", "-", stdin=out.getvalue()).returncode == 0
     assert rows(target) == {"b": 2, 'b"\\': 2, "🌊": 1, "🌊🌊": 1}
 
 
 def test_two_exports_do_not_write_the_same_file(source: Client, tmp_path: Path) -> None:
     with (tmp_path / "out.part").open("wb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
-        ran = ddb(source, "export", str(tmp_path / "out"))
+        ran = run_raw(source, "export", str(tmp_path / "out"))
     assert ran.returncode == 2 and b"Another export is writing" in ran.stderr
 
 
 def test_the_part_of_another_range_is_not_gone_on_with(source: Client, tmp_path: Path) -> None:
     source.put("a", 1)
     source.put("b", 1)
-    out = ddb(source, "export", "-", "--prefix", "b").stdout
+    out = run_raw(source, "export", "-", "--prefix", "b").stdout
     (tmp_path / "out.part").write_bytes(out)
-    assert b"Resuming" not in ddb(source, "export", str(tmp_path / "out")).stderr
+    assert b"Resuming" not in run_raw(source, "export", str(tmp_path / "out")).stderr
     assert last_line(tmp_path / "out")["keys"] == 2
 
 
@@ -399,7 +398,7 @@ def test_an_export_made_under_load_is_the_state_of_one_moment(
     said = export_data.Exporter(source, {}, 10.0, disturb).to_stream(out)
     assert "concurrent changes" in said and "as of revision" in said
     assert pages > 4
-    ran = ddb(target, "import", "-", stdin=out.getvalue())
+    ran = run_raw(target, "import", "-", stdin=out.getvalue())
     assert ran.returncode == 0, ran.stderr
     assert rows(target) == rows(source)
 
@@ -457,6 +456,7 @@ def test_a_line_tells_a_value_or_a_deletion() -> None:
 
 
 @pytest.mark.proof
+@pytest.mark.slow
 def test_an_import_and_an_export_outlive_the_leader(tmp_path: Path) -> None:
     lines = write_lines(tmp_path / "in", LINES, KEYS)
     with Cluster(tmp_path, 3) as cluster, connect(cluster.addresses) as client:

@@ -25,11 +25,11 @@ HOSTILE = 'a "b" \\n \\ 🌊, ; #'
 
 
 @pytest.fixture
-def ddb(client: Client, capsys: pytest.CaptureFixture[str]) -> Run:
-    def run(*argv: object) -> tuple[int, str, str]:
+def run_here(client: Client, capsys: pytest.CaptureFixture[str]) -> Run:
+    def run_main(*argv: object) -> tuple[int, str, str]:
         return main.main(["--server", client.servers[0], *map(str, argv)]), *capsys.readouterr()
 
-    return run
+    return run_main
 
 
 def rows(client: Client) -> dict[str, Any]:
@@ -94,10 +94,10 @@ SAMPLES = {
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_a_file_is_recognised_and_stored(ddb: Run, client: Client, tmp_path: Path, name: str) -> None:
+def test_a_file_is_recognised_and_stored(run_here: Run, client: Client, tmp_path: Path, name: str) -> None:
     form, content, wanted = SAMPLES[name]
     (tmp_path / name).write_bytes(codecs.BOM_UTF8 + content.replace("\n", "\r\n").encode())
-    code, out, err = ddb("import", tmp_path / name)
+    code, out, err = run_here("import", tmp_path / name)
     assert (code, out) == (0, "") and err.endswith(f" s. The input was read as {form}.\n")
     assert rows(client) == wanted
     assert [path.name for path in tmp_path.iterdir()] == [name]
@@ -230,10 +230,10 @@ REFUSED: list[tuple[str, str | bytes, str]] = [
 
 @pytest.mark.parametrize(("name", "content", "why"), REFUSED, ids=range(len(REFUSED)))
 def test_a_file_in_doubt_is_refused_and_leaves_nothing(
-    ddb: Run, client: Client, tmp_path: Path, name: str, content: str | bytes, why: str
+    run_here: Run, client: Client, tmp_path: Path, name: str, content: str | bytes, why: str
 ) -> None:
     (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
-    code, _, err = ddb("import", tmp_path / name)
+    code, _, err = run_here("import", tmp_path / name)
     assert code == 2 and why in err and err.count("\n") == 1
     assert rows(client) == {}
     assert [path.name for path in tmp_path.iterdir()] == [name]
@@ -260,10 +260,10 @@ def test_a_line_of_another_kind_is_neither_skipped_nor_stored(line: str) -> None
     ],
 )
 def test_the_format_that_is_named_wins(
-    ddb: Run, client: Client, tmp_path: Path, form: str, content: str, wanted: dict[str, Any]
+    run_here: Run, client: Client, tmp_path: Path, form: str, content: str, wanted: dict[str, Any]
 ) -> None:
     (tmp_path / "in.toml").write_text(content)
-    assert ddb("import", tmp_path / "in.toml", "--format", form)[0] == 0
+    assert run_here("import", tmp_path / "in.toml", "--format", form)[0] == 0
     assert rows(client) == wanted
 
 
@@ -288,7 +288,7 @@ def test_a_dry_run_shows_all_and_needs_no_cluster(tmp_path: Path, capsys: pytest
     ids=["export", "etcd", "csv"],
 )
 def test_an_import_of_any_format_resumes(
-    ddb: Run, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
+    run_here: Run, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
 ) -> None:
     def interrupt_at_c(client: Client, request: dict[str, Any], *_: Any) -> dict[str, Any]:
         if request.get("key") == "c":
@@ -300,9 +300,9 @@ def test_an_import_of_any_format_resumes(
     with monkeypatch.context() as patch:
         patch.setattr(import_data, "BATCH_OPS", 1)
         patch.setattr(import_data, "insist", interrupt_at_c)
-        assert ddb("import", file)[0] == 130
+        assert run_here("import", file)[0] == 130
     client.put("b", "newer")
-    code, _, err = ddb("import", file)
+    code, _, err = run_here("import", file)
     assert code == 0 and "Resuming after" in err
     assert rows(client) == {"a": "1", "b": "newer", "c": "1"}
     assert list(tmp_path.iterdir()) == [file]
@@ -310,7 +310,7 @@ def test_an_import_of_any_format_resumes(
 
 @pytest.mark.parametrize(("first", "is_resumed"), [(CITY, True), (json.dumps(kv(b"city", b"Oslo")), False)])
 def test_the_progress_of_5_0_counts_unless_it_misread_the_file(
-    ddb: Run, client: Client, tmp_path: Path, first: str, is_resumed: bool
+    run_here: Run, client: Client, tmp_path: Path, first: str, is_resumed: bool
 ) -> None:
     line = f"{first}\r\n".encode()
     (tmp_path / "in").write_bytes(line)
@@ -318,7 +318,7 @@ def test_the_progress_of_5_0_counts_unless_it_misread_the_file(
     place = {"bytes": len(line), "lines": 1, "crc": zlib.crc32(line), "joined": False}
     state = {"cluster": client.status()["cluster"], "into": "", **place, "session": session}
     (tmp_path / "in.import").write_text(json.dumps(state))
-    assert ddb("import", tmp_path / "in")[0] == 0
+    assert run_here("import", tmp_path / "in")[0] == 0
     assert rows(client) == ({} if is_resumed else OSLO)
 
 

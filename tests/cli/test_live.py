@@ -21,42 +21,30 @@ import pytest
 
 from ddb.cli import changes, job
 from ddb.client.generated.client import Client, connect
-from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
-from tests.support.processes import environment
+from tests.support.processes import DDB, Forked, ddb, environment, gone
 from tests.support.proving import size
 from tests.support.terminal import CTRL_C, ENTER, Terminal
 
 
 def arguments(client: Client, *argv: str) -> list[str]:
-    return [sys.executable, "-m", "ddb", "--server", client.servers[0], *argv]
-
-
-def ddb(client: Client, *argv: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    return processes.ddb(client.servers[0], *argv, **options)
+    return [*DDB, "--server", client.servers[0], *argv]
 
 
 @contextlib.contextmanager
 def running(client: Client, *argv: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
     """A command in the background; killed in the end, whatever happens."""
     settings = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
-    settings.setdefault("start_new_session", "process_group" not in options)  # without the terminal of the tests
-    with subprocess.Popen(arguments(client, *argv), env=environment(), text=True, **settings) as process:
+    start = subprocess.Popen if "process_group" in options else Forked  # a fork has a session of its own
+    with start(arguments(client, *argv), env=environment(), text=True, **settings) as process:
         try:
             yield process
         finally:
             process.kill()
 
 
-def gone(pid: int) -> bool:
-    """Whether no process has this id, but for one that nobody has buried yet."""
-    try:
-        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
-    except FileNotFoundError:
-        return True
-
-
+@pytest.mark.slow
 def test_without_a_majority_each_command_ends_and_says_what_to_start(tmp_path: Path) -> None:
     file = tmp_path / "in"
     file.write_text('{"key":"a","value":1}\n')
@@ -69,15 +57,15 @@ def test_without_a_majority_each_command_ends_and_says_what_to_start(tmp_path: P
         named = " and ".join(f"{node.name} at {node.address}" for node in others)
         commands = (["get", "a"], ["put", "a", "b"], ["import", str(file)], ["export", "-"], ["lock", "a"], ["watch"])
 
-        def run(words: list[str]) -> subprocess.CompletedProcess[str]:
-            return processes.ddb(first.address, "--timeout", "4", *words)
+        def at_first(words: list[str]) -> subprocess.CompletedProcess[str]:
+            return ddb(first.address, "--timeout", "4", *words)
 
         with ThreadPoolExecutor() as pool:
-            done = list(pool.map(run, commands))
+            done = list(pool.map(at_first, commands))
         for words, ran in zip(commands, done):
             assert ran.returncode in ((5, 6) if words[0] == "put" else (5,)) and ran.stdout == ""
             assert ran.stderr.endswith(f"There is no majority: 2 of 3 voters don't answer. Start {named} again.\n")
-        assert ddb(client, "get", "a", "--stale", "--server", first.address).stdout == "x\n"
+        assert ddb(client.servers[0], "get", "a", "--stale", "--server", first.address).stdout == "x\n"
 
 
 # watch
@@ -88,11 +76,11 @@ def test_watch_shows_what_happened_from_a_revision_on(client: Client) -> None:
     client.put("else", 1)
     client.put("city/b", {"n": 1})
     client.delete("city/a")
-    ran = ddb(client, "watch", "city/", "--from", str(first), "--limit", "3")
+    ran = ddb(client.servers[0], "watch", "city/", "--from", str(first), "--limit", "3")
     assert (
         ran.stdout == f'{first}\tput\tcity/a\tOslo\n{first + 2}\tput\tcity/b\t{{"n":1}}\n{first + 3}\tdelete\tcity/a\n'
     )
-    ran = ddb(client, "watch", "--key", "city/b", "--from", str(first), "--limit", "1", "--json")
+    ran = ddb(client.servers[0], "watch", "--key", "city/b", "--from", str(first), "--limit", "1", "--json")
     assert json.loads(ran.stdout) == {
         "event": "put",
         "key": "city/b",
@@ -122,7 +110,7 @@ def test_watch_tells_at_once_and_ends_with_ctrl_c(client: Client) -> None:
 def test_what_is_compacted_gets_a_sentence() -> None:
     told = failure("compacted", oldest=7)
     with FakeServer(lambda request: told) as server, connect(server.address) as client:
-        ran = ddb(client, "watch", "--from", "1", "--timeout", "2")
+        ran = ddb(client.servers[0], "watch", "--from", "1", "--timeout", "2")
     assert (ran.returncode, ran.stdout) == (1, "")
     assert ran.stderr == "ddb: The fake server says compacted.\n"
 
@@ -133,7 +121,7 @@ def test_a_watch_goes_on_at_another_node_than_the_one_given() -> None:
     with FakeServer(lambda request: changes) as other:
         status = {"ok": True, "members": [{"address": other.address}]}
         with FakeServer(lambda request: None if request["op"] == "watch" else status) as given:
-            assert processes.ddb(given.address, "watch", "--limit", "1").stdout == "9\tput\tk\tv\n"
+            assert ddb(given.address, "watch", "--limit", "1").stdout == "9\tput\tk\tv\n"
 
 
 def test_a_command_is_told_of_each_change_one_at_a_time(client: Client, tmp_path: Path) -> None:
@@ -151,7 +139,7 @@ def test_a_command_is_told_of_each_change_one_at_a_time(client: Client, tmp_path
     client.put("k", "with\0nul")
     client.delete("k")
     command = f"{sys.executable} {script} 'one word' $HOME"
-    ran = ddb(client, "watch", "--from", str(first), "--limit", "4", "--exec", command, cwd=tmp_path)
+    ran = ddb(client.servers[0], "watch", "--from", str(first), "--limit", "4", "--exec", command, cwd=tmp_path)
     assert ran.returncode == 1  # one of them ended so
     assert "failed with exit code 1 at revision" in ran.stderr
     told = [json.loads(line) for line in out.read_text().splitlines()]
@@ -181,7 +169,7 @@ def test_what_a_variable_can_t_hold_stands_in_the_input_only(monkeypatch: pytest
 @pytest.mark.parametrize("command", ["", "'", "/nonexistent/program"])
 def test_a_command_that_can_t_be_run_is_a_usage_error(client: Client, command: str) -> None:
     first = client.put("k", 1).rev
-    ran = ddb(client, "watch", "--from", str(first), "--exec", command)
+    ran = ddb(client.servers[0], "watch", "--from", str(first), "--exec", command)
     assert ran.returncode == 2
     assert re.fullmatch(r"ddb: [^\n]+\n", ran.stderr)
 
@@ -194,17 +182,19 @@ def test_history_tells_who_wrote_what_and_when(client: Client) -> None:
     client.put("h/a", 2)
     client.put("h/b", "x")
     client.delete("h/a")
-    reply = json.loads(ddb(client, "history", "h/a", "--from", str(first), "--json").stdout)
+    reply = json.loads(ddb(client.servers[0], "history", "h/a", "--from", str(first), "--json").stdout)
     assert [(c["event"], c.get("value"), c["rev"]) for c in reply["changes"]] == [
         ("put", 1, first), ("put", 2, first + 1), ("delete", None, first + 3),
     ]  # fmt: skip
-    table = ddb(client, "history", "--prefix", "h/", "--from", str(first), "--reverse", "--limit", "2").stdout
+    table = ddb(
+        client.servers[0], "history", "--prefix", "h/", "--from", str(first), "--reverse", "--limit", "2"
+    ).stdout
     heading, *rows = table.splitlines()
     assert heading.split() == ["REVISION", "TIME", "EVENT", "KEY", "VALUE"]
     assert [row.split()[0] for row in rows] == [str(first + 3), str(first + 2)]
     assert re.search(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}", rows[0])
-    assert ddb(client, "history", "h/a", "--from", str(first)).stdout.count("\n") == 4
-    ran = ddb(client, "history", "nothing/there")
+    assert ddb(client.servers[0], "history", "h/a", "--from", str(first)).stdout.count("\n") == 4
+    ran = ddb(client.servers[0], "history", "nothing/there")
     assert (ran.returncode, ran.stdout) == (0, "")
     assert "No matching changes since revision" in ran.stderr
 
@@ -214,7 +204,7 @@ def test_history_goes_on_over_pages(client: Client, monkeypatch: pytest.MonkeyPa
     for n in range(1, 30):
         client.put("p", n)
     for extra in ([], ["--reverse"]):
-        out = ddb(client, "history", "p", "--from", str(first), "--limit", "25", *extra).stdout
+        out = ddb(client.servers[0], "history", "p", "--from", str(first), "--limit", "25", *extra).stdout
         assert len(out.splitlines()) == 26
 
 
@@ -230,23 +220,23 @@ def test_diff_shows_what_differs_and_nothing_else(client: Client) -> None:
     client.put("d/brief", 1)
     client.delete("d/brief")
     new = client.put("d/back", "x").rev
-    out = ddb(client, "diff", str(old), str(new), "d/").stdout
+    out = ddb(client.servers[0], "diff", str(old), str(new), "d/").stdout
     assert out == '- d/changed\t1\n+ d/changed\t2\n- d/gone\told\n+ d/new\t{"n":1}\n'
-    reply = json.loads(ddb(client, "diff", str(old), str(new), "--json").stdout)
+    reply = json.loads(ddb(client.servers[0], "diff", str(old), str(new), "--json").stdout)
     assert reply["changes"][0] == {"change": "changed", "key": "d/changed", "old": 1, "new": 2}
-    assert ddb(client, "diff", str(new), str(new)).stdout == ""
-    assert ddb(client, "diff", str(new), str(old)).returncode == 2
+    assert ddb(client.servers[0], "diff", str(new), str(new)).stdout == ""
+    assert ddb(client.servers[0], "diff", str(new), str(old)).returncode == 2
     for revision in (str(old), "99999999"):
-        ran = ddb(client, "diff", revision, "99999999")
+        ran = ddb(client.servers[0], "diff", revision, "99999999")
         assert ran.returncode == 2 and ran.stderr.startswith("ddb: There is no revision 99999999 yet; the latest is ")
 
 
 def test_get_shows_a_key_as_it_was(client: Client) -> None:
     first = client.put("g", "one").rev
     client.put("g", "two")
-    assert ddb(client, "get", "g", "--rev", str(first)).stdout == "one\n"
-    assert ddb(client, "get", "g", "--rev", str(first - 1)).returncode in (1, 3)
-    assert ddb(client, "get", "g", "--rev", "999999999").returncode == 2
+    assert ddb(client.servers[0], "get", "g", "--rev", str(first)).stdout == "one\n"
+    assert ddb(client.servers[0], "get", "g", "--rev", str(first - 1)).returncode in (1, 3)
+    assert ddb(client.servers[0], "get", "g", "--rev", "999999999").returncode == 2
 
 
 # lock, elect, lease
@@ -256,23 +246,28 @@ FOREVER = "import time, sys; print('begun', flush=True); time.sleep(1000)"
 
 
 def test_a_command_runs_while_the_lock_is_held_and_its_exit_code_is_the_result(client: Client) -> None:
-    ran = ddb(client, "lock", "job", "--ttl", "5", "--", sys.executable, "-c", f"{SHOW}; raise SystemExit(7)")
+    ran = ddb(
+        client.servers[0], "lock", "job", "--ttl", "5", "--", sys.executable, "-c", f"{SHOW}; raise SystemExit(7)"
+    )
     assert ran.returncode == 7
     name, token, key = ran.stdout.split()
     assert name == "job" and int(token) > 0
     assert client.get(key) is None  # given back
-    again = ddb(client, "lock", "job", "--", sys.executable, "-c", SHOW)
+    again = ddb(client.servers[0], "lock", "job", "--", sys.executable, "-c", SHOW)
     assert int(again.stdout.split()[1]) > int(token)
-    assert ddb(client, "lock", "job", "--", "/nonexistent/program").returncode == 127
-    assert ddb(client, "lock", "job", "--", "/etc/passwd").returncode == 126
+    assert ddb(client.servers[0], "lock", "job", "--", "/nonexistent/program").returncode == 127
+    assert ddb(client.servers[0], "lock", "job", "--", "/etc/passwd").returncode == 126
     assert (
-        ddb(client, "lock", "job", "--", sys.executable, "-c", "import os; os.kill(os.getpid(), 9)").returncode == 137
+        ddb(
+            client.servers[0], "lock", "job", "--", sys.executable, "-c", "import os; os.kill(os.getpid(), 9)"
+        ).returncode
+        == 137
     )
 
 
 def test_a_lock_that_somebody_else_holds_is_waited_for_or_given_up(client: Client) -> None:
     client.lock("taken", value="Ada").acquire()  # no block: it would raise LockLost in the end
-    ran = ddb(client, "lock", "taken", "--wait", "0", "--", "true")
+    ran = ddb(client.servers[0], "lock", "taken", "--wait", "0", "--", "true")
     assert (ran.returncode, ran.stdout) == (4, "")
     assert ran.stderr == "ddb: 'taken' did not become free within 0 s. It is held by Ada.\n"
     with running(client, "lock", "taken", "--", "echo", "mine") as process:
@@ -414,7 +409,16 @@ def test_without_a_command_it_is_held_until_ctrl_c(client: Client) -> None:
 
 def test_options_behind_the_dashes_are_the_command_s(client: Client) -> None:
     ran = ddb(
-        client, "lock", "dashes", "--", sys.executable, "-c", "import sys; print(sys.argv[1:])", "--help", "--", "-x"
+        client.servers[0],
+        "lock",
+        "dashes",
+        "--",
+        sys.executable,
+        "-c",
+        "import sys; print(sys.argv[1:])",
+        "--help",
+        "--",
+        "-x",
     )
     assert ran.stdout == "['--help', '--', '-x']\n"
 
@@ -423,26 +427,28 @@ def test_one_leads_and_the_others_see_who(client: Client) -> None:
     with running(client, "elect", "mayor", "--observe") as observer:
         assert observer.stdout is not None
         assert observer.stdout.readline() == "nobody leads\n"
-        ran = ddb(client, "elect", "mayor", "--value", "Ada", "--", sys.executable, "-c", SHOW)
+        ran = ddb(client.servers[0], "elect", "mayor", "--value", "Ada", "--", sys.executable, "-c", SHOW)
         token = ran.stdout.split()[1]
         assert observer.stdout.readline() == f"Ada leads, token {token}\n"
         assert observer.stdout.readline() == "nobody leads\n"
-    out = ddb(client, "elect", "mayor", "--observe", "--limit", "1", "--json").stdout
+    out = ddb(client.servers[0], "elect", "mayor", "--observe", "--limit", "1", "--json").stdout
     assert json.loads(out) == {"token": None, "value": None}
-    assert ddb(client, "elect", "mayor", "--observe", "--", "true").returncode == 2
+    assert ddb(client.servers[0], "elect", "mayor", "--observe", "--", "true").returncode == 2
 
 
 def test_leases_are_granted_kept_listed_and_revoked(client: Client) -> None:
-    lease = ddb(client, "lease", "grant", "60").stdout.strip()
-    assert ddb(client, "put", "leased", "x", "--lease", lease).returncode == 0
-    listed = [line.split() for line in ddb(client, "lease", "list").stdout.splitlines()]
+    lease = ddb(client.servers[0], "lease", "grant", "60").stdout.strip()
+    assert ddb(client.servers[0], "put", "leased", "x", "--lease", lease).returncode == 0
+    listed = [line.split() for line in ddb(client.servers[0], "lease", "list").stdout.splitlines()]
     assert listed[0] == ["LEASE", "TTL", "KEYS", "SECONDS", "LEFT"] and [lease, "60", "1"] in [
         row[:3] for row in listed
     ]
-    assert re.fullmatch(r"revoked at revision \d+, 1 key deleted\n", ddb(client, "lease", "revoke", lease).stdout)
+    assert re.fullmatch(
+        r"revoked at revision \d+, 1 key deleted\n", ddb(client.servers[0], "lease", "revoke", lease).stdout
+    )
     assert client.get("leased") is None
     for action in ("keepalive", "revoke"):
-        ran = ddb(client, "lease", action, lease)
+        ran = ddb(client.servers[0], "lease", action, lease)
         assert ran.returncode == 3 and re.fullmatch(r"ddb: [^\n]+\n", ran.stderr)
 
 
@@ -470,15 +476,15 @@ def test_a_lease_is_kept_alive_until_ctrl_c() -> None:
      ["history", "a", "--prefix", "b"], ["elect", "a", "--observe", "--value", "x"]],
 )  # fmt: skip
 def test_bad_usage_is_2_and_one_line(client: Client, argv: list[str]) -> None:
-    ran = ddb(client, *argv)
+    ran = ddb(client.servers[0], *argv)
     assert (ran.returncode, ran.stdout) == (2, "")
     assert re.fullmatch(r"ddb[^\n]*: [^\n]+\n", ran.stderr)
 
 
 def test_a_name_that_no_lock_can_have_is_told_in_one_sentence_before_anything_is_asked(client: Client) -> None:
-    assert ddb(client, "lock", "", "--", "true").stderr == "ddb: The lock's name must not be empty.\n"
-    assert ddb(client, "elect", "").stderr == "ddb: The election's name must not be empty.\n"
-    ran = ddb(client, "shell", stdin=b'lock "a\0b" -- true\nlock a -- "a\0b"\n')
+    assert ddb(client.servers[0], "lock", "", "--", "true").stderr == "ddb: The lock's name must not be empty.\n"
+    assert ddb(client.servers[0], "elect", "").stderr == "ddb: The election's name must not be empty.\n"
+    ran = ddb(client.servers[0], "shell", stdin=b'lock "a\0b" -- true\nlock a -- "a\0b"\n')
     assert ran.returncode == 2
     assert ran.stderr == 2 * "ddb: Neither the name nor COMMAND can contain a NUL character.\n"
     assert not client.leases()
@@ -504,5 +510,5 @@ def test_log_goes_on_behind_an_entry_that_fills_a_page(client: Client) -> None:
         (["--from", str(revs[0]), "--limit", "3"], revs),
         (["--from", str(revs[0]), "--limit", "2"], revs[:2]),
     ):
-        shown = json.loads(ddb(client, "log", "--json", *words).stdout)
+        shown = json.loads(ddb(client.servers[0], "log", "--json", *words).stdout)
         assert [entry["index"] for entry in shown["entries"]] == expected

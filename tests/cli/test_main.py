@@ -28,8 +28,8 @@ from tests.cli.closed_ports import NOBODY, NOBODY_2, NOBODY_3
 from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
-from tests.support.processes import REPOSITORY, environment
-from tests.support.proving import size
+from tests.support.processes import REPOSITORY, Forked, environment
+from tests.support.proving import few, size
 from tests.support.terminal import CTRL_D, ENTER, Terminal
 
 
@@ -50,15 +50,15 @@ def server() -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def ddb(server: FakeServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
+def run_here(server: FakeServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
     """Runs a command line in this process against the fake server."""
     monkeypatch.setenv("DDB_SERVER", server.address)
 
-    def run(*argv: str) -> Ran:
+    def run_main(*argv: str) -> Ran:
         code = main.main(list(argv))
         return Ran(code, *capsys.readouterr())
 
-    return run
+    return run_main
 
 
 def item(key: str, value: Any, rev: int = 7) -> dict[str, Any]:
@@ -73,11 +73,11 @@ def command(*argv: str | bytes, server: str = NOBODY, input: bytes = b"") -> sub
 # Values in and out
 
 
-def test_a_value_is_text_unless_its_type_is_named(server: FakeServer, ddb: Run) -> None:
+def test_a_value_is_text_unless_its_type_is_named(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 12}
-    assert ddb("put", "n", "5") == Ran(0, "revision 12\n", "")
-    ddb("put", "n", "5", "--type", "json")
-    ddb("put", "n", "5", "--type", "bytes")
+    assert run_here("put", "n", "5") == Ran(0, "revision 12\n", "")
+    run_here("put", "n", "5", "--type", "json")
+    run_here("put", "n", "5", "--type", "bytes")
     assert [r["value"] for r in server.requests] == ["5", 5, {"$b64": "NQ=="}]
 
 
@@ -85,10 +85,10 @@ def test_a_value_is_text_unless_its_type_is_named(server: FakeServer, ddb: Run) 
     ("value", "shown"), [("Oslo", "Oslo\n"), ("", "\n"), ("1\n2", "1\n2\n"), ({"a": [1, "ø"]}, '{"a":[1,"ø"]}\n')]
 )
 def test_get_shows_text_as_it_is_and_anything_else_as_json(
-    server: FakeServer, ddb: Run, value: Any, shown: str
+    server: FakeServer, run_here: Run, value: Any, shown: str
 ) -> None:
     server.answer = lambda request: {"ok": True, "found": True, **item("k", value)}
-    assert ddb("get", "k") == Ran(0, shown, "")
+    assert run_here("get", "k") == Ran(0, shown, "")
 
 
 def test_bytes_pass_through_put_and_get_unchanged(server: FakeServer) -> None:
@@ -127,17 +127,17 @@ def test_standard_input_that_is_no_text_gets_a_sentence() -> None:
         ["export", "-", "--prefix", "\udcff"], ["import", "-", "--into", "\udcff"],
     ],
 )  # fmt: skip
-def test_a_key_that_is_no_text_gets_a_sentence(ddb: Run, words: list[str]) -> None:
-    ran = ddb(*words)
+def test_a_key_that_is_no_text_gets_a_sentence(run_here: Run, words: list[str]) -> None:
+    ran = run_here(*words)
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.count("\n") == 1 and "b'\\xff' is not UTF-8." in ran.err
 
 
-def test_json_prints_the_reply_as_it_came(server: FakeServer, ddb: Run) -> None:
+def test_json_prints_the_reply_as_it_came(server: FakeServer, run_here: Run) -> None:
     reply = {"ok": True, "found": True, **item("k", {"$b64": "AQ=="}), "new": "field"}
     server.answer = lambda request: reply
-    assert json.loads(ddb("get", "k", "--json").out) == reply
-    assert json.loads(ddb("--json", "get", "k").out) == reply
+    assert json.loads(run_here("get", "k", "--json").out) == reply
+    assert json.loads(run_here("--json", "get", "k").out) == reply
 
 
 def test_output_is_utf_8_whatever_the_locale_says(server: FakeServer) -> None:
@@ -157,49 +157,49 @@ def test_rows_are_aligned_for_people_and_have_tabs_for_programs(server: FakeServ
         assert "\na         1\n日本      x\n" in f"\n{terminal.screen()}"
 
 
-def test_several_keys_are_shown_each_with_its_value(server: FakeServer, ddb: Run) -> None:
+def test_several_keys_are_shown_each_with_its_value(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "found": request["key"] != "c", **item(request["key"], request["key"])}
-    ran = ddb("get", "a", "b", "c")
+    ran = run_here("get", "a", "b", "c")
     assert ran == Ran(3, "a\ta\nb\tb\n", "ddb: There is no key 'c'.\n")
 
 
-def test_a_number_of_deleted_keys_that_may_be_too_low_says_so(server: FakeServer, ddb: Run) -> None:
+def test_a_number_of_deleted_keys_that_may_be_too_low_says_so(server: FakeServer, run_here: Run) -> None:
     late = {"ok": False, "error": "timeout", "message": "Too late."}
     steps = [{"ok": True, "deleted": n, "more": n > 1, "rev": 7} for n in (2, 1)]
     answers = iter([*steps, steps[0], late, steps[1]])
     server.answer = lambda request: next(answers) if request["op"] == "delete_range" else {"ok": True}
-    assert ddb("del", "--prefix", "a").out == "3 keys deleted\n"
-    assert ddb("del", "--prefix", "a").out == "at least 3 keys deleted\n"
+    assert run_here("del", "--prefix", "a").out == "3 keys deleted\n"
+    assert run_here("del", "--prefix", "a").out == "at least 3 keys deleted\n"
 
 
-def test_all_keys_are_deleted_only_if_the_user_says_all(server: FakeServer, ddb: Run) -> None:
+def test_all_keys_are_deleted_only_if_the_user_says_all(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "deleted": 2, "more": False, "rev": 7}
     for arguments in ("--prefix=", "--all k", "--all --prefix a", "--all --if-rev 7", "--all --prefix=", ""):
-        ran = ddb("del", *arguments.split())
+        ran = run_here("del", *arguments.split())
         assert ran.code == 2 and "--all" in ran.err, arguments
     assert not server.requests
-    assert ddb("del", "--all").out == "2 keys deleted\n"
+    assert run_here("del", "--all").out == "2 keys deleted\n"
     assert [(r["op"], r["prefix"]) for r in server.requests] == [("delete_range", "")]
 
 
 # Keys and values from elsewhere
 
 
-def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, ddb: Run, tmp_path: Path) -> None:
+def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, run_here: Run, tmp_path: Path) -> None:
     server.answer = lambda request: {"ok": True, "rev": 1, "deleted": 1, "found": True, **item("k", "v")}
     text, raw, keys = tmp_path / "text", tmp_path / "raw", tmp_path / "keys"
     text.write_text("på\n")
     raw.write_bytes(b"\x00\xff")
     keys.write_text("one\ntwo words\n@odd\n")
-    ddb("put", "k", f"@{text}")
-    ddb("put", "k", f"@{raw}", "-t", "bytes")
-    ddb("put", "k", "@@handle")
-    ddb("put", f"@{text}", "v")
+    run_here("put", "k", f"@{text}")
+    run_here("put", "k", f"@{raw}", "-t", "bytes")
+    run_here("put", "k", "@@handle")
+    run_here("put", f"@{text}", "v")
     assert [(r["key"], r["value"]) for r in server.requests] == [
         ("k", "på\n"), ("k", {"$b64": "AP8="}), ("k", "@handle"), ("på", "v"),
     ]  # fmt: skip
     server.requests.clear()
-    ddb("del", f"@{keys}", "@@three")
+    run_here("del", f"@{keys}", "@@three")
     assert [r["key"] for r in server.requests] == ["one", "two words", "@odd", "@three"]
     server.requests.clear()
     command("get", "-", server=server.address, input=b"a\nb\n")
@@ -214,8 +214,8 @@ def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, 
         (["put", "k", "@/nonexistent"], 2),
     ],
 )
-def test_what_can_t_be_read_gets_a_sentence(ddb: Run, argv: list[str], code: int) -> None:
-    ran = ddb(*argv)
+def test_what_can_t_be_read_gets_a_sentence(run_here: Run, argv: list[str], code: int) -> None:
+    ran = run_here(*argv)
     assert ran.code == code and re.fullmatch(r"ddb: [^\n]+\n", ran.err)
 
 
@@ -238,27 +238,27 @@ def test_bytes_are_not_let_loose_on_a_terminal(server: FakeServer, tmp_path: Pat
 # Exit codes
 
 
-def test_a_missing_key_is_3(server: FakeServer, ddb: Run) -> None:
+def test_a_missing_key_is_3(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "found": False, "key": "k", "deleted": 0, "rev": 4}
-    assert ddb("get", "k") == Ran(3, "", "ddb: There is no key 'k'.\n")
-    assert ddb("del", "k") == Ran(3, "", "ddb: There was no key 'k'.\n")
-    assert ddb("get", "k", "--json").code == 3
+    assert run_here("get", "k") == Ran(3, "", "ddb: There is no key 'k'.\n")
+    assert run_here("del", "k") == Ran(3, "", "ddb: There was no key 'k'.\n")
+    assert run_here("get", "k", "--json").code == 3
 
 
-def test_a_condition_that_does_not_hold_is_4(server: FakeServer, ddb: Run) -> None:
+def test_a_condition_that_does_not_hold_is_4(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "applied": False, "found": True, "value": "x", "rev": 9}
-    ran = ddb("put", "k", "v", "--if-rev", "8")
+    ran = run_here("put", "k", "v", "--if-rev", "8")
     assert ran == Ran(4, "", "ddb: The condition does not hold, so nothing was changed: 'k' is at revision 9.\n")
     server.answer = lambda request: {"ok": True, "applied": False, "found": False, "rev": 0, "deleted": 0}
-    assert ddb("del", "k", "--if-rev", "7").code == 4
+    assert run_here("del", "k", "--if-rev", "7").code == 4
     server.answer = lambda request: {"ok": True, "succeeded": False, "results": [], "rev": 9}
-    assert ddb("txn", '{"if":[{"key":"a","exists":true}]}').code == 4
+    assert run_here("txn", '{"if":[{"key":"a","exists":true}]}').code == 4
 
 
-def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, ddb: Run) -> None:
+def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 9}
-    ddb("put", "k", "1", "--type", "json", "--if-rev", "8", "--if-value", "0", "--if-exists")
-    ddb("put", "k", "v", "--if-absent")
+    run_here("put", "k", "1", "--type", "json", "--if-rev", "8", "--if-value", "0", "--if-exists")
+    run_here("put", "k", "v", "--if-absent")
     assert server.requests[0]["if"] == [{"rev": 8}, {"value": 0}, {"exists": True}]
     assert server.requests[1]["if"] == [{"exists": False}]
 
@@ -266,26 +266,28 @@ def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, ddb:
 @pytest.mark.parametrize(
     ("code", "exit_code"), [("no_leader", 5), ("timeout", 6), ("bad_request", 2), ("too_large", 2), ("read_only", 1)]
 )
-def test_a_failure_is_one_sentence_and_its_exit_code(server: FakeServer, ddb: Run, code: str, exit_code: int) -> None:
+def test_a_failure_is_one_sentence_and_its_exit_code(
+    server: FakeServer, run_here: Run, code: str, exit_code: int
+) -> None:
     server.answer = lambda request: failure(code)
     timeout = "2" if errors.BY_CODE[code].retry else "60"
-    assert ddb("put", "k", "v", "--timeout", timeout) == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
+    assert run_here("put", "k", "v", "--timeout", timeout) == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
     assert exit_code == errors.BY_CODE[code].exit_code
 
 
-def test_a_write_without_an_answer_is_6_and_a_read_is_5(server: FakeServer, ddb: Run) -> None:
+def test_a_write_without_an_answer_is_6_and_a_read_is_5(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: None
-    assert ddb("incr", "n").code == 6
-    assert ddb("get", "n", "--timeout", "0.1").code == 5
+    assert run_here("incr", "n").code == 6
+    assert run_here("get", "n", "--timeout", "0.1").code == 5
 
 
-def test_nobody_there_is_5(server: FakeServer, ddb: Run) -> None:
+def test_nobody_there_is_5(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: status_of("n1", "leader", 9, 9, [voter("n1", server.address)])
-    ran = ddb("mirror", NOBODY, "--timeout", "0.1")
+    ran = run_here("mirror", NOBODY, "--timeout", "0.1")
     assert ran == Ran(5, "", f"ddb: No server answered: {NOBODY} can't be reached (connection refused).\n")
     server.close()
     for command in (["get", "k"], ["status"]):
-        ran = ddb(*command, "--timeout", "0.5")
+        ran = run_here(*command, "--timeout", "0.5")
         assert ran.code == 5
         assert ran.err == (
             f"ddb: No server answered: {server.address} can't be reached (connection refused). "
@@ -320,20 +322,22 @@ def test_nobody_there_is_5(server: FakeServer, ddb: Run) -> None:
         ["up", "-o", "csv"],
     ],
 )
-def test_bad_usage_is_2_and_one_line(ddb: Run, argv: list[str]) -> None:
-    ran = ddb(*argv)
+def test_bad_usage_is_2_and_one_line(run_here: Run, argv: list[str]) -> None:
+    ran = run_here(*argv)
     assert (ran.code, ran.out) == (2, "")
     assert re.fullmatch(r"ddb[^\n]*: [^\n]+\n", ran.err)
 
 
-def test_a_file_that_is_not_there_gets_a_sentence(ddb: Run) -> None:
-    assert ddb("txn", "/nonexistent/txn.json") == Ran(2, "", "ddb: No such file or directory: /nonexistent/txn.json.\n")
+def test_a_file_that_is_not_there_gets_a_sentence(run_here: Run) -> None:
+    assert run_here("txn", "/nonexistent/txn.json") == Ran(
+        2, "", "ddb: No such file or directory: /nonexistent/txn.json.\n"
+    )
 
 
 def test_ctrl_c_is_130(server: FakeServer) -> None:
     server.silent = True
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "put", "k", "v", "--timeout", "60"]
-    with subprocess.Popen(argv, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+    with Forked(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         wait(lambda: server.requests, what="the request arrives")
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=10)
@@ -352,7 +356,7 @@ def test_a_reader_that_has_seen_enough_causes_no_traceback(server: FakeServer) -
     page = [item(f"key{n}", "x" * 1000) for n in range(1000)]
     server.answer = lambda request: {"ok": True, "items": page, "more": False, "rev": 1}
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "scan"]
-    with subprocess.Popen(argv, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+    with Forked(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stderr is not None
         assert process.stdout.readline().startswith(b"key0\t")
         process.stdout.close()
@@ -363,17 +367,17 @@ def test_a_reader_that_has_seen_enough_causes_no_traceback(server: FakeServer) -
 # Commands
 
 
-def test_scan_shows_a_line_for_each_item_and_goes_on_until_the_end(server: FakeServer, ddb: Run) -> None:
+def test_scan_shows_a_line_for_each_item_and_goes_on_until_the_end(server: FakeServer, run_here: Run) -> None:
     pages = [
         {"ok": True, "items": [item("a", "one"), item("b", "two\nlines")], "more": True, "rev": 9},
         {"ok": True, "items": [item("c", 3)], "more": False, "rev": 9},
     ]
     server.answer = lambda request: pages[len(server.requests) - 1]
-    assert ddb("scan").out == 'a\tone\nb\t"two\\nlines"\nc\t3\n'
+    assert run_here("scan").out == 'a\tone\nb\t"two\\nlines"\nc\t3\n'
     assert server.requests[1]["start"] == "b\0"
 
 
-def test_a_text_that_could_be_taken_for_json_is_shown_in_quotes(server: FakeServer, ddb: Run) -> None:
+def test_a_text_that_could_be_taken_for_json_is_shown_in_quotes(server: FakeServer, run_here: Run) -> None:
     """So that people see why they can't add to a "5"."""
     values = [
         "5",
@@ -394,7 +398,7 @@ def test_a_text_that_could_be_taken_for_json_is_shown_in_quotes(server: FakeServ
     ]
     items = [item(key, value) for key, value in zip("5bcdefghijklmno", values, strict=True)]
     server.answer = lambda request: {"ok": True, "items": items, "more": False, "rev": 9}
-    shown = [line.split("\t") for line in ddb("scan").out.splitlines()]
+    shown = [line.split("\t") for line in run_here("scan").out.splitlines()]
     assert [key for key, _ in shown] == list("5bcdefghijklmno")
     assert [text for _, text in shown] == [
         '"5"', "5", '"{\\"a\\":1}"', '{"a":1}', '"null"', "null", '"\\"q\\""', '" 5"', '"5 "', "Oslo", "[", "", "a b",
@@ -402,7 +406,7 @@ def test_a_text_that_could_be_taken_for_json_is_shown_in_quotes(server: FakeServ
     ]  # fmt: skip
 
 
-def test_json_is_one_document_however_many_pages_there_are(server: FakeServer, ddb: Run) -> None:
+def test_json_is_one_document_however_many_pages_there_are(server: FakeServer, run_here: Run) -> None:
     """So that any program can read it."""
     pages = {
         "scan": [{"items": [item("a", 1), item("b", '"')]}, {"items": [item("c", None)]}],
@@ -416,44 +420,44 @@ def test_json_is_one_document_however_many_pages_there_are(server: FakeServer, d
             {"ok": True} if request["op"] == "status" else next(answers)
         )
         name = next(iter(these[0]))
-        ran = ddb(*words.split(), "--json")
+        ran = run_here(*words.split(), "--json")
         whole = [one for page in these for one in page[name]]
         assert json.loads(ran.out) == {"ok": True, "rev": 9, name: whole, "more": False}
 
 
-def test_a_value_that_is_too_large_says_what_bytes_cost(server: FakeServer, ddb: Run) -> None:
+def test_a_value_that_is_too_large_says_what_bytes_cost(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: failure("too_large")
-    assert ddb("put", "k", "v").err == "ddb: The fake server says too_large.\n"
-    assert ddb("put", "k", "v", "-t", "bytes").err.endswith(
+    assert run_here("put", "k", "v").err == "ddb: The fake server says too_large.\n"
+    assert run_here("put", "k", "v", "-t", "bytes").err.endswith(
         " Bytes are sent as base64, which adds a third to their size.\n"
     )
 
 
-def test_a_pattern_as_a_prefix_finds_nothing_and_says_why(server: FakeServer, ddb: Run) -> None:
+def test_a_pattern_as_a_prefix_finds_nothing_and_says_why(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "items": [], "more": False, "rev": 9}
     said = "ddb: No key begins with 'user*'. A prefix is not a pattern, so leave out the *.\n"
-    assert ddb("scan", "user*") == Ran(0, "", said)
-    assert ddb("scan", "user") == Ran(0, "", "")
+    assert run_here("scan", "user*") == Ran(0, "", said)
+    assert run_here("scan", "user") == Ran(0, "", "")
 
 
-def test_scan_takes_no_more_than_its_limit(server: FakeServer, ddb: Run) -> None:
+def test_scan_takes_no_more_than_its_limit(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "items": [item("a", 1)], "more": True, "rev": 9}
-    assert ddb("scan", "a", "--limit", "2", "--keys-only", "--reverse").out == "a\na\n"
+    assert run_here("scan", "a", "--limit", "2", "--keys-only", "--reverse").out == "a\na\n"
     assert [r["limit"] for r in server.requests] == [2, 1]
     assert server.requests[1] == {**server.requests[0], "limit": 1, "end": "a", "timeout": mock.ANY}
 
 
-def test_del_reads_back_each_key_that_scan_shows(server: FakeServer, ddb: Run) -> None:
+def test_del_reads_back_each_key_that_scan_shows(server: FakeServer, run_here: Run) -> None:
     keys = ["tmp/a", "tmp/b\nprod", "tmp/\t\r\u2028å", '"tmp/"', '"', "\\n"]
     server.answer = lambda request: {"ok": True, "items": [item(key, 1) for key in keys], "more": False, "rev": 9}
-    shown = ddb("scan", "--keys-only").out
+    shown = run_here("scan", "--keys-only").out
     server.requests.clear()
     server.answer = lambda request: {"ok": True, "deleted": 1, "rev": 9}
     command("del", "-", server=server.address, input=shown.encode())
     assert [request["key"] for request in server.requests] == keys
 
 
-def test_count_incr_and_the_cluster_commands_show_their_result(server: FakeServer, ddb: Run) -> None:
+def test_count_incr_and_the_cluster_commands_show_their_result(server: FakeServer, run_here: Run) -> None:
     replies: dict[str, dict[str, Any]] = {
         "count": {"count": 4},
         "incr": {"value": -2, "rev": 8},
@@ -462,13 +466,13 @@ def test_count_incr_and_the_cluster_commands_show_their_result(server: FakeServe
         "transfer": {"leader": "h:2", "name": "n2"},
     }
     server.answer = lambda request: {"ok": True, **replies[request["op"]]}
-    assert ddb("count", "user/", "--stale").out == "4\n"
+    assert run_here("count", "user/", "--stale").out == "4\n"
     assert server.requests[0]["read"] == "stale"
-    assert ddb("incr", "n", "-3").out == "-2\n"
+    assert run_here("incr", "n", "-3").out == "-2\n"
     assert server.requests[1]["by"] == -3
     outlook = "The cluster cannot survive another failure.\n"
-    assert ddb("remove", "n3").out == f"n3 was removed at revision 9\n{outlook}"
-    assert ddb("transfer").out == "the leader is n2 at h:2\n"
+    assert run_here("remove", "n3").out == f"n3 was removed at revision 9\n{outlook}"
+    assert run_here("transfer").out == "the leader is n2 at h:2\n"
 
 
 def test_a_member_that_runs_is_removed_only_if_the_user_agrees(server: FakeServer, tmp_path: Path) -> None:
@@ -491,26 +495,26 @@ def test_a_member_that_runs_is_removed_only_if_the_user_agrees(server: FakeServe
         assert [r["op"] for r in server.requests] == ["members", *([] if answer == "n" else ["member_remove"])]
 
 
-def test_incr_explains_that_a_number_was_stored_as_text(server: FakeServer, ddb: Run) -> None:
+def test_incr_explains_that_a_number_was_stored_as_text(server: FakeServer, run_here: Run) -> None:
     refused = {"ok": False, "error": "bad_request", "message": "The value under 'n' is not an integer."}
     server.answer = lambda request: (
         refused if request["op"] == "incr" else {"ok": True, "found": True, **item("n", "5")}
     )
-    ran = ddb("incr", "n")
+    ran = run_here("incr", "n")
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.endswith("is not an integer. It is text. To store a number: ddb put n 5 -t json\n")
 
 
 def test_a_transaction_comes_from_the_argument_a_file_or_standard_input(
-    server: FakeServer, ddb: Run, tmp_path: Path
+    server: FakeServer, run_here: Run, tmp_path: Path
 ) -> None:
     server.answer = lambda request: {"ok": True, "succeeded": True, "results": [{"ok": True, "rev": 5}], "rev": 5}
     text = '{"then":[{"op":"put","key":"a","value":1}]}'
     file = tmp_path / "txn.json"
     file.write_text(text)
     shown = 'succeeded at revision 5\n{"ok":true,"rev":5}\n'
-    assert ddb("txn", text) == Ran(0, shown, "")
-    assert ddb("txn", str(file)) == Ran(0, shown, "")
+    assert run_here("txn", text) == Ran(0, shown, "")
+    assert run_here("txn", str(file)) == Ran(0, shown, "")
     piped = command("txn", server=server.address, input=text.encode())
     assert (piped.stdout.decode(), piped.stderr) == (shown, b"")
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "txn"]
@@ -531,16 +535,16 @@ def voter(name: str, address: str) -> dict[str, Any]:
     return {"name": name, "id": name * 2, "address": address, "role": "voter"}
 
 
-def test_status_asks_every_member_and_shows_one_aligned_table(server: FakeServer, ddb: Run) -> None:
+def test_status_asks_every_member_and_shows_one_aligned_table(server: FakeServer, run_here: Run) -> None:
     with FakeServer() as other, socket.create_server(("127.0.0.1", 0)) as frozen:
         silent = f"127.0.0.1:{frozen.getsockname()[1]}"
         named = {"n1": server.address, "n2": other.address, "n3": silent}
         members = [voter(name, address) for name, address in named.items()]
         server.answer = lambda request: {**status_of("n1", "follower", 90, 88, members), "read_only": True}
         other.answer = lambda request: {**status_of("n2", "leader", 100, 100, members), "survives": 0}
-        ran = ddb("status", "--timeout", "1")
+        ran = run_here("status", "--timeout", "1")
         frozen.close()
-        shown = json.loads(ddb("status", "--json").out)
+        shown = json.loads(run_here("status", "--json").out)
     width = max(map(len, named.values()))
     assert ran.code == 0
     assert ran.out.splitlines() == [
@@ -555,7 +559,7 @@ def test_status_asks_every_member_and_shows_one_aligned_table(server: FakeServer
     assert shown["members"][2]["error"] == "unreachable"
 
 
-def test_status_shows_spares_and_how_many_failures_are_survived_and_warns(server: FakeServer, ddb: Run) -> None:
+def test_status_shows_spares_and_how_many_failures_are_survived_and_warns(server: FakeServer, run_here: Run) -> None:
     with FakeServer() as other:
         members = [voter("n1", server.address), {**voter("n2", other.address), "spare": True}]
         leader = status_of("n1", "leader", 9, 9, members)
@@ -563,21 +567,21 @@ def test_status_shows_spares_and_how_many_failures_are_survived_and_warns(server
         other.answer = lambda request: {
             **status_of("n2", "learner", 9, 9, members), "warnings": ["Mind the gap."], "cluster": "b"
         }  # fmt: skip
-        ran = ddb("status", "--server", f"{server.address},{other.address}")
+        ran = run_here("status", "--server", f"{server.address},{other.address}")
     assert [line.split()[1] for line in ran.out.splitlines()] == ["ROLE", "leader", "spare", "cluster"]
     assert ran.out.endswith("\nThe cluster survives 1 more failure.\n")
     assert ran.err == "ddb: Mind the gap.\nddb: These are 2 clusters, which share no data: n1 and n2.\n"
 
 
-def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: FakeServer, ddb: Run) -> None:
+def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: FakeServer, run_here: Run) -> None:
     with FakeServer() as other:
         members = [voter("n1", server.address), {**voter("n1", other.address), "id": "second"}]
         status = {**status_of("n1", "leader", 9, 9, members), "cluster": "a"}
         server.answer = lambda request: status
         other.answer = lambda request: {**status, "id": "second", "role": "follower"}
         servers = f"{NOBODY},{server.address}"
-        ran = ddb("status", "--server", servers)
-        (warning,) = json.loads(ddb("status", "--server", servers, "--json").out)["warnings"]
+        ran = run_here("status", "--server", servers)
+        (warning,) = json.loads(run_here("status", "--server", servers, "--json").out)["warnings"]
     assert [line.split()[:2] for line in ran.out.splitlines()[1:]] in (
         [["n1", "leader"], ["n1", "follower"]],
         [["n1", "follower"], ["n1", "leader"]],
@@ -587,7 +591,7 @@ def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: Fake
 
 
 @pytest.mark.proof
-def test_without_a_majority_every_command_names_the_voters_to_start_again(server: FakeServer, ddb: Run) -> None:
+def test_without_a_majority_every_command_names_the_voters_to_start_again(server: FakeServer, run_here: Run) -> None:
     members = [voter("n1", server.address), voter("n3", NOBODY_3), voter("n2", NOBODY_2)]
     members += [{**voter("n4", NOBODY), "role": "learner"}]
     server.answer = lambda request: (
@@ -595,52 +599,52 @@ def test_without_a_majority_every_command_names_the_voters_to_start_again(server
     )
     reason = f"There is no majority: 2 of 3 voters don't answer. Start n2 at {NOBODY_2} and n3 at {NOBODY_3} again."
     for words in [["status"], ["get", "k"], *size([], [["scan"], ["lease", "list"], ["export", "-"]])]:
-        ran = ddb(*words, "--timeout", "1")
+        ran = run_here(*words, "--timeout", "1")
         assert (ran.code, ran.err) == (5, f"ddb: {reason}\n")
     server.answer = lambda request: status_of("n1", "candidate", 3, 3, members) if request["op"] == "status" else None
-    assert ddb("incr", "k", "--timeout", "1") == Ran(6, "", f"ddb: The outcome is unknown. {reason}\n")
+    assert run_here("incr", "k", "--timeout", "1") == Ran(6, "", f"ddb: The outcome is unknown. {reason}\n")
 
 
-def test_lost_data_is_no_reason_to_wait(server: FakeServer, ddb: Run) -> None:
+def test_lost_data_is_no_reason_to_wait(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {**status_of("n1", "learner", 0, 0, []), "cluster": None}
-    assert re.match("ddb: These nodes are new .* create a new cluster: .* start it again\\.", ddb("status").err)
+    assert re.match("ddb: These nodes are new .* create a new cluster: .* start it again\\.", run_here("status").err)
     with FakeServer() as emptied:
         members = [voter("n1", server.address), voter("n2", emptied.address), voter("n3", NOBODY_3)]
         server.answer = lambda request: status_of("n1", "candidate", 3, 3, members)
         emptied.answer = lambda request: {**status_of("n2", "learner", 0, 0, []), "id": "new"}
-        ran = ddb("status", "--timeout", "1")
+        ran = run_here("status", "--timeout", "1")
     assert ran.code == 5 and ran.err.endswith(
         f"2 of 3 voters don't answer. Start n3 at {NOBODY_3} again. "
         f"Start n2 at {emptied.address} with the old data: only new nodes answer there.\n"
     )
 
 
-def test_an_election_is_no_reason_to_start_anything(server: FakeServer, ddb: Run) -> None:
+def test_an_election_is_no_reason_to_start_anything(server: FakeServer, run_here: Run) -> None:
     members = [voter("n1", server.address), voter("n2", NOBODY_2), voter("n3", NOBODY_3)]
     with FakeServer() as other:
         members[1]["address"] = other.address
         server.answer = lambda request: status_of("n1", "candidate", 3, 3, members)
         other.answer = lambda request: status_of("n2", "follower", 3, 3, members)
-        ran = ddb("status")
+        ran = run_here("status")
     assert (ran.code, ran.err) == (
         5, "ddb: There is no leader now. The cluster is electing one, so try again in a moment.\n"
     )  # fmt: skip
 
 
-def test_a_leader_that_only_this_host_does_not_reach_still_leads(server: FakeServer, ddb: Run) -> None:
+def test_a_leader_that_only_this_host_does_not_reach_still_leads(server: FakeServer, run_here: Run) -> None:
     n2 = {**voter("n2", NOBODY), "reached": True}
     leader = {"name": "n2", "address": n2["address"]}
     status = {**status_of("n1", "follower", 3, 3, [voter("n1", server.address), n2]), "leader": leader}
     server.answer = lambda request: status
-    ran = ddb("status")
+    ran = run_here("status")
     why = f"n2 is the leader, but can't be reached from here: {NOBODY} can't be reached (connection refused)."
     assert (ran.code, ran.err) == (0, f"ddb: {why}\n")
-    assert json.loads(ddb("status", "--json").out)["warnings"] == [why]
+    assert json.loads(run_here("status", "--json").out)["warnings"] == [why]
     n2["reached"] = False  # nor does n1
-    assert ddb("status").code == 5
+    assert run_here("status").code == 5
 
 
-def test_log_shows_commands_as_json_and_configurations_as_names(server: FakeServer, ddb: Run) -> None:
+def test_log_shows_commands_as_json_and_configurations_as_names(server: FakeServer, run_here: Run) -> None:
     config = {"members": [{"name": "n2", "voter": False}, {"name": "n1", "voter": True}]}
     entries = [
         {"index": 9, "term": 2, "at": 1, "command": ["put", "k", {"a": 1}]},
@@ -648,7 +652,7 @@ def test_log_shows_commands_as_json_and_configurations_as_names(server: FakeServ
     ]
     server.answer = lambda request: {"ok": True, "entries": entries}
     shown = '       9 @2  ["put","k",{"a":1}]\n      10 @3  members: n1, n2 (learner)\n'
-    assert ddb("log", "--from", "9", "--limit", "2") == Ran(0, shown, "")
+    assert run_here("log", "--from", "9", "--limit", "2") == Ran(0, shown, "")
     assert {"from": 9, "limit": 2}.items() <= server.requests[0].items()
 
 
@@ -667,9 +671,9 @@ def test_colours_are_for_terminals_of_people_who_want_them(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("name", sorted(COMMANDS))
-def test_every_command_explains_itself_with_examples_that_parse(ddb: Run, name: str) -> None:
-    ran = ddb(name, "--help")
-    assert ran.code == 0 and ddb("help", name) == ran
+def test_every_command_explains_itself_with_examples_that_parse(run_here: Run, name: str) -> None:
+    ran = run_here(name, "--help")
+    assert ran.code == 0 and run_here("help", name) == ran
     assert all(argument.help and argument.usage in ran.out for argument in find(name).arguments)
     for example in find(name).examples:
         assert example in ran.out
@@ -677,11 +681,11 @@ def test_every_command_explains_itself_with_examples_that_parse(ddb: Run, name: 
         assert parse(find(name), words)
 
 
-def test_the_overview_has_every_command_and_fits_a_terminal(ddb: Run) -> None:
-    shown = ddb("--help").out
+def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> None:
+    shown = run_here("--help").out
     assert re.findall(r"^  ([a-z]+)  ", shown, re.MULTILINE) == list(COMMANDS)
     assert all(len(line) <= 84 for line in shown.splitlines())
-    assert ddb() == Ran(2, "", shown)
+    assert run_here() == Ran(2, "", shown)
 
 
 @pytest.mark.parametrize(
@@ -721,21 +725,21 @@ def test_the_overview_has_every_command_and_fits_a_terminal(ddb: Run) -> None:
         ),
     ],
 )
-def test_a_mistake_is_told_with_what_was_probably_meant(ddb: Run, argv: list[str], said: str) -> None:
-    assert ddb(*argv) == Ran(2, "", f"ddb: {said}\n")
+def test_a_mistake_is_told_with_what_was_probably_meant(run_here: Run, argv: list[str], said: str) -> None:
+    assert run_here(*argv) == Ran(2, "", f"ddb: {said}\n")
 
 
-def test_a_prefix_may_be_named(server: FakeServer, ddb: Run) -> None:
+def test_a_prefix_may_be_named(server: FakeServer, run_here: Run) -> None:
     """As other programs want it, and some of our own commands."""
     server.answer = lambda request: {"ok": True, "count": 1}
     for words in (["a/"], ["--prefix", "a/"], ["--prefix=a/"]):
-        assert ddb("count", *words) == Ran(0, "1\n", "")
+        assert run_here("count", *words) == Ran(0, "1\n", "")
     assert [request["prefix"] for request in server.requests] == ["a/"] * 3
 
 
-def test_options_may_stand_anywhere_before_two_dashes(server: FakeServer, ddb: Run) -> None:
+def test_options_may_stand_anywhere_before_two_dashes(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "found": True, "rev": 1, **item("k", "v")}
-    ddb("--timeout=2", "get", "a", "--stale", "b", "--", "-c", "--stale")
+    run_here("--timeout=2", "get", "a", "--stale", "b", "--", "-c", "--stale")
     assert [(r["key"], r["read"]) for r in server.requests] == [(key, "stale") for key in ("a", "b", "-c", "--stale")]
 
 
@@ -745,20 +749,20 @@ def test_the_commands_that_messages_name_exist() -> None:
     assert "export" in named and named <= {"node", "registry", *COMMANDS}
 
 
-def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, ddb: Run) -> None:
+def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, run_here: Run) -> None:
     refused = {"ok": False, "error": "bad_request", "message": "`op` must be one of nodes, register."}
     server.answer = lambda request: refused
-    assert ddb("get", "k").err.endswith(f"If it is a registry, use --server registry={server.address}.\n")
+    assert run_here("get", "k").err.endswith(f"If it is a registry, use --server registry={server.address}.\n")
     with (
         FakeServer(lambda request: {"ok": True, "cluster": "c", "found": True, **item("k", "v")}) as node,
         FakeServer(lambda request: {"ok": True, "cluster": "another"}) as stranger,
     ):
         nodes = [{"address": stranger.address}, {"address": node.address}]
         server.answer = lambda request: {"ok": True, "cluster": "c", "nodes": nodes}
-        assert ddb("get", "k", "--server", f"registry={server.address}").out == "v\n"
+        assert run_here("get", "k", "--server", f"registry={server.address}").out == "v\n"
         assert stranger.ops == ["status"]
     server.answer = lambda request: {"ok": True, "role": "registry", "version": "5.0.0"}
-    assert ddb("status") == Ran(
+    assert run_here("status") == Ran(
         2, "", f"ddb: {server.address} is a registry. Use --server registry={server.address}.\n"
     )
 
@@ -776,7 +780,7 @@ def test_a_command_loads_only_what_it_needs(server: FakeServer) -> None:
     assert not loaded & {"asyncio", "ddb.cli.mirror", "ddb.messages", "ddb.verify", "concurrent.futures", "difflib"}
 
 
-@pytest.mark.parametrize("launcher", ["ddb", "ddb-node", "ddb-registry"])
+@pytest.mark.parametrize("launcher", few(["ddb", "ddb-node", "ddb-registry"]))
 def test_the_launchers_work_from_any_directory_and_through_links(launcher: str, tmp_path: Path) -> None:
     link = tmp_path / launcher
     link.symlink_to(REPOSITORY / "bin" / launcher)
@@ -830,7 +834,7 @@ def test_ctrl_c_ends_what_a_script_started_in_the_background(server: FakeServer)
         assert process.stdout.read() == "130\n"
 
 
-def test_a_missing_lease_names_the_command_that_grants_one(server: FakeServer, ddb: Run) -> None:
+def test_a_missing_lease_names_the_command_that_grants_one(server: FakeServer, run_here: Run) -> None:
     message = "There is no lease 999 (any more); grant one with lease_grant."
     server.answer = lambda request: {"ok": False, "error": "bad_request", "message": message}
-    assert "grant one with `ddb lease grant`." in ddb("put", "s", "v", "--lease", "999").err
+    assert "grant one with `ddb lease grant`." in run_here("put", "s", "v", "--lease", "999").err

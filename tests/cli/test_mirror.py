@@ -6,7 +6,6 @@ import contextlib
 import io
 import json
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -21,7 +20,7 @@ from ddb.cli.mirror import NOTES, Mirror, Overtaken
 from ddb.client.generated.client import Client, connect
 from ddb.errors import NoLeader
 from tests.support.harness import Cluster, wait
-from tests.support.processes import ddb, environment
+from tests.support.processes import DDB, Forked, ddb
 
 
 @pytest.fixture(scope="module")
@@ -234,13 +233,13 @@ def test_a_cluster_is_not_mirrored_into_what_is_mirrored(source: Client) -> None
 def test_it_follows_live_and_a_killed_one_is_taken_up_again(source: Client, target: Client) -> None:
     for n in range(5):
         source.put(f"k{n}", n)
-    argv = [sys.executable, "-m", "ddb", "--server", source.servers[0], "mirror", target.servers[0]]
+    argv = [*DDB, "--server", source.servers[0], "mirror", target.servers[0]]
 
     def is_mirrored() -> bool:
         return rows(target) == rows(source)
 
     for round_ in range(2):
-        with subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE) as process:
+        with Forked(argv, stderr=subprocess.PIPE) as process:
             try:
                 wait(is_mirrored, what="the copy")
                 source.batch([{"op": "put", "key": f"k{n}", "value": ["live", round_, n]} for n in range(4)])
@@ -249,7 +248,7 @@ def test_it_follows_live_and_a_killed_one_is_taken_up_again(source: Client, targ
             finally:
                 process.kill()
         source.put("k9", f"while nobody followed {round_}")
-    with subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE) as process:
+    with Forked(argv, stderr=subprocess.PIPE) as process:
         try:
             wait(is_mirrored, what="what was missed")
         finally:
@@ -276,8 +275,8 @@ def test_no_step_has_more_values_than_a_request_may_have() -> None:
 
 def test_it_waits_for_a_cluster_that_is_away(pair: tuple[Cluster, Cluster], source: Client, target: Client) -> None:
     source.put("a", 1)
-    argv = [sys.executable, "-m", "ddb", "--server", source.servers[0], "mirror", target.servers[0]]
-    with subprocess.Popen(argv, env=environment(), stderr=subprocess.PIPE) as process:
+    argv = [*DDB, "--server", source.servers[0], "mirror", target.servers[0]]
+    with Forked(argv, stderr=subprocess.PIPE) as process:
         try:
             wait(lambda: rows(target) == rows(source), what="the copy")
             for cluster in pair:

@@ -56,10 +56,10 @@ def test_one_follower_is_enough_for_commands_that_would_look_for_the_leader(tmp_
         leader = cluster.leader()
         follower = next(node for node in cluster.nodes if node is not leader)
 
-        def ddb(*argv: str) -> str:
+        def output_of(*argv: str) -> str:
             ran = processes.ddb(follower.address, "--no-discover", "--timeout", "30", *argv)
             assert ran.returncode == 0, ran.stderr
             return ran.stdout
 
-        assert ddb("lock", "a", "--", "echo", "held") == "held\n"
-        assert json.loads(ddb("bench", "--seconds", "0.5", "--keys", "10", "--json"))["nodes"] == 1
+        assert output_of("lock", "a", "--", "echo", "held") == "held\n"
+        assert json.loads(output_of("bench", "--seconds", "0.5", "--keys", "10", "--json"))["nodes"] == 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import json
 import os
 import re
@@ -22,87 +22,22 @@ from ddb import connect
 from ddb.operations.child import Child
 from ddb.operations.local_cluster import Settings
 from tests.support.harness import ask, hold_port, wait
-from tests.support.processes import environment, run
-
-READY = "Ctrl-C stops all of it."
-_numbers = itertools.count()
-
-
-class Up:
-    """`ddb up` on free ports, and what it has said so far."""
-
-    def __init__(self, directory: Path, *arguments: str) -> None:
-        self.said_in = directory / f"up{next(_numbers)}.txt"
-        command = [sys.executable, "-m", "ddb", "up", "--port", "0", *arguments]
-        with self.said_in.open("w") as output:
-            self.process = subprocess.Popen(
-                command, cwd=directory, env=environment(), stdout=output, stderr=output, start_new_session=True
-            )
-
-    @property
-    def said(self) -> str:
-        return self.said_in.read_text(encoding="utf-8")
-
-    def wait_ready(self) -> None:
-        def ready() -> bool:
-            assert self.process.poll() is None, self.said
-            return READY in self.said
-
-        wait(ready, 30, "ddb up is ready")
-
-    @property
-    def addresses(self) -> list[str]:
-        """The nodes', as it tells them."""
-        found = re.search(r"export DDB_SERVER=(\S+)", self.said)
-        assert found is not None
-        return found[1].split(",")
-
-    def children(self) -> dict[str, int]:
-        """The process ids of what it started, by name."""
-        pids = {}
-        for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
-            try:
-                words = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
-                parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-            except (OSError, ValueError, IndexError):
-                continue  # it has ended meanwhile
-            if parent == self.process.pid and "-m" in words:
-                name = words[words.index("--name") + 1] if "--name" in words else "registry"
-                pids[name] = pid
-        return pids
-
-    def stop(self, number: int = signal.SIGINT) -> int:
-        if self.process.poll() is None:
-            self.process.send_signal(number)
-        return self.process.wait(30)
-
-
-def gone(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return True
+from tests.support.processes import DDB, Forked, environment, gone, run
+from tests.support.up import READY, Up
 
 
 @pytest.fixture
 def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
     """Starts `ddb up` with more arguments, in the same directory each time; all are ended after the test."""
-    started: list[Up] = []
+    with contextlib.ExitStack() as started:
 
-    def start(*arguments: str, ready: bool = True) -> Up:
-        one = Up(tmp_path, *arguments)
-        started.append(one)
-        if ready:
-            one.wait_ready()
-        return one
+        def start(*arguments: str, ready: bool = True, is_forked: bool = True) -> Up:
+            one = started.enter_context(Up(tmp_path, *arguments, is_forked=is_forked))
+            if ready:
+                one.wait_ready()
+            return one
 
-    yield start
-    for one in started:
-        children = one.children() if one.process.poll() is None else {}
-        one.process.kill()
-        one.process.wait()
-        for pid in children.values():
-            wait(lambda pid=pid: gone(pid), what=f"process {pid} follows ddb up")  # type: ignore[misc]
+        yield start
 
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
@@ -137,11 +72,12 @@ def test_one_command_runs_a_cluster_ctrl_c_stops_all_of_it_and_the_next_run_has_
     assert item is not None and item.value == "Oslo"
 
 
+@pytest.mark.slow
 def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when_it_is_killed_outright(
     up: Callable[..., Up],
 ) -> None:
     assert up("--nodes", "1").stop(signal.SIGTERM) == 0
-    running = up("--nodes", "2")
+    running = up("--nodes", "2", is_forked=False)
     children = running.children()
     assert len(running.addresses) == 2 and sorted(children) == ["n1", "n2", "registry"]
     running.process.kill()
@@ -150,19 +86,20 @@ def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when
         wait(lambda pid=pid: gone(pid), 15, f"{name} ends")  # type: ignore[misc]
 
 
+@pytest.mark.slow
 def test_it_waits_for_the_servers_of_a_run_that_was_killed(up: Callable[..., Up]) -> None:
-    killed = up()
+    killed = up("--nodes", "2")
     children = killed.children()
     killed.stop(signal.SIGKILL)
-    assert len(up().addresses) == 3
+    assert len(up().addresses) == 2
     assert all(gone(pid) for pid in children.values())
 
 
 @pytest.mark.parametrize("options", [["--json"], ["-o", "json", "--nodes", "1", "--secure"]], ids=["open", "secured"])
 def test_a_program_reads_one_line_of_json_and_ends_the_cluster_with_sigterm(tmp_path: Path, options: list[str]) -> None:
-    command = [sys.executable, "-m", "ddb", "up", "--port", "0", "--data-dir", 'a "b",é', *options]
+    command = [*DDB, "up", "--port", "0", "--data-dir", 'a "b",é', *options]
     env = environment(PYTHONUNBUFFERED="")
-    with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+    with Forked(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None and process.stderr is not None
             told = json.loads(process.stdout.readline())
@@ -204,16 +141,16 @@ def test_fewer_nodes_than_the_directory_holds_are_refused(up: Callable[..., Up],
     assert refused.said.startswith("ddb: ddb-data holds a cluster of 3 nodes") and refused.said.count("\n") == 1
 
 
-def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[..., Up]) -> None:
+def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[..., Up], tmp_path: Path) -> None:
     running = up()
     first, second, _ = running.addresses
     killed = running.children()["n2"]
-    command = Path(f"/proc/{killed}/cmdline").read_bytes().decode().split("\0")[:-1]
-    command[command.index("--port") + 1] = second.rpartition(":")[2]
+    registry = re.findall(r"The registry is at (\S+);", running.said)[0]
+    flags = ["--name", "n2", "-ra", registry, "--port", second.rpartition(":")[2], "--data-dir", "ddb-data/n2"]
     os.kill(killed, signal.SIGKILL)
     wait(lambda: "n2 was killed by SIGKILL. It will be back in 30 s.\n" in running.said, what="it is reported")
 
-    with subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as own:
+    with Forked([sys.executable, "-m", "ddb.node", *flags], cwd=tmp_path) as own:
         try:
             wait(lambda: ask(second, op="status")["leader"], what="n2 is back, because its user has started it")
             refused = ask(first, op="fault", name="n2", do="kill")
@@ -234,12 +171,11 @@ def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[.
 def test_a_busy_port_is_one_sentence_with_ports_that_are_free(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
-        command = [sys.executable, "-m", "ddb", "up", "--port", str(port)]
-        ran = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=30)
-    assert ran.returncode == 1 and ran.stdout == ""
+        ran = run("ddb.cli.main", "up", "--port", port, cwd=tmp_path)
+    assert ran.returncode == 1 and ran.stdout == b""
     assert not list((tmp_path / "ddb-data").iterdir())
     said = re.fullmatch(
-        r"ddb: Another program uses 127\.0\.0\.1:\d+\. These ports are free: --port (\d+)\n", ran.stderr
+        r"ddb: Another program uses 127\.0\.0\.1:\d+\. These ports are free: --port (\d+)\n", ran.stderr.decode()
     )
     assert said is not None
     for free in range(int(said[1]) - 1, int(said[1]) + 3):
@@ -310,12 +246,11 @@ def test_a_cluster_that_other_machines_reach_is_secured(tmp_path: Path) -> None:
 def test_a_server_that_does_not_start_is_named_with_its_last_words(tmp_path: Path) -> None:
     (tmp_path / "ddb-data").mkdir()
     (tmp_path / "ddb-data" / "n1").write_text("not a directory")
-    command = [sys.executable, "-m", "ddb", "up", "--port", "0"]
-    ran = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=60)
+    ran = run("ddb.cli.main", "up", "--port", 0, cwd=tmp_path)
     assert ran.returncode == 1
-    assert ran.stdout.startswith("Starting 3 nodes …\n")
-    assert re.search(r"^ddb: n1 did not start: .*n1.*\(its log: .*n1\.out\)\n", ran.stderr, re.MULTILINE)
-    assert "Traceback" not in ran.stderr
+    assert ran.stdout.decode().startswith("Starting 3 nodes …\n")
+    assert re.search(rb"^ddb: n1 did not start: .*n1.*\(its log: .*n1\.out\)\n", ran.stderr, re.MULTILINE)
+    assert b"Traceback" not in ran.stderr
 
 
 @pytest.mark.parametrize(

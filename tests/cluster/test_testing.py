@@ -20,9 +20,10 @@ import ddb
 import ddb.aio
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError
 from ddb.testing import Cluster, Node
-from tests.cli.test_up import gone
 from tests.support.harness import ask, wait
-from tests.support.processes import environment, run
+from tests.support.processes import environment, gone, run
+from tests.support.proving import few
+from tests.support.up import forked_servers
 
 KEY = 'a "key" \\ 🙂'
 VALUE = {'"\\🙂': [10**30, ""]}
@@ -32,11 +33,9 @@ on_linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it n
 
 
 @pytest.fixture(scope="module", autouse=True)
-def bytecode() -> Iterator[None]:
-    """The servers share their bytecode, as in all other tests."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
-        patch.setenv("PYTHONPYCACHEPREFIX", environment()["PYTHONPYCACHEPREFIX"])
+def quick_starts() -> Iterator[None]:
+    """Only PROGRAM starts a new Python for each server."""
+    with forked_servers():
         yield
 
 
@@ -121,12 +120,9 @@ def test_a_node_can_be_isolated_while_another_thread_restarts_it(three: Cluster)
 
 
 def test_a_subprocess_finds_the_cluster_in_its_environment(three: Cluster) -> None:
-    env = {**three.environment(), "PYTHONPATH": environment()["PYTHONPATH"]}
     with ddb.connect(registry=three.registry, credentials=three.credentials, timeout_s=30) as db, db.session():
         db.put(KEY, "hi")
-    assert (
-        subprocess.check_output([sys.executable, "-m", "ddb", "get", "--timeout", "30", KEY], env=env).strip() == b"hi"
-    )
+    assert run("ddb", "get", "--timeout", "30", KEY, **three.environment()).stdout.strip() == b"hi"
 
 
 @on_linux
@@ -240,7 +236,7 @@ input()
 
 
 @on_linux
-@pytest.mark.parametrize("killed", [True, False], ids=["killed", "forgets to close"])
+@pytest.mark.parametrize("killed", few([True, False]), ids=["killed", "forgets to close"])
 def test_no_server_outlives_the_program(tmp_path: Path, killed: bool) -> None:
     env = environment(TMPDIR=str(tmp_path))
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}

@@ -89,7 +89,7 @@ def of_server(name: str) -> Iterator[str]:
     return of_argparse(f"ddb-{name}", parse.call_args.args[0])
 
 
-def run(*argv: str, stdin: str = "") -> tuple[int, str, str]:
+def run_here(*argv: str, stdin: str = "") -> tuple[int, str, str]:
     """The exit code of a command line, its output, and its messages."""
     out, err = (io.TextIOWrapper(io.BytesIO()) for _ in range(2))
     with mock.patch.multiple(sys, stdin=io.StringIO(stdin), stdout=out, stderr=err):
@@ -101,13 +101,13 @@ def run(*argv: str, stdin: str = "") -> tuple[int, str, str]:
 
 def of_choices_in_lists() -> Iterator[str]:
     """An option that takes a list names its choices when it refuses a word."""
-    _, _, said = run("sim", "--faults", "?")
+    _, _, said = run_here("sim", "--faults", "?")
     kinds = re.split(r"there are |Choose from ", said)[1]
     yield from (f"ddb sim --faults {kind}" for kind in re.findall(r"([a-z-]+)[,.]", kinds))
 
 
 def of_shell(server: str) -> Iterator[str]:
-    _, said, _ = run("--server", server, "shell", stdin="help\n")
+    _, said, _ = run_here("--server", server, "shell", stdin="help\n")
     yield from (f"ddb shell {name}" for name in re.findall(r"^ *(\\\w+)", said, re.MULTILINE))
 
 
@@ -123,7 +123,7 @@ def of_outputs(server: str, directory: str) -> Iterator[str]:
             words = shlex.split(re.sub("|".join(known), lambda found: str(known[found[0]]), line))  # noqa: B023
             asking = () if words[0] == "sim" else ("--server", server, "--timeout", "30")
             name = " ".join(words[: 2 if words[0] == "lease" else 1])
-            said = re.findall(".+", run(*asking, *words, *options.split())[1])
+            said = re.findall(".+", run_here(*asking, *words, *options.split())[1])
             if options == "-o csv":
                 yield from (f"ddb {name} {options} has the columns {heading}" for heading in said[:1])
             else:

@@ -58,6 +58,7 @@ def today(tmp_path_factory: pytest.TempPathFactory) -> Surface:
 
 
 @pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.slow
 def test_the_lists_have_all_that_a_release_offered(tmp_path_factory: pytest.TempPathFactory, release: str) -> None:
     surface = probed(tmp_path_factory, releases.environment(release))
     assert {"ddb put --lease", "ddb-node $DDB_PORT", "ddb get --json prints .value"} <= surface.commands

@@ -50,7 +50,7 @@ def test_every_release_has_its_files() -> None:
     assert {path.stem for path in DATA.iterdir()} == RELEASES.keys()
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", few(RELEASES))
 def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_members(
     release: str, tmp_path: Path
 ) -> None:
@@ -96,7 +96,7 @@ def test_the_entries_of_level_2_lead_to_the_same_digest_as_then(release: str, tm
             assert node.status(10)["digest"] == before["digest"], node.name
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", few(RELEASES))
 def test_the_data_of_one_node_recover_a_cluster(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
     done = processes.run("ddb.cli.main", "recover", "--data-dir", tmp_path / "n1", "--yes")
@@ -107,7 +107,7 @@ def test_the_data_of_one_node_recover_a_cluster(release: str, tmp_path: Path) ->
         assert answer(cluster.nodes[0], {"op": "scan"}) == recorded(answers, "scan")
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", few(RELEASES))
 def test_an_export_is_imported(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
     (tmp_path / "empty").mkdir()

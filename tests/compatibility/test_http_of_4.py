@@ -17,13 +17,13 @@ def talk(alone: Cluster) -> Iterator[Talk]:
         yield one
 
 
-def ask(talk: Talk, method: str, target: str, body: bytes = b"", **headers: str) -> Response:
+def response_to(talk: Talk, method: str, target: str, body: bytes = b"", **headers: str) -> Response:
     return talk.send(http(method, target, body, **headers)).response(method)
 
 
 def test_readyz_counts_no_keys_at_the_present_revision(talk: Talk) -> None:
     rev = talk.send(http("PUT", "/kv/a", b"v")).response().json["rev"]
-    assert ask(talk, "GET", "/readyz").json == {"ok": True, "count": 0, "rev": rev}
+    assert response_to(talk, "GET", "/readyz").json == {"ok": True, "count": 0, "rev": rev}
 
 
 def test_a_secured_node_is_ready_for_everybody_and_tells_only_its_users_the_revision(
@@ -40,11 +40,11 @@ def test_a_secured_node_is_ready_for_everybody_and_tells_only_its_users_the_revi
         return talk
 
     with encrypted() as web, encrypted() as frames, Talk(node.address) as plain:
-        assert ask(web, "GET", "/status", authorization="Bearer ada").status == 200
-        assert ask(web, "GET", "/readyz", authorization="Bearer ada").json.keys() == {"ok", "count", "rev"}
-        assert ask(web, "GET", "/readyz").json == {"ok": True}  # a proxy's next request may be a stranger's
-        assert ask(web, "GET", "/readyz", authorization="Bearer eve").json == {"ok": True}
-        assert "rev" not in ask(plain, "GET", "/readyz", authorization="Bearer ada").json
+        assert response_to(web, "GET", "/status", authorization="Bearer ada").status == 200
+        assert response_to(web, "GET", "/readyz", authorization="Bearer ada").json.keys() == {"ok", "count", "rev"}
+        assert response_to(web, "GET", "/readyz").json == {"ok": True}  # a proxy's next request may be a stranger's
+        assert response_to(web, "GET", "/readyz", authorization="Bearer eve").json == {"ok": True}
+        assert "rev" not in response_to(plain, "GET", "/readyz", authorization="Bearer ada").json
         assert frames.ask(op="ready") == {"ok": True}
         assert frames.ask(op="auth", token="ada")["ok"] and "rev" in frames.ask(op="ready")
         assert node.ask(op="user_remove", name="ada")["ok"] and "rev" in node.ask(op="ready")
@@ -52,27 +52,27 @@ def test_a_secured_node_is_ready_for_everybody_and_tells_only_its_users_the_revi
 
 
 def test_a_read_heeds_if_none_match_and_ignores_if_match_as_5_0_0_does(talk: Talk) -> None:
-    assert ask(talk, "PUT", "/kv/read", b"v").status == 201
-    assert ask(talk, "GET", "/kv/read", if_match='"1"').status == 200
-    assert ask(talk, "GET", "/kv/nothing", if_match="*").status == 404
-    assert ask(talk, "GET", "/kv/read", if_none_match="*").status == 304
+    assert response_to(talk, "PUT", "/kv/read", b"v").status == 201
+    assert response_to(talk, "GET", "/kv/read", if_match='"1"').status == 200
+    assert response_to(talk, "GET", "/kv/nothing", if_match="*").status == 404
+    assert response_to(talk, "GET", "/kv/read", if_none_match="*").status == 304
 
 
 def test_a_write_may_exclude_revisions(talk: Talk) -> None:
-    tag = ask(talk, "PUT", "/kv/write", b"v").headers["etag"]
-    assert ask(talk, "PUT", "/kv/write", b"w", if_none_match=f'"1", {tag}').status == 412
-    assert ask(talk, "PUT", "/kv/write", b"w", if_match=f'"foreign", {tag}').status == 200
-    assert ask(talk, "DELETE", "/kv/write", if_none_match=tag).status == 204
+    tag = response_to(talk, "PUT", "/kv/write", b"v").headers["etag"]
+    assert response_to(talk, "PUT", "/kv/write", b"w", if_none_match=f'"1", {tag}').status == 412
+    assert response_to(talk, "PUT", "/kv/write", b"w", if_match=f'"foreign", {tag}').status == 200
+    assert response_to(talk, "DELETE", "/kv/write", if_none_match=tag).status == 204
 
 
 def test_numbers_need_not_be_json(talk: Talk) -> None:
     for key in "12":
-        ask(talk, "PUT", f"/kv/n/{key}", b"v")
-    assert len(ask(talk, "GET", "/kv?prefix=n/&limit=01&timeout=9.&read=stale&max_lag=.9e9").json["items"]) == 1
+        response_to(talk, "PUT", f"/kv/n/{key}", b"v")
+    assert len(response_to(talk, "GET", "/kv?prefix=n/&limit=01&timeout=9.&read=stale&max_lag=.9e9").json["items"]) == 1
 
 
 def test_options_names_the_methods(talk: Talk) -> None:
-    assert ask(talk, "OPTIONS", "/kv/a").headers["allow"] == "DELETE, GET, HEAD, PUT"
+    assert response_to(talk, "OPTIONS", "/kv/a").headers["allow"] == "DELETE, GET, HEAD, PUT"
 
 
 def test_a_connection_of_http_1_0_stays_open_if_the_client_asks(talk: Talk) -> None:
@@ -82,12 +82,12 @@ def test_a_connection_of_http_1_0_stays_open_if_the_client_asks(talk: Talk) -> N
 
 
 def test_a_target_may_be_a_whole_url_of_this_server(talk: Talk) -> None:
-    assert ask(talk, "GET", "http://localhost:1/kv?limit=1").status == 200
-    assert ask(talk, "GET", "http://other.example/kv").status == 403
+    assert response_to(talk, "GET", "http://localhost:1/kv?limit=1").status == 200
+    assert response_to(talk, "GET", "http://other.example/kv").status == 403
 
 
 def test_trailers_are_skipped_and_are_no_headers(talk: Talk) -> None:
     head = b"PUT /kv/chunks HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     assert talk.send(head, b'2\r\n"\\\r\n0\r\nIf-Match: "1"\r\n\r\n').response().status == 201
-    assert ask(talk, "GET", "/kv/chunks").body == b'"\\'
+    assert response_to(talk, "GET", "/kv/chunks").body == b'"\\'
     assert talk.send(head, b"0\r\n", b"X: %b\r\n" % (b"x" * 4000) * 17).response().status == 431

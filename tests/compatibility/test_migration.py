@@ -125,6 +125,7 @@ def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(data: Path, before:
         assert_migrated(crashed, before, files)
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_from_any_step_on_loses_nothing(data: Path, before: dict[str, Any]) -> None:
     def fill(steps: Iterator[int], method: str) -> None:
         if method in ("make_directory", "pwrite", "rename") and next(steps) <= 0:
@@ -296,7 +297,7 @@ def start(node: NodeServer, release: str | None) -> None:
     wait(lambda: node.ask(op="ready")["ok"], 30, f"{node} serves")
 
 
-def ask(node: NodeServer, **request: Any) -> dict[str, Any]:
+def ask_ok(node: NodeServer, **request: Any) -> dict[str, Any]:
     reply = node.ask(30.0, **request)
     assert reply["ok"], reply
     return reply
@@ -305,32 +306,33 @@ def ask(node: NodeServer, **request: Any) -> dict[str, Any]:
 def test_strings_that_4_0_0_damaged_after_a_restart_are_mended(old: NodeServer) -> None:
     start(old, "4.0.0")
     for number, text in enumerate(STRINGS):
-        ask(old, op="put", key=f"put/{number}", value=text)
-    ask(old, op="batch", ops=[{"op": "put", "key": f"batch/{n}", "value": text} for n, text in enumerate(STRINGS)])
-    client = ask(old, op="session_open")["client"]
-    ask(old, op="batch", ops=[{"op": "put", "key": "once", "value": "a\\tb"}], client=client, seq=1)
+        ask_ok(old, op="put", key=f"put/{number}", value=text)
+    ask_ok(old, op="batch", ops=[{"op": "put", "key": f"batch/{n}", "value": text} for n, text in enumerate(STRINGS)])
+    client = ask_ok(old, op="session_open")["client"]
+    ask_ok(old, op="batch", ops=[{"op": "put", "key": "once", "value": "a\\tb"}], client=client, seq=1)
     then, otherwise = ([{"op": "put", "key": "txn", "value": text}] for text in ("a\tb", "a\\tb"))
-    ask(old, op="txn", then=then, **{"else": otherwise})
+    ask_ok(old, op="txn", then=then, **{"else": otherwise})
     questions = [{"op": "scan"}, {"op": "history"}]
     right = [answer(old, question) for question in questions]
     start(old, "4.0.0")
-    assert ask(old, op="get", key="put/4")["value"] == "C:\temp\new"
-    ask(old, op="snapshot")
+    assert ask_ok(old, op="get", key="put/4")["value"] == "C:\temp\new"
+    ask_ok(old, op="snapshot")
 
     start(old, None)
     assert [answer(old, question) for question in questions] == right
 
 
+@pytest.mark.slow
 def test_writes_on_the_condition_of_a_misread_string_stay_done_and_doubtful_ones_are_named(old: NodeServer) -> None:
     def put(key: str, **condition: Any) -> dict[str, Any]:
-        return ask(old, op="put", key=key, value=1, **{"if": {"key": "path", **condition}})
+        return ask_ok(old, op="put", key=key, value=1, **{"if": {"key": "path", **condition}})
 
     path = "C:\\temp\\new"
     start(old, "4.0.0")
-    ask(old, op="put", key="path", value=path)
+    ask_ok(old, op="put", key="path", value=path)
     assert put("before the restart", value=path)["applied"]
     start(old, "4.0.0")
-    misread = ask(old, op="get", key="path")["value"]
+    misread = ask_ok(old, op="get", key="path")["value"]
     assert put("equal", value=misread)["applied"]
     assert not put("unequal", value=misread, op="!=")["applied"]
     assert not put("another value", value="D:")["applied"]
@@ -338,56 +340,59 @@ def test_writes_on_the_condition_of_a_misread_string_stay_done_and_doubtful_ones
     doubtful = old.status()["log"]["last"]
 
     start(old, None)
-    items = {item["key"]: item["value"] for item in ask(old, op="scan")["items"]}
+    items = {item["key"]: item["value"] for item in ask_ok(old, op="scan")["items"]}
     assert items == {"path": path, "before the restart": 1, "equal": 1, "doubtful": 1}
     assert f"(1 in all): 'path' at {doubtful}\n" in old.log
 
 
+@pytest.mark.slow
 def test_broken_json_is_mended_also_without_the_log_and_ambiguous_history_is_dropped(old: NodeServer) -> None:
     start(old, "4.0.0")
     values = {"quotes": 'say "hi"', "lines": 'a\n7 0 "b"', "plain": "plain"}
     for key, value in values.items():
-        ask(old, op="put", key=key, value=value)
+        ask_ok(old, op="put", key=key, value=value)
     start(old, "4.0.0")
-    applied, term = ask(old, op="snapshot")["rev"], old.status()["term"]
+    applied, term = ask_ok(old, op="snapshot")["rev"], old.status()["term"]
     old.kill()
     append(old.directory, {"reset": {"index": applied, "term": term}})
 
     start(old, None)
-    assert {item["key"]: item["value"] for item in ask(old, op="scan")["items"]} == values
+    assert {item["key"]: item["value"] for item in ask_ok(old, op="scan")["items"]} == values
     assert f"is ambiguous up to revision {applied - 1}" in old.log
     assert old.status()["history"]["oldest"] == applied
 
 
+@pytest.mark.slow
 def test_writes_beyond_todays_limits_stay_done(old: NodeServer) -> None:
     start(old, "4.0.0")
-    lease = ask(old, op="lease_grant", ttl=3600)["lease"]
+    lease = ask_ok(old, op="lease_grant", ttl=3600)["lease"]
     for part in range(3):
-        ask(old, op="batch", ops=[{"op": "put", "key": f"k/{part}/{n}", "value": n} for n in range(7000)])
+        ask_ok(old, op="batch", ops=[{"op": "put", "key": f"k/{part}/{n}", "value": n} for n in range(7000)])
     then = [
         {"op": "count", "prefix": "k/"},
         {"op": "put", "key": "counted", "value": '"yes"', "lease": lease},
         {"op": "delete", "key": "k/0/0"},
     ]
-    in_session = {"op": "txn", "then": then, "client": ask(old, op="session_open")["client"], "seq": 1}
+    in_session = {"op": "txn", "then": then, "client": ask_ok(old, op="session_open")["client"], "seq": 1}
     reply = answer(old, in_session)
     assert reply["results"][0]["count"] == 21_000
-    ask(old, op="txn", then=[{"op": "scan", "prefix": "k/", "limit": 5000}, {"op": "incr", "key": "scanned"}])
+    ask_ok(old, op="txn", then=[{"op": "scan", "prefix": "k/", "limit": 5000}, {"op": "incr", "key": "scanned"}])
     digest = old.status()["digest"]
 
     for _ in ("migrates", "reads the new log"):
         start(old, None)
         assert old.status()["digest"] == digest
     assert answer(old, in_session) == reply
-    assert ask(old, op="get", key="scanned")["value"] == 1
-    assert ask(old, op="lease_list", lease=lease)["leases"][0]["attached"] == ["counted"]
+    assert ask_ok(old, op="get", key="scanned")["value"] == 1
+    assert ask_ok(old, op="lease_list", lease=lease)["leases"][0]["attached"] == ["counted"]
     assert old.ask(op="outcome", writes=[])["error"] == "bad_request", "no client may send one"
 
 
+@pytest.mark.slow
 def test_a_log_of_several_segments_is_read_whole_and_none_may_be_missing(old: NodeServer, tmp_path: Path) -> None:
     start(old, "4.0.0")
     for number in range(40):
-        ask(old, op="put", key=f"k{number % 3}", value=f"{number}".ljust(1 << 20, "x"))
+        ask_ok(old, op="put", key=f"k{number % 3}", value=f"{number}".ljust(1 << 20, "x"))
     digest = old.status()["digest"]
     old.kill()
     with_gap = shutil.copytree(old.directory, tmp_path / "gap")
@@ -399,17 +404,18 @@ def test_a_log_of_several_segments_is_read_whole_and_none_may_be_missing(old: No
     assert old.status()["digest"] == digest
 
 
+@pytest.mark.slow
 def test_4_0_0_opens_the_files_that_were_set_aside_and_5_0_0_the_new_ones(old: NodeServer) -> None:
     start(old, "4.0.0")
-    ask(old, op="put", key="city", value="Oslo")
+    ask_ok(old, op="put", key="city", value="Oslo")
     start(old, None)
-    ask(old, op="put", key="city", value="Rome")
+    ask_ok(old, op="put", key="city", value="Rome")
     start(old, "5.0.0")
-    assert ask(old, op="get", key="city")["value"] == "Rome"
+    assert ask_ok(old, op="get", key="city")["value"] == "Rome"
     old.kill()
     releases.install("4.0.0", old)
     old.spawn()
     assert old.wait_ended() == 1, "it must not take the new files for its own"
     old.directory /= OLD
     start(old, "4.0.0")
-    assert ask(old, op="get", key="city")["value"] == "Oslo"
+    assert ask_ok(old, op="get", key="city")["value"] == "Oslo"

@@ -5,6 +5,7 @@ From 5.1.0 on, they also work with today's client against that release's nodes, 
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,14 +14,16 @@ from pathlib import Path
 import pytest
 
 from ddb import __version__
+from tests.compatibility import without_pause_detection
 from tests.support import processes, releases
-from tests.support.harness import Cluster, wait
+from tests.support.harness import Cluster, NodeServer, wait
+from tests.support.parallel import in_parallel
 from tests.support.proving import few
 
 PROGRAMS = Path(__file__).with_name("programs")
 
 
-def run(written_for: str, client: str | None, address: str) -> subprocess.CompletedProcess[str]:
+def run_program(written_for: str, client: str | None, address: str) -> subprocess.CompletedProcess[str]:
     """Run the program of a release with the `client` of a release, or with today's."""
     program = PROGRAMS / f"written_for_{written_for.replace('.', '_')}.py"
     variables = processes.environment() if client is None else releases.environment(client)
@@ -35,58 +38,69 @@ def assert_done(done: subprocess.CompletedProcess[str], client: str | None) -> N
     assert done.stdout == f"done with {source / 'ddb' / '__init__.py'}\n"
 
 
+def install(release: str | None, node: NodeServer, client: str | None) -> None:
+    """Let `node` run `release`, or today's code, for the `client` of a release, or for today's."""
+    releases.install(release, node)
+    node.module = without_pause_detection.__name__ if release or client else NodeServer.module
+    if release:
+        node.environment["PYTHONPATH"] += f"{os.pathsep}{processes.REPOSITORY}"
+
+
 def version_id(release: str | None) -> str:
     return release or "today"
 
 
-@pytest.mark.parametrize("own_client", [True, False], ids=["its own client", "today's client"])
-@pytest.mark.parametrize("release", ["4.0.0", "5.0.0"])
-def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: str, own_client: bool) -> None:
-    for _ in range(3):  # after a pause of the machine, a node refuses some writes of a pipeline (docs/client.md)
-        done = run(release, release if own_client else None, cluster(1, registry=False).addresses)
-        if "The write waited too long for its turn" not in done.stderr:
-            break
-    assert_done(done, release if own_client else None)
+@pytest.mark.parametrize(
+    ("release", "client"),
+    few([("4.0.0", "4.0.0"), ("5.0.0", None), ("4.0.0", None), ("5.0.0", "5.0.0")], 2),
+    ids=version_id,
+)
+def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: str, client: str | None) -> None:
+    one = cluster(1, registry=False, start=False)
+    install(None, one.nodes[0], client)
+    assert_done(run_program(release, client, one.start().addresses), client)
 
 
-@pytest.mark.parametrize(("client", "node"), [("5.1.0", None), (None, "5.1.0"), (None, None)], ids=version_id)
+@pytest.mark.parametrize(("client", "node"), few([(None, "5.1.0"), ("5.1.0", None), (None, None)]), ids=version_id)
 def test_the_program_of_5_1_0_works_with_a_client_and_a_node_of_either_version(
     cluster: Callable[..., Cluster], client: str | None, node: str | None
 ) -> None:
     one = cluster(1, registry=False, start=False)
-    releases.install(node, *one.nodes)
+    install(node, one.nodes[0], client)
     one.start()
     assert one.leader().status(10)["version"] == (node or __version__)
-    assert_done(run("5.1.0", client, one.addresses), client)
+    assert_done(run_program("5.1.0", client, one.addresses), client)
 
 
-@pytest.mark.parametrize(
-    ("client", "follower", "leader"),
-    few(
-        [
-            (None, None, "5.1.0"),
-            (None, "5.1.0", None),
-            (None, None, None),  # before `ddb upgrade`
-            (None, "5.1.0", "5.1.0"),
-            ("5.1.0", None, "5.1.0"),
-            ("5.1.0", "5.1.0", None),
-        ]
-    ),
-    ids=version_id,
-)
-def test_the_program_of_5_1_0_works_through_a_follower_during_an_upgrade(
-    cluster: Callable[..., Cluster], client: str | None, follower: str | None, leader: str | None
-) -> None:
-    three = cluster(3, start=False, election_timeout=4)  # so that the leader stays after a pause of the machine
+MIXTURES = [  # of the client, the follower and the leader
+    (None, None, "5.1.0"),
+    (None, "5.1.0", None),
+    (None, None, None),  # before `ddb upgrade`
+    (None, "5.1.0", "5.1.0"),
+    ("5.1.0", None, "5.1.0"),
+    ("5.1.0", "5.1.0", None),
+]
+
+
+@pytest.mark.slow
+def test_the_program_of_5_1_0_works_through_a_follower_during_an_upgrade(cluster: Callable[..., Cluster]) -> None:
+    clusters = {mixture: cluster(3, start=False, election_timeout=4) for mixture in MIXTURES}  # so that n1 stays leader
+    in_parallel(lambda mixture: run_through_follower(clusters[mixture], *mixture), MIXTURES, at_once=2)
+
+
+def run_through_follower(three: Cluster, client: str | None, follower: str | None, leader: str | None) -> None:
     n1, n2, _ = three.nodes
-    releases.install("5.1.0", *three.servers)
+    releases.install("5.1.0", three.registry)
+    for node in three.nodes:
+        install("5.1.0", node, client)
     three.start()
     for node, release in ((n1, leader), (n2, follower)):
         if release is None:
             assert node.term() == 0
-            releases.install(None, node)
+            install(None, node, client)
             node.start()
             three.wait_ready(30)
     wait(lambda: n1.ask(10, op="transfer", to="n1") and three.leader(30) is n1, 30, "n1 leads")
     assert n1.status(10)["level"] == 2
-    assert_done(run("5.1.0", client, n2.address), client)
+    assert_done(run_program("5.1.0", client, n2.address), client)
+    three.close()

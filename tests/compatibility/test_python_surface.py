@@ -18,9 +18,10 @@ from ddb.client import aio_operations, aio_runtime, recipes
 from tests.compatibility import python_surface
 from tests.compatibility.recorded import assert_kept, assert_recorded
 from tests.support import processes, releases
+from tests.support.proving import few
 
 
-@pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.parametrize("release", few(releases.since("4.0.0")))
 def test_the_list_has_all_that_a_release_offered(release: str) -> None:
     command = [sys.executable, python_surface.__file__]
     done = subprocess.run(command, env=releases.environment(release), capture_output=True, text=True, timeout=120)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import cache
 from typing import Any
 
 import pytest
@@ -21,7 +23,7 @@ HANG_S = 60
 
 PROGRAM = f"""
 import sys, ddb
-db, NAME = ddb.connect(sys.argv[1], timeout_s=30), {NAME!a}
+NAME = {NAME!a}
 for line in sys.stdin:
     try:
         print(ascii(eval(line)), flush=True)
@@ -50,17 +52,30 @@ class Old:
         return self.result()
 
 
+@pytest.fixture(scope="module")
+def processes() -> Iterator[Callable[[str], Old]]:
+    """Gives the process of a release. It runs for all tests of this file."""
+    with ExitStack() as stack:
+
+        @cache
+        def of(release: str) -> Old:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            process = subprocess.Popen([sys.executable, "-c", PROGRAM], env=releases.environment(release), **pipes)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return Old(release, process)
+
+        yield of
+
+
 @pytest.fixture(params=releases.RELEASES)
-def old(request: pytest.FixtureRequest, alone: Cluster) -> Iterator[Old]:
-    command = [sys.executable, "-c", PROGRAM, alone.addresses]
-    variables = releases.environment(request.param)
-    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            one = Old(request.param, process)
-            assert one("ddb.__version__") == request.param
-            yield one
-        finally:
-            process.kill()
+def old(request: pytest.FixtureRequest, processes: Callable[[str], Old], alone: Cluster) -> Iterator[Old]:
+    """That process, with a new client."""
+    one = processes(request.param)
+    assert one("ddb.__version__") == request.param
+    assert one(f"(db := ddb.connect({alone.addresses!r}, timeout_s=30)) is None") is False
+    yield one
+    one("db.close()")
 
 
 @pytest.mark.parametrize("make", ["db.lock(NAME, 60)", "db.semaphore(NAME, 1, 60)", "db.election(NAME, 60)"])

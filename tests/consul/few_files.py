@@ -1,10 +1,10 @@
 """The command line, in a process that may open only 200 files."""
 
 import resource
-import sys
 
-from ddb.cli.main import main
+from ddb.cli import main as command_line
 
-if __name__ == "__main__":
+
+def main(arguments: list[str]) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (200, 200))
-    sys.exit(main())
+    return command_line.main(arguments)

@@ -16,8 +16,9 @@ from requests import RequestException
 from tests.support.consul import Front, relayed
 from tests.support.fake_server import FakeServer
 from tests.support.harness import wait
-from tests.support.proving import SEED, size
+from tests.support.proving import SEED, few, size
 
+PAUSE_S = 0.03  # between two turns of a worker, which would otherwise take all the processor time there is
 TROUBLE = (ConsulException, RequestException)
 ROUNDS = size(1, 20)
 pytestmark = pytest.mark.proof
@@ -73,12 +74,15 @@ def under_faults(three, fronts, work, progress):
 def test_a_cas_counter_stays_exact(three, fronts, record_property):
     """Each increment signs the value, so the history of the key tells which ones were applied."""
     outcomes = {True: [], False: [], None: []}
+    have_read = threading.Barrier(4, timeout=60)
 
     def work(number, stopped):
         rng = random.Random(SEED + number)
-        for attempt in itertools.takewhile(lambda _: not stopped.is_set(), itertools.count()):
+        for attempt in itertools.takewhile(lambda _: not stopped.wait(PAUSE_S), itertools.count()):
             with contextlib.suppress(*TROUBLE), connected(fronts, rng) as consul:
                 _, entry = consul.kv.get("counter")
+                if attempt == 0:
+                    have_read.wait()  # so three of them are too late
                 count = int(entry["Value"].split()[0]) if entry else 0
                 value = f'{count + 1} "{number}\\{attempt}🦀'
                 outcomes[None].append(value)
@@ -98,6 +102,7 @@ def test_a_cas_counter_stays_exact(three, fronts, record_property):
     record_property("unknown outcomes", len(outcomes[None]))
 
 
+@pytest.mark.slow
 def test_a_lock_has_one_holder(three, fronts, record_property):
     inside = threading.Lock()
     turns = []
@@ -108,6 +113,7 @@ def test_a_lock_has_one_holder(three, fronts, record_property):
             with contextlib.suppress(*TROUBLE), connected(fronts, rng) as consul:
                 return call(consul)
             assert time.monotonic() < deadline_s
+            time.sleep(PAUSE_S)
 
     def take_turn(rng):
         session = surely(rng, lambda consul: consul.session.create(ttl=600, lock_delay=0))
@@ -123,7 +129,7 @@ def test_a_lock_has_one_holder(three, fronts, record_property):
 
     def work(number, stopped):
         rng = random.Random(SEED + number)
-        while not stopped.is_set():
+        while not stopped.wait(PAUSE_S):
             take_turn(rng)
 
     deadline_s = time.monotonic() + 200 * ROUNDS
@@ -133,6 +139,7 @@ def test_a_lock_has_one_holder(three, fronts, record_property):
     record_property("turns", len(turns))
 
 
+@pytest.mark.slow
 def test_a_lock_expires_although_its_front_and_the_leader_are_dead(three, fronts, tmp_path):
     with Front(tmp_path, three.addresses, "--session-ttl-min", 2) as front:
         session = front.send("PUT", "/v1/session/create", {"TTL": "2s", "Behavior": "delete"}).json["ID"]
@@ -142,7 +149,7 @@ def test_a_lock_expires_although_its_front_and_the_leader_are_dead(three, fronts
     assert fronts[1].send("GET", "/v1/session/list").json == []
 
 
-@pytest.mark.parametrize("lost", [1, 10**6])
+@pytest.mark.parametrize("lost", few([1, 10**6]))
 def test_a_write_whose_reply_is_lost_is_never_answered_false(alone, client, tmp_path, lost):
     """The cluster applies the `cas`, so a second one would fail. But its reply is lost, once or always."""
     losses = itertools.count()
@@ -158,6 +165,7 @@ def test_a_write_whose_reply_is_lost_is_never_answered_false(alone, client, tmp_
     assert client.get("consul/kv/k").version == 1
 
 
+@pytest.mark.slow
 def test_no_leader_is_named_without_a_majority(three, tmp_path):
     with Front(tmp_path, three.addresses, "--timeout", 2) as front:
         wait(lambda: front.send("GET", "/v1/status/leader").json == three.leader().address, 30)

@@ -7,8 +7,8 @@ import shlex
 import subprocess
 
 from tests.support.consul import Front
+from tests.support.manual import blocks, examples, make_place, matches
 from tests.support.processes import REPOSITORY
-from tests.test_docs import blocks, examples, make_place, matches
 
 
 def test_the_first_steps_print_what_the_page_shows(front, alone, tmp_path):

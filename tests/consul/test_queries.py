@@ -15,6 +15,8 @@ from ddb.net.http import HttpError
 from tests.support.consul import Front
 from tests.support.harness import wait
 from tests.support.processes import run
+from tests.support.proving import few
+from tests.support.up import forked_servers
 
 CHANGES = {
     "a key changes": ("a/1?", "PUT", "a/1", 200),
@@ -104,9 +106,9 @@ def test_a_deletion_that_the_history_has_forgotten_counts_as_a_change(cluster, t
         assert reply.status == 404 and reply.index > index
 
 
-@pytest.mark.parametrize("fault", ["kill", "freeze", "isolate"])
+@pytest.mark.parametrize("fault", few(["kill", "freeze", "isolate"]))
 def test_a_query_wakes_whichever_node_fails(tmp_path, pool, fault):
-    with ddb.testing.Cluster(3) as three, Front(tmp_path, three.address, "--timeout", 30) as front:
+    with forked_servers(), ddb.testing.Cluster(3) as three, Front(tmp_path, three.address, "--timeout", 30) as front:
         for node in three.nodes:  # one of them serves the front's watch
             _, answer = waiting(pool, front, "/v1/kv/k?")
             getattr(node, fault)()
@@ -115,6 +117,7 @@ def test_a_query_wakes_whichever_node_fails(tmp_path, pool, fault):
             node.heal()
 
 
+@pytest.mark.slow
 def test_a_query_fails_if_the_cluster_is_gone_and_works_with_a_new_one(cluster, tmp_path, pool):
     one = cluster(1, registry=False)
     (node,) = one.nodes
@@ -131,6 +134,7 @@ def test_a_query_fails_if_the_cluster_is_gone_and_works_with_a_new_one(cluster, 
         assert answer.result().status == 200
 
 
+@pytest.mark.slow
 def test_a_query_wakes_if_a_new_cluster_took_the_address_unnoticed(cluster, tmp_path, pool):
     one = cluster(1, registry=False)
     (node,) = one.nodes

@@ -20,10 +20,6 @@ from tests.support.harness import Cluster, hold_port, wait
 from tests.support.processes import run
 
 
-def ddb(*words, **variables):
-    return run("ddb.cli.main", *words, **variables)
-
-
 @contextlib.contextmanager
 def connections(front, count, request=b""):
     """So many connections, on each of which `request` was sent."""
@@ -70,7 +66,7 @@ def secured(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("secured"), 1, secure=True) as one:
         admin = ("--credentials", one.registry.directory / "admin.ddb")
         for name, right in (("front", "consul/:rw"), ("other", "consul/:rw"), ("reader", "consul/:r")):
-            assert ddb("user", "add", name, "--allow", right, *admin, cwd=one.directory).returncode == 0
+            assert run("ddb.cli.main", "user", "add", name, "--allow", right, *admin, cwd=one.directory).returncode == 0
         yield one
 
 
@@ -82,9 +78,9 @@ def secured_front(one, directory, user="front"):
 def test_a_front_with_rights_does_not_start_without_a_token(secured):
     credentials = str(secured.directory / "front.ddb")
     for done in (
-        ddb("consul", "--port", 0, "--credentials", credentials),
-        ddb("consul", "--port", 0, DDB_CREDENTIALS=credentials),
-        ddb("consul", "--port", 0, "--server", secured.nodes[0].socket),
+        run("ddb.cli.main", "consul", "--port", 0, "--credentials", credentials),
+        run("ddb.cli.main", "consul", "--port", 0, DDB_CREDENTIALS=credentials),
+        run("ddb.cli.main", "consul", "--port", 0, "--server", secured.nodes[0].socket),
     ):
         assert done.returncode == 2 and b"--token-file" in done.stderr
 
@@ -92,7 +88,7 @@ def test_a_front_with_rights_does_not_start_without_a_token(secured):
 def test_a_front_that_the_cluster_refuses_does_not_start(secured, tmp_path):
     reader = ("--credentials", secured.directory / "reader.ddb", "--token-file", tmp_path / "token")
     for flags, words in ((reader, b"You may not write"), ((), b"credentials")):
-        done = ddb("consul", "--port", 0, "--server", secured.addresses, "--timeout", 30, *flags)
+        done = run("ddb.cli.main", "consul", "--port", 0, "--server", secured.addresses, "--timeout", 30, *flags)
         assert done.returncode == 1 and words in done.stderr and b"listening" not in done.stdout
 
 
@@ -131,7 +127,7 @@ def test_a_front_of_another_user_does_not_take_a_session_for_expired(secured, tm
 @pytest.mark.parametrize("content", ["", "short\n", "two words of some length", '{\n"token": "0123456789abcdef"}'])
 def test_a_file_without_a_good_token_is_refused(alone, tmp_path, content):
     (tmp_path / "token").write_text(content)
-    done = ddb("consul", "--port", 0, "--server", alone.addresses, "--token-file", tmp_path / "token")
+    done = run("ddb.cli.main", "consul", "--port", 0, "--server", alone.addresses, "--token-file", tmp_path / "token")
     assert done.returncode == 2 and b"must hold only a token" in done.stderr
 
 
@@ -139,7 +135,7 @@ def test_a_file_without_a_good_token_is_refused(alone, tmp_path, content):
 
 
 def test_a_busy_port_is_named(front, alone):
-    done = ddb("consul", "--port", front.port, "--server", alone.addresses)
+    done = run("ddb.cli.main", "consul", "--port", front.port, "--server", alone.addresses)
     assert done.returncode == 1 and f"127.0.0.1:{front.port}".encode() in done.stderr
 
 
@@ -182,6 +178,7 @@ def test_a_blocking_query_is_answered_after_a_half_close(front):
 
 
 @pytest.mark.parametrize(("method", "status"), [("GET", 429), ("PUT", 500)])
+@pytest.mark.slow
 def test_unread_responses_are_limited(front, method, status):
     for n in range(30):
         front.send("PUT", f"/v1/kv/t/{n}", b"x" * 500_000)
@@ -207,6 +204,7 @@ def needs_descriptors(count):
         pytest.skip("too few files may be open")
 
 
+@pytest.mark.slow
 def test_waiting_queries_are_limited_and_end_when_their_callers_hang_up(front):
     needs_descriptors(queries.WAITING_MAX)
 
@@ -226,8 +224,6 @@ def small_front(alone, tmp_path):
     """A front that may open 200 files, and so has 100 connections."""
 
     class Small(Front):
-        inherits = True
-
         def arguments(self):
             return ["tests.consul.few_files", "consul"]
 

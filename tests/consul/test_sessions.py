@@ -4,25 +4,15 @@ from __future__ import annotations
 
 import threading
 import time
-import uuid
 
 import pytest
 from consul import ConsulException, NotFound
 
 from tests.support.consul import Front, relayed
+from tests.support.consul_sessions import UNKNOWN, acquire, create
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 from tests.support.processes import run
-
-UNKNOWN = str(uuid.UUID(int=7))
-
-
-def create(front, **settings):
-    return front.send("PUT", "/v1/session/create", {"LockDelay": "0s", **settings}).json["ID"]
-
-
-def acquire(front, key, session, value=""):
-    return front.send("PUT", f"/v1/kv/{key}?acquire={session}", value).json
 
 
 def holder(front, key):
@@ -132,6 +122,7 @@ def test_the_end_of_a_session_frees_only_the_keys_that_it_still_holds(front, con
 
 
 @pytest.mark.parametrize(("count", "value"), [(700, b""), (12, b'"' * (512 << 10))], ids=["many", "large"])
+@pytest.mark.slow
 def test_a_session_may_hold_more_than_one_transaction_can_release(front, consul, client, count, value):
     session = create(front, LockDelay="60s")
     for n in range(count):
@@ -141,6 +132,7 @@ def test_a_session_may_hold_more_than_one_transaction_can_release(front, consul,
     assert (client.count("consul/held/"), client.count("consul/delay/")) == (0, count)
 
 
+@pytest.mark.slow
 def test_a_session_lasts_twice_its_ttl_after_the_last_renewal(front):
     session = create(front, TTL="2s")
     assert acquire(front, "lock", session)
@@ -214,6 +206,7 @@ def test_a_copy_has_the_keys_but_no_lock_and_no_delay(front, alone, cluster, tmp
         wait(lambda: acquire(copy, "held", session), 30)
 
 
+@pytest.mark.slow
 def test_many_sessions_that_expire_together_all_end(front, client):
     sessions = [create(front, Behavior="delete") for _ in range(300)]
     assert all(acquire(front, session, session) for session in sessions)
@@ -221,6 +214,7 @@ def test_many_sessions_that_expire_together_all_end(front, client):
     wait(lambda: client.count() == 0, 60)
 
 
+@pytest.mark.slow
 def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster, tmp_path):
     (node,) = cluster(1, registry=False).nodes
 
@@ -236,6 +230,7 @@ def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster
         assert holder(front, "lock") is None and time.monotonic() - ended_s >= 3
 
 
+@pytest.mark.slow
 def test_a_front_far_from_the_cluster_releases_many_locks(cluster, tmp_path):
     """Reading all of them would take longer than its timeout."""
     (node,) = cluster(1, registry=False).nodes

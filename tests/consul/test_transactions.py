@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from consul import Consul
 
-from tests.consul.test_sessions import UNKNOWN, acquire, create
+from tests.support.consul_sessions import UNKNOWN, acquire, create
 
 
 def op(verb, key, value=None, **more):
@@ -147,6 +147,7 @@ def test_concurrent_transactions_see_each_other_whole(front):
         assert all(pool.map(work, range(120)))
 
 
+@pytest.mark.slow
 def test_the_causes_of_a_failure_were_true_together(front):
     """`a` and `d/b` exist together or not at all, so exactly one of the two checks fails."""
 

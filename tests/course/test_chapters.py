@@ -20,14 +20,30 @@ from typing import Any
 
 import pytest
 
-from tests.course.parallel import groups, in_parallel
 from tests.support.harness import wait
+from tests.support.manual import Example, Shell, Translation, blocks, examples, free_ports, make_place, matches
+from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY
-from tests.test_docs import Example, Shell, Translation, blocks, examples, free_ports, make_place, matches
 
 DOCUMENTS = sorted((REPOSITORY / "docs" / "course").glob("*.md"))
 CHAPTERS = [document for document in DOCUMENTS if document.name.startswith("v")]
 PATIENCE_S = 20.0
+STEADY_CLOCK = """
+import _thread, time
+real, lock = time.monotonic, _thread.allocate_lock()
+looked_at = now = real()
+
+def monotonic():
+    global looked_at, now
+    with lock:
+        before, looked_at = looked_at, real()
+        now += min(looked_at - before, 0.15)
+        return now
+
+time.monotonic = monotonic
+"""
+"""The nodes look at their clock ten times a second, and this one skips longer gaps. In a pause of the machine, the
+timeouts of two nodes could both run out, and cause an election that no chapter tells of."""
 
 
 class FirstTerminal:
@@ -43,25 +59,20 @@ class FirstTerminal:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, example: Example) -> None:
-        """Run the program that `example` names. On a busy machine, another node than n3 may be the first to lead. The
-        chapters don't tell that story, so begin again."""
-        for _ in range(10):
-            self._launch(example)
-            if "v1_0" in example.command or "v2_0" in example.command or self._is_led_by_n3():
-                return
-            self.close()
-            shutil.rmtree(self._directory / "course-data", ignore_errors=True)
-        raise AssertionError("n3 never leads")
+        """Run the program that `example` names, and wait until n3 leads, if it has a leader."""
+        self._launch(example)
+        if "v1_0" not in example.command and "v2_0" not in example.command:
+            assert self._leader() == ("n3", 1)
 
-    def _is_led_by_n3(self) -> bool:
-        """Wait until all nodes follow the same leader. Whether that is n3, and was elected at once."""
+    def _leader(self) -> tuple[str, int]:
+        """Wait until all nodes follow the same leader, and return its name and term."""
 
-        def leaders() -> set[tuple[str, int]] | None:
+        def agreed() -> tuple[str, int] | None:
             replies = [self._status(port) for port in self._translation.ports[1:]]
             found = {(reply["leader"]["name"], reply.get("term", 1)) for reply in replies if reply["leader"]}
-            return found if len(found) == 1 and all(reply["leader"] for reply in replies) else None
+            return found.pop() if len(found) == 1 and all(reply["leader"] for reply in replies) else None
 
-        return wait(leaders, PATIENCE_S, "the nodes follow one leader") == {("n3", 1)}
+        return wait(agreed, PATIENCE_S, "the nodes follow one leader")
 
     def _status(self, port: int) -> dict[str, Any]:
         with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection:
@@ -128,7 +139,7 @@ def steps(text: str) -> Iterator[tuple[str, Example]]:
         yield kind, example
 
 
-def run(shell: Shell, example: Example, translation: Translation) -> None:
+def run_until_right(shell: Shell, example: Example, translation: Translation) -> None:
     """Run a command until it prints what the chapter says."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
@@ -143,26 +154,17 @@ def run(shell: Shell, example: Example, translation: Translation) -> None:
 @pytest.mark.skipif(shutil.which("ps") is None, reason="there is no ps here")
 @pytest.mark.parametrize("documents", groups(DOCUMENTS, CHAPTERS[0], CHAPTERS[2]))
 def test_each_chapter_shows_what_happens(tmp_path: Path, documents: list[Path]) -> None:
-    def read(document: Path) -> None:
-        """On a busy machine, there may be an election that the chapter doesn't tell of. Then begin again, twice."""
-        for attempt in range(3):
-            try:
-                run_chapter(document, tmp_path / f"{document.stem}-{attempt}")
-                return
-            except AssertionError:
-                if attempt == 2:
-                    raise
-
-    in_parallel(read, documents)
+    in_parallel(lambda document: run_chapter(document, tmp_path / document.stem), documents, at_once=4)
 
 
 def run_chapter(document: Path, parent: Path) -> None:
     directory, env = make_place(parent)
-    (directory.parent / "bin" / "nc").write_text(f'#!/bin/sh\nexec python3 {REPOSITORY}/course/nc.py "$@"\n')
+    (directory.parent / "bin" / "nc").write_text(f'#!/bin/sh\nexec python3 -S {REPOSITORY}/course/nc.py "$@"\n')
     (directory / "course").symlink_to(REPOSITORY / "course")
     translation = Translation(free_ports())
     shell = Shell(directory, {**env, "FIRST_PORT": str(translation.ports[0])})
-    terminal = FirstTerminal(directory, env, translation)
+    (parent / "sitecustomize.py").write_text(STEADY_CLOCK)
+    terminal = FirstTerminal(directory, {**env, "PYTHONPATH": str(parent)}, translation)
     try:
         for kind, example in steps(document.read_text(encoding="utf-8")):
             if kind == "text":
@@ -171,7 +173,7 @@ def run_chapter(document: Path, parent: Path) -> None:
             elif example.command.startswith(("python3 course/v", "python3 -m course.network run")):
                 terminal.start(example)
             else:
-                run(shell, example, translation)
+                run_until_right(shell, example, translation)
     finally:
         terminal.close()
         shell.close()

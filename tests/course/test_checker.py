@@ -24,9 +24,9 @@ from course.checker.story import Wrong, show_log
 from course.rules import appending, voting
 from tests.course.programs import changed, program
 from tests.support.harness import wait
+from tests.support.manual import free_ports
 from tests.support.processes import REPOSITORY
 from tests.support.proving import examples
-from tests.test_docs import free_ports
 
 # --- the judge ------------------------------------------------------------------------------------------------------
 

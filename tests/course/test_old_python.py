@@ -16,13 +16,15 @@ COURSE = REPOSITORY / "course"
 PROGRAMS = sorted(COURSE.glob("v*.py"))
 SENTENCE = "The course needs Python 3.11 or later, and this is {}: get one at python.org.\n"
 OLD_PYTHONS = [
-    pytest.param(python, id=python.parents[1].name)
+    pytest.param(python, id=python.parents[1].name, marks=[pytest.mark.slow] * (minor > 6))
     for minor in range(6, 11)
     for python in sorted(Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python3"))[-1:]
 ]
 
 
-def run(*command: str | Path) -> tuple[int, str, str]:
+def outcome_of(python: str | Path, *arguments: str | Path) -> tuple[int, str, str]:
+    """The exit code and both outputs. Without the variables of the tests, `python` finds its own bytecode."""
+    command = [python, "-B", "-E", "-S", *arguments]
     ran = subprocess.run(command, cwd=REPOSITORY, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
     return ran.returncode, ran.stdout, ran.stderr
 
@@ -37,15 +39,15 @@ def test_python_3_6_understands_each_file_that_it_reads_first() -> None:
 def test_a_python_that_claims_to_be_3_10_gets_a_sentence() -> None:
     disguise = "import runpy, sys; sys.version_info, sys.version = (3, 10, 9), '3.10.9 (main)'"
     for start in ["import course", *(f"runpy.run_path({str(path)!r}, run_name='__main__')" for path in PROGRAMS)]:
-        assert run(sys.executable, "-c", f"{disguise}; {start}") == (1, "", SENTENCE.format("3.10.9")), start
+        assert outcome_of(sys.executable, "-c", f"{disguise}; {start}") == (1, "", SENTENCE.format("3.10.9")), start
 
 
 @pytest.mark.parametrize("python", OLD_PYTHONS)
 def test_an_old_python_gets_a_sentence_from_each_program_and_tool(python: Path) -> None:
-    version = run(python, "--version")[1].split()[1]
+    version = outcome_of(python, "--version")[1].split()[1]
     tools = [["-m", f"course.{path.stem}"] for path in COURSE.glob("[!_v]*.py")]
     for arguments in [*([path] for path in PROGRAMS), *tools]:
-        assert run(python, "-B", *arguments) == (1, "", SENTENCE.format(version)), arguments
+        assert outcome_of(python, *arguments) == (1, "", SENTENCE.format(version)), arguments
 
 
 @pytest.mark.parametrize("python", [*OLD_PYTHONS, pytest.param(sys.executable, id="this")])
@@ -53,7 +55,7 @@ def test_nc_works_on_each_python(python: Path) -> None:
     sent = '{"key":"\\"Ørsta\\" 🚢"}\n'.encode() + b"\xff and no end of the line"
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(60)
-        command = [python, COURSE / "nc.py", "127.0.0.1", str(listener.getsockname()[1])]
+        command = [python, "-B", "-E", "-S", COURSE / "nc.py", "127.0.0.1", str(listener.getsockname()[1])]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as nc:
             assert nc.stdin is not None and nc.stdout is not None
             with nc.stdin:

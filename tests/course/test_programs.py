@@ -16,9 +16,9 @@ from course.checker import cluster
 from course.checker.cluster import Cluster, get
 from course.checker.runner import Runner, needs
 from course.rules import appending, promises, saving, sessions
-from tests.course.parallel import groups, in_parallel
 from tests.course.programs import changed, program
 from tests.course.solutions import SOLUTIONS
+from tests.support.parallel import groups, in_parallel
 
 LINES = {"1.0": 80, "2.0": 145, "2.1": 230, "2.2": 270, "3.0": 350, "3.1": 480, "3.2": 550, "3.3": 600}
 
@@ -57,7 +57,7 @@ def test_a_killed_server_has_lost_everything_and_names_no_other(tmp_path: Path) 
 
 @pytest.mark.parametrize("versions", groups(LINES, "1.0", "2.2", "3.3"))
 def test_each_version_lacks_its_extension_and_breaks_as_told(versions: list[str]) -> None:
-    def run(version: str) -> None:
+    def try_out(version: str) -> None:
         runner = Runner(str(program(version)), version)
         assert runner.run(check.EXTENSIONS[version][0]) is not None  # the reader is to build it
         if version in BREAKS:
@@ -65,7 +65,7 @@ def test_each_version_lacks_its_extension_and_breaks_as_told(versions: list[str]
             assert symptom in str(runner.run(promise).wrong)
             assert promise in check.PROMISES[cure]  # so the cure is tested, too
 
-    in_parallel(run, versions)
+    in_parallel(try_out, versions, at_once=6)
 
 
 @pytest.mark.parametrize("version", LINES)
@@ -82,24 +82,24 @@ def test_a_version_is_short_and_needs_nothing_but_python(version: str) -> None:
 def test_the_check_finds_each_bug(tmp_path: Path, versions: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "ELECTION_S", 8.0)  # one of the bugs is that nobody is ever elected
 
-    def run(version: str) -> None:
+    def try_out(version: str) -> None:
         scenario, symptom = BUGS[version]
         assert any(scenario in group for group in check.groups_of(version).values())
         copy = tmp_path / f"{version}.py"
         assert bug.main([version, str(copy)]) == 0
         assert symptom in str(Runner(str(copy), version).run(scenario))
 
-    in_parallel(run, versions)
+    in_parallel(try_out, versions, at_once=6)
 
 
 @pytest.mark.parametrize("versions", groups(SOLUTIONS, "1.0", "3.0"))
 def test_each_extension_can_be_built(tmp_path: Path, versions: list[str]) -> None:
-    def run(version: str) -> None:
+    def try_out(version: str) -> None:
         copy = changed(program(version), SOLUTIONS[version], tmp_path)
         for _, failure in Runner(copy, version).run_all(check.EXTENSIONS[version]):
             assert failure is None, str(failure)
 
-    in_parallel(run, versions)
+    in_parallel(try_out, versions, at_once=6)
 
 
 @pytest.mark.slow

@@ -12,27 +12,31 @@ from course import check
 from course.checker.runner import Runner, rule_of
 from course.rules import promises
 from tests.course.mutants import MUTANTS, Mutant
-from tests.course.parallel import in_parallel
+from tests.support.parallel import in_parallel
 from tests.support.processes import REPOSITORY
 from tests.support.proving import few, size
 
+DIFFERENT = size(list({(mutant.name, mutant.refused_by): mutant for mutant in MUTANTS}.values()), MUTANTS)
+"""Most mutants exist for several versions. The long form tries all of them, and the others take the latest."""
+
 
 @pytest.mark.proof
-@pytest.mark.parametrize("version", few(["3.0", "3.2", "3.1", "3.3"], 2))
-def test_each_mutant_is_refused_every_time(tmp_path: Path, version: str) -> None:
-    def run(mutant: Mutant) -> None:
-        failure = Runner(mutant.write(tmp_path), version).run(mutant.refused_by)
+@pytest.mark.parametrize("share", few(range(4)))
+def test_each_mutant_is_refused_every_time(tmp_path: Path, share: int) -> None:
+    def refuse(mutant: Mutant) -> None:
+        failure = Runner(mutant.write(tmp_path), mutant.version).run(mutant.refused_by)
         assert failure is not None
         assert "SyntaxError" not in failure.errors and "NameError" not in failure.errors, failure.errors
         assert str(failure).split()[-3:] == rule_of(mutant.refused_by).split()[-3:]
 
-    in_parallel(run, [mutant for mutant in MUTANTS if mutant.version == version] * size(1, 10), at_once=6)
+    in_parallel(refuse, DIFFERENT[share::4] * size(1, 10), at_once=10)
 
 
-def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants() -> None:
+def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants(tmp_path: Path) -> None:
     for mutant in MUTANTS:
         scenarios = [one for group in check.groups_of(mutant.version).values() for one in group]
         assert mutant.refused_by in scenarios + check.STAGES["reading"], mutant
+        assert mutant.write(tmp_path)
 
 
 def test_each_rule_names_its_section_and_has_a_mutant() -> None:
@@ -42,6 +46,7 @@ def test_each_rule_names_its_section_and_has_a_mutant() -> None:
     assert [rule for rule in map(rule_of, rules) if "§" not in rule or "\n" in rule] == []
 
 
+@pytest.mark.slow
 def test_a_failure_is_a_story_that_ends_in_the_rule(tmp_path: Path) -> None:
     [mutant] = [mutant for mutant in MUTANTS if str(mutant) == "3.1: an old leader is obeyed"]
     command = [sys.executable, "-m", "course.check", "3.1", mutant.write(tmp_path)]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import subprocess
-import sys
 import textwrap
 from pathlib import Path
 
@@ -13,10 +11,10 @@ import pytest
 
 from course import check, hint, skeleton
 from course.skeleton import LEFT_OUT, STAGES, methods
-from tests.course.parallel import groups, in_parallel
 from tests.course.solutions import SOLUTIONS
+from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
-from tests.test_docs import blocks
+from tests.support.proving import few
 
 PROGRAM = skeleton.PROGRAM.read_text(encoding="utf-8")
 CHAPTER = (REPOSITORY / "docs" / "course" / "write.md").read_text(encoding="utf-8")
@@ -49,13 +47,6 @@ def by_the_chapter(count: int) -> str:
             assert PROGRAM.count(line) == 1, line
             text = text.replace(line, before)
     return text
-
-
-def run(*arguments: str | Path) -> tuple[int, str]:
-    command = [sys.executable, "-m", *arguments]
-    ran = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=220)
-    assert ran.stderr == ""
-    return ran.returncode, ran.stdout
 
 
 # --- the skeleton ---------------------------------------------------------------------------------------------------
@@ -113,26 +104,20 @@ def test_the_command_overwrites_nothing_and_explains_each_failure(
 # --- the stages -----------------------------------------------------------------------------------------------------
 
 
-def fails_at(stage: str, text: str, directory: Path) -> None:
-    """The check of all stages passes those before `stage`, because it stops at the first that fails."""
-    mine = directory / f"before_{stage}.py"
-    mine.write_text(text, encoding="utf-8")
-    code, said = run("course.check", "raft", mine)
-    assert code == 1 and f"python3 -m course.hint {stage}\n" in said, said
-
-
-@pytest.mark.parametrize("counts", groups(range(len(STAGES)), 1))
-def test_the_stages_pass_one_after_the_other(tmp_path: Path, counts: list[int]) -> None:
-    texts = {list(STAGES)[count]: by_the_chapter(count) for count in counts}  # Python 3.11 can't parse in two threads
-    in_parallel(lambda stage: fails_at(stage, texts[stage], tmp_path), texts)
+@pytest.mark.parametrize("count", few(range(len(STAGES)), 2))
+def test_the_stages_pass_one_after_the_other(tmp_path: Path, count: int, capsys: pytest.CaptureFixture[str]) -> None:
+    """The check passes the first `count` stages, because it stops at the first that fails."""
+    mine = tmp_path / "mine.py"
+    mine.write_text(by_the_chapter(count), encoding="utf-8")
+    assert check.main(["raft", str(mine)]) == 1
+    assert f"python3 -m course.hint {list(STAGES)[count]}\n" in capsys.readouterr().out
 
 
 @pytest.mark.slow
 def test_the_code_of_the_last_hints_passes_though_it_has_parts_of_later_stages(tmp_path: Path) -> None:
     mine = tmp_path / "mine.py"
     mine.write_text(real_methods(2), encoding="utf-8")
-    code, said = run("course.check", "raft", mine, "appending")
-    assert code == 0, said
+    assert check.main(["raft", str(mine), "appending"]) == 0
 
 
 # --- the hints and the chapter --------------------------------------------------------------------------------------

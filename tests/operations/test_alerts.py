@@ -12,8 +12,8 @@ import pytest
 from ddb.histogram import Histogram
 from ddb.operations import doctor
 from ddb.tracing import prometheus
+from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
-from tests.test_docs import blocks
 
 GUIDE = (REPOSITORY / "docs" / "monitoring.md").read_text(encoding="utf-8")
 MINUTES = 90

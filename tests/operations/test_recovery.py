@@ -226,6 +226,7 @@ def test_a_restore_that_is_killed_leaves_an_empty_directory_or_the_new_cluster(b
             restore(FILE, directory, disk)
 
 
+@pytest.mark.slow
 def test_a_recovery_that_is_killed_leaves_the_old_cluster_or_the_new(busy: Simulated) -> None:
     name = busy.followers[0]
     directory = Path("/") / name

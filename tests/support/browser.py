@@ -35,6 +35,10 @@ FLAGS = (
     "--headless=new", "--remote-debugging-pipe", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage",
     "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-extensions",
     "--disable-sync", "--no-proxy-server", "--force-color-profile=srgb", "--hide-scrollbars", "--ignore-certificate-errors", "--disable-backgrounding-occluded-windows", "--mute-audio",
+    # These spare processes and pictures that no test looks at, which are half of the work.
+    "--disable-gpu-compositing", "--disable-software-rasterizer", "--disable-site-isolation-trials", "--disable-breakpad",
+    ("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,PreloadTopChromeWebUI,Translate,MediaRouter,"
+    "OptimizationHints,SpareRendererForSitePerProcess,BackForwardCache,RenderDocument,ProactivelySwapBrowsingInstance"),
 )  # fmt: skip
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium here")
@@ -76,6 +80,8 @@ class Browser:
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._in, selectors.EVENT_READ)
         self.call("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(downloads))
+        first = wait(lambda: [one for one in self.call("Target.getTargets")["targetInfos"] if one["type"] == "page"])
+        self.empty_windows: list[str] = [first[0]["targetId"]]  # a new one costs more than most tests
 
     def call(self, method: str, session: str | None = None, **params: Any) -> dict[str, Any]:
         """Call `method` of the protocol, and return its result."""
@@ -106,9 +112,12 @@ class Browser:
 
         `features` are media features: `prefers_color_scheme="dark"`.
         """
-        target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
+        if self.empty_windows:
+            target = self.empty_windows.pop()
+        else:
+            target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
         session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        page = Page(self, session)
+        page = Page(self, target, session)
         for domain in ("Page", "Runtime", "Log"):
             page.call(f"{domain}.enable")
         page.resize(width, height)
@@ -138,8 +147,9 @@ class Browser:
 class Page:
     """One page of a browser."""
 
-    def __init__(self, browser: Browser, session: str) -> None:
+    def __init__(self, browser: Browser, target: str, session: str) -> None:
         self._browser = browser
+        self._target = target
         self._session = session
 
     def call(self, method: str, **params: Any) -> dict[str, Any]:
@@ -214,8 +224,14 @@ class Page:
         self.run("new Promise(requestAnimationFrame).then(() => new Promise(requestAnimationFrame)).then(() => 0)")
 
     def close(self) -> None:
-        """Close the page."""
-        self.call("Page.close")
+        """Close the page, and leave its window to the next one."""
+        self.run("addEventListener('beforeunload', (event) => event.stopImmediatePropagation(), true)")
+        self.run("sessionStorage.clear()")
+        self.call("Page.navigate", url="about:blank")
+        self.wait("location.href === 'about:blank'")
+        self.call("Log.clear")
+        self._browser.call("Target.detachFromTarget", sessionId=self._session)
+        self._browser.empty_windows.append(self._target)
 
     def screenshot(self, path: Path) -> None:
         """Save what is seen, as PNG."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import atexit
+import contextlib
 import io
 import shutil
 import subprocess
@@ -17,6 +17,7 @@ import pytest
 from tests.support import processes
 from tests.support.harness import Server
 
+CHECKOUTS = processes.BYTECODE.with_name("releases")
 RELEASES = {
     "4.0.0": "2a09397",
     "5.0.0": "111e4fc",
@@ -32,7 +33,13 @@ def since(first: str) -> list[str]:
 
 @cache
 def checkout(release: str) -> Path:
-    """A directory that holds the package `ddb` of `release`. Skips the test if there is no history to take it from."""
+    """A directory that holds the package `ddb` of `release`. Skips the test if there is no history to take it from.
+
+    It stays for other workers and later runs, because compiling a release takes longer than most tests.
+    """
+    directory = CHECKOUTS / RELEASES[release]
+    if directory.exists():
+        return directory
     if shutil.which("git") is None:
         pytest.skip(f"git is not installed, so the code of {release} can't be taken from the history")
     command = ["git", "-C", str(processes.REPOSITORY), "archive", "--format=zip", RELEASES[release], "ddb"]
@@ -40,17 +47,17 @@ def checkout(release: str) -> Path:
     if archive.returncode != 0:
         cause = archive.stderr.decode(errors="replace").strip().splitlines()[0]
         pytest.skip(f"the code of {release} needs a clone with the whole history ({cause})")
-    directory = Path(tempfile.mkdtemp(prefix=f"ddb-{release}-"))
-    atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(directory)
+    CHECKOUTS.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=CHECKOUTS) as draft:
+        zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(Path(draft, "all"))
+        with contextlib.suppress(OSError):  # another worker was first
+            Path(draft, "all").rename(directory)
     return directory
 
 
 def environment(release: str, **extra: str) -> dict[str, str]:
     """The environment in which `python -m ddb` and `import ddb` mean `release`, whatever the current directory is."""
-    variables = processes.environment(PYTHONPATH=str(checkout(release)), PYTHONSAFEPATH="1", **extra)
-    del variables["PYTHONPYCACHEPREFIX"]  # the bytecode goes away with the directory
-    return variables
+    return processes.environment(PYTHONPATH=str(checkout(release)), PYTHONSAFEPATH="1", **extra)
 
 
 def install(release: str | None, *servers: Server) -> None:

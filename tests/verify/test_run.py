@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import json
 import os
@@ -25,11 +24,10 @@ from ddb.verify import run as verify
 from ddb.verify.checker import check
 from ddb.verify.report import Findings
 from ddb.verify.workload import MIX, Family, Fault, Script, mix_shown, parse_mix
-from tests.cli.test_up import gone
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
 from tests.support.histories import Database, got, op
-from tests.support.processes import REPOSITORY, environment
+from tests.support.processes import DDB, REPOSITORY, Forked, environment, gone, servers_of
 
 Reply = dict[str, Any] | None
 Tamper = Callable[[dict[str, Any], Reply], Reply]
@@ -79,26 +77,32 @@ class Ran:
 
 
 @pytest.fixture
-def ddb_verify(capsys: pytest.CaptureFixture[str]) -> Callable[..., Ran]:
-    """Runs `ddb verify` in this process against a fake (or an address)."""
+def ddb_verify(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Callable[..., Ran]:
+    """Runs `ddb verify` in this process against a fake (or an address). It ends after so many short `rounds` at the
+    latest, so that a slow machine does as many operations as a fast one."""
+    load, left = verify._Run._load, 0
 
-    def run(fake: FakeDatabase | str, *argv: str) -> Ran:
+    def counted_load(self: Any) -> Any:
+        nonlocal left
+        history, left = load(self), left - 1
+        if not left:
+            self._left_s = 0
+        return history
+
+    def run_main(fake: FakeDatabase | str, *argv: str, rounds: int = 1) -> Ran:
+        nonlocal left
+        left = rounds
         address = fake if isinstance(fake, str) else fake.server.address
         code = main.main(["verify", "--server", address, *argv])
         return Ran(code, *capsys.readouterr())
 
-    return run
+    monkeypatch.setattr(verify._Run, "_load", counted_load)
+    monkeypatch.setattr(verify, "ROUND_OPERATIONS", 160)
+    return run_main
 
 
-BRIEF = ("--seconds", "0.6", "--seed", "7")
-
-
-def caught(run: Callable[..., Ran], fake: Any, *options: str) -> Ran:
-    """The brief run that finds a fault. On a slow machine, one alone may see too little."""
-    for _ in range(9):
-        if (ran := run(fake, *BRIEF, *options)).code:
-            break
-    return ran
+BRIEF = ("--seconds", "600", "--seed", "7", "--rate", "4000")
+UNTIL_FOUND = 50  # rounds; the first one that shows a fault is the last
 
 
 def every(count: int, kind: str, change: Tamper) -> Tamper:
@@ -156,7 +160,7 @@ def test_a_stale_read_is_found_and_shown_on_the_terminal_and_as_a_page(
     page = tmp_path / "picture.html"
     stale = Stale()
     with FakeDatabase(stale) as fake:
-        ran = caught(ddb_verify, fake, "--html", str(page))
+        ran = ddb_verify(fake, *BRIEF, "--html", str(page), rounds=UNTIL_FOUND)
         assert fake.keys == []
     assert stale.lies > 0
     assert ran.code == 1
@@ -208,7 +212,7 @@ def test_a_write_that_was_acknowledged_and_lost_is_found(ddb_verify: Callable[..
 
     fake.tamper = every(40, "put", forget)
     with fake:
-        assert caught(ddb_verify, fake).code == 1
+        assert ddb_verify(fake, *BRIEF, rounds=UNTIL_FOUND).code == 1
 
 
 def test_a_write_that_nobody_reads_before_the_end_is_missed_all_the_same(ddb_verify: Callable[..., Ran]) -> None:
@@ -233,7 +237,7 @@ def test_keys_that_can_not_be_read_at_the_end_are_no_pass(
 ) -> None:
     monkeypatch.setattr(verify, "SILENCE_S", 0.1)
     with FakeDatabase(every(1, "get", lambda request, reply: failure("internal"))) as fake:
-        ran = ddb_verify(fake, "--seconds", "0.1", "--mix", "put", "--json")
+        ran = ddb_verify(fake, *BRIEF, "--mix", "put", "--json")
     found = json.loads(ran.out)
     assert (ran.code, found["ok"], found["linearizable"]) == (5, False, None) and found["unread"] > 0
     assert ran.err.endswith(" The last failure: The fake server says internal.\n")
@@ -249,7 +253,7 @@ def test_two_writes_with_one_revision_are_a_contradiction(ddb_verify: Callable[.
         return {**reply, "rev": revs[-2]} if len(revs) == 50 else reply
 
     with FakeDatabase(every(1, "incr", again)) as fake:
-        ran = ddb_verify(fake, "--seconds", "1", "--seed", "7", "--mix", "incr", "--html", str(page))
+        ran = ddb_verify(fake, *BRIEF, "--mix", "incr", "--html", str(page))
     assert ran.code == 1
     assert f"two writes have revision {revs[48]}" in ran.out
     assert "two writes have revision" in page.read_text(encoding="utf-8")
@@ -269,7 +273,7 @@ def test_a_stale_read_that_says_it_is_stale_may_be_old_but_not_wrong(ddb_verify:
     with FakeDatabase(late) as fake:
         assert ddb_verify(fake, *BRIEF, *mix).code == 0
     with FakeDatabase(wrong) as fake:
-        ran = caught(ddb_verify, fake, *mix)
+        ran = ddb_verify(fake, *BRIEF, *mix, rounds=UNTIL_FOUND)
     assert ran.code == 1 and "has two answers to its value" in ran.out
 
 
@@ -304,7 +308,7 @@ def test_an_unknown_write_that_happens_twice_is_found(ddb_verify: Callable[..., 
 
     fake.tamper = every(20, "incr", twice)
     with fake:
-        ran = caught(ddb_verify, fake, "--mix", "incr=5,get=5")
+        ran = ddb_verify(fake, *BRIEF, "--mix", "incr=5,get=5", rounds=UNTIL_FOUND)
     assert ran.code == 1 and "unknown" in ran.out
 
 
@@ -323,7 +327,7 @@ def test_a_refusal_is_no_evidence_and_a_dirty_one_is_found(ddb_verify: Callable[
         ran = ddb_verify(fake, *BRIEF)
         assert ran.code == 0 and re.search(r"^failed +[1-9]", ran.out, re.MULTILINE)
     with FakeDatabase(refuse) as fake:
-        assert caught(ddb_verify, fake).code == 1
+        assert ddb_verify(fake, *BRIEF, rounds=UNTIL_FOUND).code == 1
 
 
 def test_too_much_to_try_is_no_pass(ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -338,7 +342,7 @@ def test_too_much_to_try_is_no_pass(ddb_verify: Callable[..., Ran], monkeypatch:
 
 def test_json_says_all_of_it_in_one_object(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase(Stale()) as fake:
-        ran = ddb_verify(fake, *BRIEF, "--json")
+        ran = ddb_verify(fake, *BRIEF, "--json", rounds=UNTIL_FOUND)
     found = json.loads(ran.out)
     assert ran.code == 1 and ran.out.count("\n") == 1
     assert (found["ok"], found["linearizable"], found["seed"]) == (False, False, 7)
@@ -374,13 +378,9 @@ def test_a_long_run_is_judged_in_rounds_with_keys_of_their_own(
         return check(history, **options)
 
     monkeypatch.setattr(verify, "check", spy)
-    for seconds in ("1", "10"):  # a slow machine does too little in the first run
-        judged.clear()
-        with FakeDatabase() as fake:
-            ran = ddb_verify(fake, "--seconds", seconds, "--keys", "3")
-            assert ran.code == 0 and fake.keys == []
-        if len(judged) > 2:
-            break
+    with FakeDatabase() as fake:
+        ran = ddb_verify(fake, *BRIEF, "--keys", "3", rounds=3)
+        assert ran.code == 0 and fake.keys == []
     assert f"in {len(judged)} rounds" in ran.out
     assert len(judged) > 2 and len(judged[0]) > 2
     assert sum(map(len, judged)) == len(set().union(*judged)), "a key is of one round"
@@ -388,7 +388,7 @@ def test_a_long_run_is_judged_in_rounds_with_keys_of_their_own(
 
 def test_the_rate_is_kept(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase() as fake:
-        ran = ddb_verify(fake, "--seconds", "1", "--rate", "50", "--clients", "2", "--json")
+        ran = ddb_verify(fake, "--seconds", "0.5", "--rate", "50", "--clients", "2", "--json")
     found = json.loads(ran.out)
     # Without the last look at six keys. Each client does a step at once, and the load may begin shortly before the next.
     assert found["operations"] - 6 <= 50 * found["seconds"] + 4
@@ -469,7 +469,7 @@ def test_an_answer_that_makes_no_sense_in_a_later_round_is_no_pass(
     monkeypatch.setattr(verify, "ROUND_OPERATIONS", 80)
     nonsense = every(120, "put", lambda request, reply: {"ok": True, "rev": "x"})
     with FakeDatabase(nonsense) as fake:
-        ran = ddb_verify(fake, "--seconds", "60", "--mix", "put", "--json")
+        ran = ddb_verify(fake, *BRIEF, "--mix", "put", "--json", rounds=UNTIL_FOUND)
     found = json.loads(ran.out)
     assert ran.code == 1 and "makes no sense" in ran.err
     assert found["linearizable"] is None and found["judged"] > 0
@@ -480,6 +480,7 @@ def test_a_cluster_that_dies_meanwhile_ends_the_load_and_what_was_seen_is_judged
 ) -> None:
     monkeypatch.setattr(verify, "SILENCE_S", 0.3)
     monkeypatch.setattr(verify, "TIMEOUT_S", 0.3)
+    monkeypatch.setattr(verify, "ROUND_OPERATIONS", 20_000)
     fake = FakeDatabase()
 
     def die(request: dict[str, Any], reply: Reply) -> Reply:
@@ -523,8 +524,9 @@ class Process:
     """`ddb verify` as a process of its own."""
 
     def __init__(self, server: str, directory: Path, *argv: str, **extra: str) -> None:
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "ddb", "verify", "--server", server, *argv],
+        start = subprocess.Popen if "PYTHONPATH" in extra else Forked
+        self.process = start(
+            [*DDB, "verify", "--server", server, *argv],
             env=environment(TMPDIR=str(directory), **extra), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
             encoding="utf-8", start_new_session=True,
         )  # fmt: skip
@@ -714,9 +716,12 @@ def test_a_real_cluster_is_linearizable_while_its_leader_dies(
     cluster: Callable[..., Cluster], start: Callable[..., Process]
 ) -> None:
     three = cluster(3)
-    running = start(three.nodes[0].address, "--seconds", "2", "--json")
+    running = start(three.nodes[0].address, "--seconds", "600", "--json")
     wait(lambda: three.nodes[0].ask(op="count", prefix="verify/")["count"] > 3, 20, "there is load")
     three.leader().kill()
+    goal = three.leader().status(30)["log"]["last"] + 200
+    wait(lambda: three.running[0].status()["log"]["last"] > goal, 30, "the load goes on")
+    running.process.send_signal(signal.SIGINT)
     ran = running.end()
     found = json.loads(ran.out)
     assert (ran.code, ran.err) == (0, ""), ran.err
@@ -727,7 +732,7 @@ def test_a_real_cluster_is_linearizable_while_its_leader_dies(
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 def test_a_cluster_of_its_own_is_harmed_and_leaves_nothing(start: Callable[..., Process], tmp_path: Path) -> None:
     running = start("127.0.0.1:1", "--faults", "--seconds", "2.5", "--json", "--seed", "5")
-    nodes = wait(lambda: len(found := children(running.process.pid)) == 4 and found, 20, "it has started")
+    nodes = wait(lambda: len(found := servers_of(running.process.pid)) == 4 and found, 20, "it has started").values()
     ran = running.end()
     found = json.loads(ran.out)
     assert ran.code == 0, (ran.out, ran.err)
@@ -765,7 +770,7 @@ def test_nodes_with_a_known_bug_are_found_out_and_their_logs_stay(
 def test_a_node_that_ends_by_itself_is_a_flaw_and_its_log_stays(start: Callable[..., Process], tmp_path: Path) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600", "--election", "raft")
     wait(lambda: frozen(running.process.pid), 30, "a fault has come")
-    victim = next(pid for pid, words in children(running.process.pid).items() if "n2" in words)
+    victim = servers_of(running.process.pid)["n2"]
     os.kill(victim, signal.SIGKILL)
     ran = running.end()
     assert ran.code == 1
@@ -775,10 +780,11 @@ def test_a_node_that_ends_by_itself_is_a_flaw_and_its_log_stays(start: Callable[
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
+@pytest.mark.slow
 def test_frozen_nodes_end_even_when_it_is_killed_outright(start: Callable[..., Process]) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600")
     wait(lambda: frozen(running.process.pid), 30, "a node is frozen")
-    nodes = children(running.process.pid)
+    nodes = servers_of(running.process.pid).values()
     running.process.kill()
     for pid in nodes:
         wait(lambda pid=pid: gone(pid), 15, f"process {pid} ends")  # type: ignore[misc]
@@ -791,23 +797,11 @@ def test_ctrl_c_while_a_node_is_frozen_heals_judges_and_leaves_nothing(
 ) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600")
     wait(lambda: frozen(running.process.pid), 30, "a node is frozen")
-    nodes = children(running.process.pid)
+    nodes = servers_of(running.process.pid).values()
     running.process.send_signal(signal.SIGINT)
     ran = running.end()
     assert ran.code == 0 and ran.out.startswith("Linearizable: "), (ran.out, ran.err)
     assert all(gone(pid) for pid in nodes) and not list(tmp_path.iterdir())
-
-
-def children(parent: int) -> dict[int, list[str]]:
-    """The command lines of the servers that the process started, by process id."""
-    found = {}
-    for thread in Path(f"/proc/{parent}/task").iterdir():
-        with contextlib.suppress(OSError):  # it has ended meanwhile, or one of its children
-            for pid in map(int, (thread / "children").read_text().split()):
-                words = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
-                if "--data-dir" in words and "-m" in words[:3]:
-                    found[pid] = words
-    return found
 
 
 def state_of(pid: int) -> list[str]:
@@ -817,4 +811,4 @@ def state_of(pid: int) -> list[str]:
 
 def frozen(parent: int) -> list[int]:
     """The servers that SIGSTOP has stopped."""
-    return [pid for pid in children(parent) if state_of(pid)[0] == "T"]
+    return [pid for pid in servers_of(parent).values() if state_of(pid)[0] == "T"]

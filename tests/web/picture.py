@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import combinations
 from typing import NamedTuple
 
@@ -59,3 +60,12 @@ def logs(page: Page) -> dict[str, dict[int, str]]:
         name: {int(index): cell for index, cell in zip(heads[1:], cells, strict=False) if cell != "no entry"}
         for name, *cells in rows
     }
+
+
+def assert_headline_fits_columns(page: Page) -> None:
+    """A leader in the headline is one in the columns, and "No leader" means that none is there."""
+    headline, columns = page.text("#headline"), page.text("#members")
+    if named := re.match(r"(n\d) leads", headline):
+        assert re.search(rf"{named[1]}\W+leader", columns), (headline, columns)
+    elif headline == "No leader.":
+        assert not re.search(r"leader\s+term \d+\b(?!,)", columns), columns

@@ -16,7 +16,7 @@ from ddb.tracing import faults
 from tests.support.browser import Browser, Page, served
 from tests.support.processes import REPOSITORY
 from tests.support.simulated import Simulated
-from tests.tracing.test_traces import Reader
+from tests.support.trace_reader import Reader
 from tests.web.picture import LAPTOP
 
 CONNECTION = """

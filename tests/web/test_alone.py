@@ -121,3 +121,61 @@ def test_a_recording_that_has_lost_its_beginning_is_saved_and_shown(browser: Bro
     assert page.text("#moment").count(":") == 2
     assert not page.complaints
     page.close()
+
+
+def test_nothing_is_concluded_from_records_that_a_page_has_not_got(page: Page) -> None:
+    to_n3 = {"node": "n1", "peer": "n3", "first": 68, "last": 68, "term": 2}
+    events: list[dict[str, object]] = [
+        {"event": "sent", "message": "append"},  # is lost: n3 has only just started
+        {"event": "sent", "message": "append"},
+        {"event": "received", "message": "append_reply"},
+        {"event": "sent", "message": "append"},
+        {"event": "received", "message": "append_reply"},
+        {"event": "role", "role": "leader", "leader": "n1"},
+        {"event": "sent", "message": "vote_request"},
+        {"event": "received", "message": "vote_reply"},
+    ]
+    events = [{**to_n3, "n": n, "at": 1000 + n, **event} for n, event in enumerate(events)]
+    arrows, leader = page.run(
+        f"""import('/web/recording.js').then(({{ Recording }}) => {{
+            const recording = new Recording();
+            {json.dumps(events)}.forEach((event) => recording.take(event));
+            recording.take({{ event: "state", at: 5000, members: [{{ name: "n1", answers: true }}] }});
+            recording.settle(Infinity);
+            const arrows = recording.rows.flatMap((row) => row.arrows);
+            return [arrows.map((one) => `${{one.from}} ${{one.start}}-${{one.end}}`), recording.membersAt(7)[0].leader];
+        }})"""
+    )
+    assert arrows == ["n1 0-null", "n1 0-1", "n3 1-2", "n1 3-4", "n3 4-5", "n1 7-8", "n3 8-9"]
+    assert leader == "n1"  # before the page was opened
+
+
+def test_an_effect_that_is_told_before_its_cause_is_shown_below_it(page: Page) -> None:
+    rows = page.run(
+        """import('/web/recording.js').then(async ({ Recording }) => {
+            const [recording, append] = [new Recording(), { message: "append", n: 1, at: 1, first: 5, last: 5 }];
+            recording.take({ ...append, event: "received", node: "n2", peer: "n1" });
+            const told = performance.now();
+            await new Promise((done) => setTimeout(done, 20));
+            recording.take({ ...append, event: "appended", node: "n1" });
+            recording.take({ ...append, event: "sent", node: "n1", peer: "n2", n: 2 });
+            recording.settle(told + 500);
+            recording.settle(Infinity);
+            return recording.rows.map(({ marks, arrows }) => [marks.length, arrows.length]);
+        })"""
+    )
+    assert rows == [[1, 0], [0, 1], [1, 0]]
+
+
+def test_a_follower_follows_below_the_row_in_which_its_leader_won(page: Page) -> None:
+    order = page.run(
+        """import('/web/recording.js').then(({ Recording }) => {
+            const [recording, role] = [new Recording(), { event: "role", term: 3, leader: "n3" }];
+            recording.take({ ...role, node: "n1", n: 1, at: 1, role: "follower" }); // its clock is behind
+            recording.take({ ...role, node: "n3", n: 1, at: 5, role: "candidate", leader: null });
+            recording.take({ ...role, node: "n3", n: 2, at: 6, role: "leader" });
+            recording.settle(Infinity);
+            return recording.rows.map(({ marks }) => marks.map((mark) => mark.role).join());
+        })"""
+    )
+    assert order == ["candidate", "leader", "follower"]

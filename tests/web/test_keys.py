@@ -51,12 +51,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture(scope="module")
-def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    with Browser(tmp_path_factory.mktemp("unused")) as browser:
-        yield browser
-
-
 @pytest.fixture
 def db(cluster: Cluster) -> Client:
     """A client of a cluster without keys."""
@@ -69,9 +63,9 @@ def db(cluster: Cluster) -> Client:
 
 
 @pytest.fixture
-def page(cluster: Cluster, chromium: Browser, db: Client) -> Iterator[Page]:
+def page(cluster: Cluster, browser: Browser, db: Client) -> Iterator[Page]:
     """The keys, at a follower."""
-    page = chromium.open(f"http://{cluster.followers()[0].address}/#keys", first=NETWORK)
+    page = browser.open(f"http://{cluster.followers()[0].address}/#keys", first=NETWORK)
     page.wait_text("#headline", "leads", 60)  # so it knows the other members
     page.wait_text("#found", "There are no keys yet.")
     yield page
@@ -118,6 +112,7 @@ def open_second_line(page: Page) -> None:
     page.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
 
 
+@pytest.mark.slow
 def test_every_odd_key_is_reached_through_its_folders_and_back_leads_out_again(db: Client, page: Page) -> None:
     put(db, ODD)
     opened = []
@@ -221,6 +216,7 @@ def test_the_list_does_not_grow_without_limit(db: Client, page: Page) -> None:
     lists(page, ["a", *keys, "z"])
 
 
+@pytest.mark.slow
 def test_the_keyboard_reaches_folders_and_keys(db: Client, page: Page) -> None:
     put(db, ["a", "b/x", "b/y"])
     lists(page, ["a", "b/"])
@@ -238,6 +234,7 @@ def test_the_keyboard_reaches_folders_and_keys(db: Client, page: Page) -> None:
     lists(page, ["a", "b/"])
 
 
+@pytest.mark.slow
 def test_a_new_key_starts_in_its_folder_and_replaces_nothing_unasked(db: Client, page: Page) -> None:
     db.put("app/name", "old")
     page.type("#find", "app/n")
@@ -350,7 +347,7 @@ def test_any_text_is_read_quickly_and_numbers_stay_as_they_are(page: Page) -> No
 
 @pytest.mark.slow
 def test_the_keys_of_a_replaced_cluster_are_forgotten(
-    cluster: Cluster, chromium: Browser, db: Client, page: Page
+    cluster: Cluster, browser: Browser, db: Client, page: Page
 ) -> None:
     put(db, ["a"])
     click(page, "a")
@@ -360,16 +357,16 @@ def test_the_keys_of_a_replaced_cluster_are_forgotten(
     cluster.start()  # another cluster, at the same addresses
     page.wait_text("#found", "There are no keys yet.", 60)
     page.wait_text("#doing", "New key")
-    chromium.events.clear()  # it complained of nodes that were no members yet
+    browser.events.clear()  # it complained of nodes that were no members yet
 
 
-def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, chromium: Browser) -> None:
+def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: Browser) -> None:
     token, folder = "t" * 43, "jobs & more/"
     with Cluster(tmp_path, 1, secure=True) as cluster:
         db = cluster.client()
         put(db, ["secret", f"{folder}a/1", f"{folder}b"])
         db.call({"op": "user_add", "name": "app", "hash": sha256(token.encode()).hexdigest(), "allow": {folder: "rw"}})
-        page = chromium.open(f"https://{cluster.nodes[0].address}/")
+        page = browser.open(f"https://{cluster.nodes[0].address}/")
         page.wait("document.querySelector('#sign-in').open")
         page.type("#sign-in input", token)
         page.click("#sign-in button")

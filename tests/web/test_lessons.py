@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,25 +12,23 @@ import pytest
 
 from ddb.operations.child import LISTENING, Child
 from ddb.operations.fault_injection import FaultInjector
-from tests.cli.test_up import Up
 from tests.support.alone import proc
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import wait
+from tests.support.up import Up
 
 
 @pytest.fixture
 def page(tmp_path: Path) -> Iterator[Page]:
     """The page of n1 in a cluster that `ddb up` runs, opened before the others have joined."""
-    up = Up(tmp_path)
-    with Browser(tmp_path) as browser:
+    with Up(tmp_path) as up, Browser(tmp_path) as browser:
         address = wait(lambda: LISTENING.search((tmp_path / "ddb-data" / "n1.out").read_bytes()), 30)
         page = browser.open(f"http://{address[1].decode()}/", prefers_reduced_motion="reduce")
         up.wait_ready()
         page.wait_text("#headline", "The cluster survives 1 more failure.")
         yield page
         assert not page.complaints
-    up.process.terminate()
-    up.process.wait()
+        up.stop(signal.SIGTERM)
     assert " was killed by SIGKILL. It will be back in 30 s." in up.said
 
 

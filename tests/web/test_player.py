@@ -8,9 +8,8 @@ import pytest
 
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import wait
-from tests.web.picture import LAPTOP, PHONE, labels, logs
+from tests.web.picture import LAPTOP, PHONE, assert_headline_fits_columns, labels, logs
 from tests.web.simulated_page import SimulatedPage, simulated_page
-from tests.web.test_tour import assert_headline_fits_columns
 
 pytestmark = needs_chromium
 
@@ -42,6 +41,7 @@ def history(page: Page) -> list[dict[str, dict[int, str]]]:
     return [logs(page) for _ in rows(page)]
 
 
+@pytest.mark.slow
 def test_no_row_has_overlapping_labels_or_a_headline_of_another_moment(recorded: SimulatedPage) -> None:
     page = recorded.page
     page.resize(*PHONE)

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_up import Up
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import wait
 from tests.support.proving import size
-from tests.web.picture import LAPTOP, PHONE, Box, boxes, labels, logs
+from tests.support.up import Up
+from tests.web.picture import LAPTOP, PHONE, Box, assert_headline_fits_columns, boxes, labels, logs
 from tests.web.simulated_page import simulated_page
 
 pytestmark = needs_chromium
@@ -56,15 +56,6 @@ def look(page: Page, wanted: str = "", picture: Path | None = None) -> None:
         assert page.run("document.querySelector('#diagram').clientHeight") >= 200
         scene = "\n".join(labels(page, "text:not(.earlier)"))
         assert re.search(wanted.replace(", ", ".*"), scene, re.DOTALL), f"{width} px lack {wanted}:\n{scene}"
-
-
-def assert_headline_fits_columns(page: Page) -> None:
-    """A leader in the headline is one in the columns, and "No leader" means that none is there."""
-    headline, columns = page.text("#headline"), page.text("#members")
-    if named := re.match(r"(n\d) leads", headline):
-        assert re.search(rf"{named[1]}\W+leader", columns), (headline, columns)
-    elif headline == "No leader.":
-        assert not re.search(r"leader\s+term \d+\b(?!,)", columns), columns
 
 
 def assert_times_ascend(page: Page) -> None:
@@ -161,8 +152,7 @@ def test_the_heads_of_five_members_fit_on_a_phone(browser: Browser, tmp_path: Pa
 def test_a_reader_takes_the_tour_under_ddb_up_with_one_button(browser: Browser, tmp_path: Path) -> None:
     pictures = os.environ.get("TOUR_PICTURES")
     press = "(next => ['Next', 'Finish'].includes(next.textContent) || next.click())(document.querySelector('#next'))"
-    up = Up(tmp_path)
-    try:
+    with Up(tmp_path) as up:
         up.wait_ready()
         page = browser.open(re.findall(r"http://\S+", up.said)[0], *LAPTOP, prefers_reduced_motion="reduce")
         page.wait_text("#headline", "The cluster survives 1 more failure.", 60)
@@ -180,5 +170,4 @@ def test_a_reader_takes_the_tour_under_ddb_up_with_one_button(browser: Browser, 
         page.wait_text("#headline", "The cluster survives 1 more failure.", 60)
         assert not page.complaints
         page.close()
-    finally:
         up.stop()

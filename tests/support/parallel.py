@@ -1,4 +1,4 @@
-"""Run several clusters of the course at the same time. Their processes mostly wait for each other."""
+"""Run independent cases of a test at the same time, if their processes mostly wait."""
 
 from __future__ import annotations
 

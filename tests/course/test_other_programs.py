@@ -1,0 +1,36 @@
+"""The check passes correct programs that are written differently than those of the course."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from course import check
+from tests.course.programs import VARIANTS, changed, program
+from tests.support.parallel import in_parallel
+from tests.support.proving import times
+
+OTHER_CHOICES = [
+    ("ENTRIES_MAX = 1000", "ENTRIES_MAX = 1"),
+    ('min(start - 1, reply["length"])', "start - 1"),
+    ("import os\n", "import os\nimport random\n"),
+    ("self.heard_at > self.patience_s", "self.heard_at > 0.7 + random.random() * 3"),
+    (" and self.leader is None", " and self.leader != self.name"),
+    ('self.vote in (None, request["candidate"])', "self.vote is None"),
+]
+"""For 3.1: one entry in a message, going back by one, random timeouts, and no second yes to the same candidate."""
+
+
+@pytest.mark.proof
+@pytest.mark.slow
+@pytest.mark.parametrize("_", times(5))
+def test_raft_with_other_choices_or_written_differently_passes(tmp_path: Path, _: int) -> None:
+    everything = check.groups_of("3.3") | {"Reading": check.STAGES["reading"]}
+    checks = {changed(program("3.1"), OTHER_CHOICES, tmp_path): ("3.1", check.groups_of("3.1"))}
+    checks |= {str(path): ("3.3", everything) for path in sorted(VARIANTS.glob("[a-z]*.py"))}
+
+    def passes(file: str) -> None:
+        assert check.check(file, *checks[file]) is None
+
+    in_parallel(passes, checks, at_once=2)
