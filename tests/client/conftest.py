@@ -7,8 +7,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.client.timing import HANG_S, HOUR_S
+import ddb
+from ddb import aio
+from ddb.client import retry
+from tests.support.either_client import Program
+from tests.support.fake_server import FakeServer
+from tests.support.harness import Cluster
+from tests.support.lost_replies import Relay
 from tests.support.proving import size
+from tests.support.timeouts import HANG_S, HOUR_S
 
 
 @pytest.fixture(autouse=True)
@@ -19,3 +26,45 @@ def hang_guard() -> Iterator[None]:
     yield
     signal.setitimer(signal.ITIMER_REAL, 0)
     signal.signal(signal.SIGALRM, before)
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No attempt of a call runs out of time before the call does. So on a slow machine, too, the client repeats a
+    request only if the test wants that."""
+    for name in ("READ_ATTEMPT_S", "DOUBTFUL_S", "ASIDE_S"):
+        monkeypatch.setattr(retry, name, HOUR_S)
+
+
+@pytest.fixture
+def server(patient: None) -> Iterator[FakeServer]:
+    with FakeServer() as one:
+        yield one
+
+
+@pytest.fixture
+def other() -> Iterator[FakeServer]:
+    """A second `server`."""
+    with FakeServer() as one:
+        yield one
+
+
+@pytest.fixture
+def relay(alone: Cluster, client: ddb.Client, patient: None) -> Iterator[Relay]:
+    """It stands before the node of `alone`, which has no key."""
+    with Relay(alone.nodes[0]) as one:
+        yield one
+
+
+@pytest.fixture(params=[ddb, aio], ids=["blocking", "asyncio"])
+def do(request: pytest.FixtureRequest) -> Iterator[Program]:
+    program = Program(request.param)
+    yield program
+    program.close()
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A node with certificates, and its registry."""
+    with Cluster(tmp_path_factory.mktemp("secured"), 1, secure=True) as cluster:
+        yield cluster

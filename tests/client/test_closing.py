@@ -1,59 +1,37 @@
-"""The client cleans up after a failed call, even if the program closes it right after the error."""
+"""Closing a client ends all that it holds. It also cleans up after a call that has just failed."""
 
 from __future__ import annotations
 
-import inspect
+import asyncio
+import gc
+import os
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import ddb
-from ddb import errors
+from ddb import aio, errors
 from ddb.client.generated.client import Client
-from tests.client.test_exactly_once import VALUE, Message, Program, Relay, do  # noqa: F401
-from tests.client.timing import HANG_S, HOUR_S, each_request_takes
-from tests.support.fake_server import FakeServer, failure
+from tests.support.alone import proc
+from tests.support.either_client import Program, aio_of, client_of
+from tests.support.fake_server import WATCH_HEAD, FakeLeases, FakeServer, failure, frames, watch_stream
 from tests.support.harness import Cluster, wait
+from tests.support.lost_replies import Message, Relay, lose_reply, refuse_after
+from tests.support.timeouts import HANG_S, HOUR_S, each_request_takes
 
-# ruff: noqa: F811
-
-
-@pytest.fixture
-def relay(alone: Cluster, client: Client) -> Iterator[Relay]:
-    with Relay(alone.nodes[0]) as one:
-        yield one
+VALUE = ['"\\', 10**30, "😀"]
 
 
-def refuse_after(op: str, relay: Relay, has_healed: Callable[[], bool]) -> None:
-    """Let the relay have no leader after the first request with `op`, until `has_healed()`."""
-
-    def answer(request: Message) -> Message:
-        is_refused = op in relay.ops[:-1] and request["op"] != "status" and not has_healed()
-        return failure("no_leader") if is_refused else relay.passed_on(request)
-
-    relay.answer = answer
+def descriptors() -> int:
+    gc.collect()
+    return len(os.listdir(proc("self/fd")))
 
 
-def lose_reply(db: Any, op: str) -> None:
-    """Let the first call with `op` raise Timeout, though the cluster has applied it."""
-    call = db._connections.call
-
-    async def later(reply: Awaitable[Any]) -> None:
-        await reply
-        raise errors.Timeout("The reply came too late.")
-
-    def losing(request: Message, *rest: Any) -> Any:
-        reply = call(request, *rest)
-        if request["op"] != op:
-            return reply
-        db._connections.call = call
-        if inspect.isawaitable(reply):
-            return later(reply)
-        raise errors.Timeout("The reply came too late.")
-
-    db._connections.call = losing
+def threads() -> set[str]:
+    return {thread.name for thread in threading.enumerate() if thread.name.startswith("ddb-")}
 
 
 @pytest.mark.parametrize("ending", ["close", "go on"])
@@ -61,7 +39,7 @@ def test_an_item_is_put_back_once_after_a_get_that_failed(
     do: Program, relay: Relay, client: Client, ending: str
 ) -> None:
     client.queue("q").put(VALUE)
-    db = do.connect(relay.address, discover=False, exactly_once=False)
+    db = do.connect(relay.address, discover=False)
     healed = threading.Event()
     refuse_after("txn", relay, healed.is_set)
     lose_reply(db, "txn")
@@ -88,7 +66,7 @@ def test_a_get_that_is_under_way_at_close_loses_no_item(do: Program, relay: Rela
 
     client.queue("q").put(VALUE)
     relay.answer = answer
-    db = do.connect(relay.address, discover=False)
+    db = do.connect(relay.address, discover=False, exactly_once=True)
     getting = do.start(db.queue("q").get)
     wait(lambda: "txn" in relay.ops, HANG_S)
     do(db.close())
@@ -100,7 +78,7 @@ def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
 ) -> None:
     client.queue("q").put(VALUE)
     (key,) = client.keys("ddb/queue/q/item/")
-    db = do.connect(relay.address, discover=False, unreachable_s=0)
+    db = do.connect(relay.address, discover=False, unreachable_s=0, exactly_once=True)
     refuse_after("txn", relay, lambda: False)
     lose_reply(db, "txn")
     with pytest.raises(errors.Timeout):
@@ -111,7 +89,7 @@ def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
 
 
 def test_a_lasting_barrier_does_not_stay_after_a_hold_that_failed(do: Program, relay: Relay, client: Client) -> None:
-    db = do.connect(relay.address, discover=False, exactly_once=False)
+    db = do.connect(relay.address, discover=False)
 
     def answer(request: Message) -> Message:
         if request["op"] == "delete" and not db._closing:
@@ -138,3 +116,193 @@ def test_close_takes_its_timeout_while_a_node_answers(monkeypatch: pytest.Monkey
             db.lease(HOUR_S).keep()
             db.counter("n").incr()
         assert server.ops.count("lease_revoke") == server.ops.count("session_close") == 4
+
+
+def test_after_close_nothing_is_left_and_nothing_is_sent(server: FakeServer) -> None:
+    threads = threading.active_count()
+    db = client_of(server)
+    db.ping()
+    links = db._connections.idle[server.address]
+    assert links
+    db.close()
+    db.close()
+    assert links[0]._socket.fileno() == -1
+    assert threading.active_count() <= threads + 1  # the fake server's, for the connection
+    with pytest.raises(errors.BadRequest, match="closed"):
+        db.ping()
+
+
+def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
+    server.answer = lambda r: {"ok": True, "lease": 5} if r["op"] == "lease_grant" else failure("bad_request", lease=5)
+    told: list[str] = []
+
+    async def work() -> None:
+        async with aio.connect(server.address, discover=False, timeout_s=HANG_S) as db:
+
+            async def lost() -> None:
+                await lease.close()
+                told.append("asyncio")
+
+            lease = (await db.lease(0.2, on_lost=lost)).keep()
+            while not told:
+                await asyncio.sleep(0.01)
+
+    asyncio.run(asyncio.wait_for(work(), HANG_S))
+    with ddb.connect(server.address, discover=False, timeout_s=HANG_S) as db:
+        lease = db.lease(0.2, on_lost=lambda: (lease.close(), told.append("threads"))).keep()
+        wait(lambda: told == ["asyncio", "threads"])
+
+
+def test_a_closed_client_holds_nothing_any_more(alone: Cluster, client: Client) -> None:
+    def hold_and_close() -> None:
+        with ddb.connect(alone.addresses) as db:
+            ended, kept = db.lease(60).keep(), db.lease(60).keep()
+            db.update({"ended": 1})
+            db.put("ended", 1, lease=ended)
+            db.put("kept", 1, lease=kept)
+            kept.close()  # it is left to run out
+            assert db.lock("a", 60).acquire() and db.semaphore("b", 1, 60).acquire()
+
+    async def work() -> None:
+        async with aio.connect(alone.addresses) as db:
+            assert await db.lock("a", 60).acquire() and await db.semaphore("b", 1, 60).acquire()
+
+    for close in (hold_and_close, lambda: asyncio.run(work())):
+        close()
+        with client.lock("a", wait_s=0), client.semaphore("b", 1, wait_s=0):
+            pass
+    assert not client.get("ended") and client.get("kept")
+
+
+def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cluster, client: Client) -> None:
+    db, refused = ddb.connect(alone.addresses), []
+
+    def want() -> None:
+        try:
+            db.lock("wanted", 60).acquire()
+        except errors.BadRequest as error:
+            refused.append(error.message)
+
+    assert db.lock("wanted", 60).acquire()
+    waiting = [threading.Thread(target=want) for _ in range(4)]
+    for thread in waiting:
+        thread.start()
+    wait(lambda: client.count("ddb/lock/wanted/") == 5)
+    db.close()
+    for thread in waiting:
+        thread.join()
+    assert refused == ["This client is closed; connect again."] * 4
+    assert client.count("ddb/lock/wanted/") == 0
+
+
+def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.1)
+    server.answer = lambda request: {"ok": True, "lease": len(server.requests), "ttl": 60}
+    db = ddb.connect(server.address, discover=False, timeout_s=HOUR_S)
+    leases = [db.lease(HOUR_S).keep() for _ in range(20)]
+    server.silent = True
+    db.close()
+    assert all(lease.lost for lease in leases) and not {name for name in threads() if "lease" in name}
+
+
+def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: FakeServer) -> None:
+    server.silent = True
+
+    async def work() -> None:
+        db = aio.connect(server.address, discover=False)
+        write = asyncio.create_task(db.put("k", 1))
+        while not server.requests:
+            await asyncio.sleep(0.01)
+        await db.close()
+        with pytest.raises(errors.OutcomeUnknown) as caught:
+            await write
+        assert not caught.value.definite
+        with pytest.raises(errors.BadRequest, match="closed"):
+            await db.put("k", 1)
+
+    asyncio.run(work())
+
+
+def test_ended_threads_and_forgotten_watches_leave_little_behind(client: Client) -> None:
+    before = descriptors()
+    workers = [threading.Thread(target=lambda: client.get("k")) for _ in range(200)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    assert descriptors() < before + 20
+    for _ in range(10):
+        client.watch("k")
+    wait(lambda: descriptors() < before + 20 and not threads(), what="the forgotten watches end")
+
+
+def test_closing_the_client_ends_its_watches(server: FakeServer) -> None:
+    server.answer = watch_stream()
+    db = client_of(server)
+    watch, idle = db.watch("k"), db.watch("other")
+    thread = threading.Thread(target=lambda: list(watch))
+    thread.start()
+    time.sleep(0.05)
+    db.close()
+    thread.join(HANG_S)
+    assert not thread.is_alive() and list(idle) == [] and idle.wait(1) is None
+    with pytest.raises(errors.BadRequest, match="closed"):
+        db.watch("k")
+
+
+def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.1)
+    monkeypatch.setattr("ddb.client.runtime.STOP_S", HOUR_S)
+    FakeLeases(server)
+    db = client_of(server, timeout_s=HOUR_S)
+    lease = db.lease(HOUR_S)
+    server.silent = True
+    lease._due_s = 0
+    lease.keep()
+    wait(lambda: "lease_keepalive" in server.ops)
+    db.close()
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("ddb-lease")]
+
+
+def in_another_thread(close: Callable[[], Any]) -> Any:
+    loop = asyncio.get_running_loop()
+    return asyncio.to_thread(lambda: asyncio.run_coroutine_threadsafe(close(), loop).result())
+
+
+CLOSINGS: dict[str, Callable[[Callable[[], Any]], Any]] = {
+    "without await": lambda close: (close(), asyncio.sleep(0))[1],
+    "awaited": lambda close: close(),
+    "as a task": lambda close: asyncio.create_task(close()),
+    "with a time limit": lambda close: asyncio.wait_for(close(), 60),
+    "from another thread": in_another_thread,
+}
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("how", CLOSINGS)
+def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: FakeServer, how: str) -> None:
+    server.answer = lambda request: frames(
+        WATCH_HEAD if request["op"] == "watch" else {"ok": True, "lease": 5, "ttl": 600}
+    )
+
+    def tasks() -> set[str]:
+        return {task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("ddb")}
+
+    async def work() -> None:
+        async with aio_of(server) as db:
+            watch, telling, lease = await db.watch("k"), await db.on_change(print, "k"), (await db.lease(600)).keep()
+            waiting = asyncio.create_task(watch.wait(600))
+            assert tasks() == {"ddb-watch", "ddb-on-change", "ddb-lease-5"}
+            for thing in (watch, telling, lease, watch, lease):
+                await CLOSINGS[how](thing.close)
+            assert how == "without await" or not tasks()
+            assert watch.closed and await waiting is None
+            while tasks():
+                await asyncio.sleep(0)
+        assert "lease_revoke" not in server.ops, "a closed lease is left to run out"
+
+    asyncio.run(asyncio.wait_for(work(), HANG_S), debug=True)  # which refuses calls from the wrong thread

@@ -13,7 +13,7 @@ from ddb.client.deadlines import WINDOW_MIN_S, Expiry
 from ddb.client.handshake import PING, READING_FRESH_S, Handshake
 from ddb.client.retry import Exchange, Failed
 from ddb.client.servers import NO_HEARTBEAT_S, Knowledge
-from tests.client.test_retry import GET, LOST, PUT, A, B, World, knowing, no, ok
+from tests.support.scripted_servers import GET, LOST, PUT, A, B, World, knowing, no, ok
 
 RESET = Failed("connection reset by peer", sent=True)
 LATE = no("overloaded", resend=True)

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import inspect
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -19,95 +15,25 @@ from ddb import aio, errors
 from ddb.client import aio_numbering, aio_session_pool
 from ddb.client.generated import numbering, session_pool
 from ddb.client.generated.client import Client
-from ddb.protocol import Action, properties
 from ddb.security.credentials import Credentials, hash_token
-from tests.client.test_fork import in_child
-from tests.client.test_promises import interrupting
-from tests.client.timing import HANG_S, HOUR_S
 from tests.support import releases
-from tests.support.fake_server import FakeServer, failure
-from tests.support.harness import Cluster, NodeServer, wait
-from tests.support.processes import environment
+from tests.support.either_client import Program
+from tests.support.fake_server import failure
+from tests.support.harness import Cluster, wait
+from tests.support.lost_replies import Message, Relay
 from tests.support.proving import size
+from tests.support.timeouts import HANG_S, HOUR_S
 
 KEY = '"\\😀'
+
+
 VALUE = ['"\\', 10**30, "😀"]
-Message = dict[str, Any]
-
-
-class Program:
-    """Makes blocking clients or those for asyncio. Called with the result of a call to either, it waits for its end."""
-
-    def __init__(self, module: Any) -> None:
-        self.module = module
-        self.clients: list[Any] = []
-        self.threads = ThreadPoolExecutor(200)
-        self.loop = asyncio.new_event_loop()
-        self.threads.submit(self.loop.run_forever)
-
-    def connect(self, servers: str, **options: Any) -> Any:
-        self.clients.append(self.module.connect(servers, **{"timeout_s": HANG_S, "exactly_once": True, **options}))
-        return self.clients[-1]
-
-    def start(self, call: Callable[[], Any]) -> Future[Any]:
-        """Make the `call` in another thread or task."""
-
-        async def task() -> Any:
-            return await call()
-
-        return self.threads.submit(call) if self.module is ddb else asyncio.run_coroutine_threadsafe(task(), self.loop)
-
-    def __call__(self, result: Any) -> Any:
-        return self.start(lambda: result).result() if inspect.isawaitable(result) else result
-
-    def close(self) -> None:
-        for client in self.clients:
-            self(client.close())
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        self.threads.shutdown()
-        self.loop.close()
-
-
-@pytest.fixture(params=[ddb, aio], ids=["blocking", "asyncio"])
-def do(request: pytest.FixtureRequest) -> Iterator[Program]:
-    program = Program(request.param)
-    yield program
-    program.close()
-
-
-class Relay(FakeServer):
-    """Stands before a real node. A test can put its own `answer` in the place of `passed_on`."""
-
-    def __init__(self, node: NodeServer) -> None:
-        super().__init__(self.passed_on)
-        self.node = node
-        self.opened: list[int] = []
-
-    def passed_on(self, request: Message) -> Message:
-        reply = self.node.ask(HANG_S, **request)
-        if request["op"] == "session_open":
-            self.opened.append(reply["client"])
-        return reply
-
-    def losing_first_replies(self, request: Message) -> Message | None:
-        """Each write is applied, but the reply to its first attempt is lost."""
-        reply = self.passed_on(request)
-        is_write = properties(request["op"]).action is Action.WRITE and not request["op"].startswith("session")
-        untimed = {"timeout": 0, "timeout_max": 0}
-        attempts = [one for one in self.requests if one | untimed == request | untimed]
-        return None if is_write and len(attempts) == 1 else reply
-
-    def expire(self, *clients: int) -> None:
-        for client in clients or self.opened:
-            self.node.ask(HANG_S, op="session_close", client=client)
 
 
 @pytest.fixture
-def relay(alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Relay]:
-    """On a slow machine, too, the client repeats a request only if the test wants that."""
-    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
-    with Relay(alone.nodes[0]) as one:
-        yield one
+def do(do: Program) -> Program:
+    do.options["exactly_once"] = True
+    return do
 
 
 @pytest.fixture
@@ -122,12 +48,6 @@ def db(do: Program, relay: Relay) -> Iterator[Any]:
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("three"), 3) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("secured"), 1, secure=True) as cluster:
         yield cluster
 
 
@@ -437,13 +357,6 @@ def test_cancelled_tasks_leave_the_client_usable(alone: Cluster, client: Client)
     asyncio.run(work())
 
 
-def test_ctrl_c_leaves_the_client_usable(alone: Cluster, client: Client) -> None:
-    with ddb.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True) as db:
-        with interrupting(0.001) as call:
-            done = [call(lambda: db.txn((), {"op": "incr", "key": KEY})) for _ in range(200)]
-        assert sum(map(bool, done)) < db.incr(KEY).value <= len(done) + 1
-
-
 # The life of a client
 
 
@@ -472,45 +385,6 @@ def test_a_client_that_does_not_write_opens_no_session(do: Program, db: Any, rel
 def test_the_node_judges_a_malformed_write(do: Program, db: Any, then: Any) -> None:
     with pytest.raises(errors.BadRequest):
         do(db.call({"op": "txn", "then": then}))
-
-
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
-def test_a_forked_process_has_sessions_of_its_own(alone: Cluster, client: Client) -> None:
-    def work() -> int:
-        with db:
-            return db.incr(KEY).value
-
-    with ddb.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True) as db:
-        db.incr(KEY)
-        assert in_child(work) == 2 and in_child(db.close) is None
-        db.incr(KEY)
-        first, childs, last = (change.client for change in db.history(key=KEY, reverse=True, limit=3))
-        assert first == last != childs and childs
-
-
-FORGETFUL = """
-import asyncio, sys, ddb, ddb.aio
-
-async def main():
-    global kept
-    kept = ddb.aio.connect(sys.argv[1], exactly_once=True, timeout_s=60)
-    await kept.incr("n")
-
-asyncio.run(main())
-db = ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60)
-ddb.client.clock.BRIEF_S = 60
-db.incr("n")
-ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60).incr("n")  # this one is collected before the end
-"""
-
-
-def test_a_program_that_never_closes_its_clients_leaves_no_session(alone: Cluster, client: Client) -> None:
-    before = sessions(alone)
-    command = [sys.executable, "-c", FORGETFUL, alone.addresses]
-    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=2 * HANG_S)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert client["n"] == 3
-    assert sessions(alone) == before
 
 
 def test_it_works_over_a_unix_socket(do: Program, alone: Cluster, client: Client) -> None:

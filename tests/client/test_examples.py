@@ -25,13 +25,18 @@ import pytest
 
 import ddb
 from ddb.client import aio_client
-from tests.client.test_generated import generated
 from tests.support.harness import Cluster
 from tests.support.processes import REPOSITORY
 
-MODULES = [path.stem for path in generated() if path.stem != "__init__"]
+MODULES = [path.stem for path in sorted((REPOSITORY / "ddb/client/generated").glob("*.py")) if path.stem != "__init__"]
+
+
 BLOCKING = [f"generated.{name}" for name in MODULES]
+
+
 ASYNCIO = [f"aio_{name}" for name in MODULES]
+
+
 OPTIONS = doctest.ELLIPSIS | doctest.IGNORE_EXCEPTION_DETAIL
 
 
@@ -49,7 +54,7 @@ def examples_of(path: str) -> Iterator[tuple[str, str]]:
                     yield f"{name}.{part}", value.__doc__ or ""
 
 
-def run(code: types.CodeType, names: dict[str, Any], loop: asyncio.AbstractEventLoop) -> None:
+def execute(code: types.CodeType, names: dict[str, Any], loop: asyncio.AbstractEventLoop) -> None:
     """Execute one example, awaiting what it awaits."""
     waits = eval(code, names)  # the examples of this repository, and nobody else's
     if inspect.iscoroutine(waits):
@@ -64,7 +69,7 @@ def said_by(example: doctest.Example, names: dict[str, Any], loop: asyncio.Abstr
         try:
             code = compile(example.source, "<example>", "single", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
             sys.displayhook = lambda value: print(repr(value)) if value is not None else None
-            run(code, names, loop)
+            execute(code, names, loop)
         except Exception as error:
             if example.exc_msg is None:
                 raise AssertionError(f"line {example.lineno}: {example.source}{traceback.format_exc()}") from None

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import traceback
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,50 +12,19 @@ import ddb
 from ddb import aio, errors, wire
 from ddb.client import spares
 from ddb.client.generated.client import Client
-from tests.client.timing import HANG_S
 from tests.support.fake_server import FakeServer
+from tests.support.forks import Child, in_child
+from tests.support.harness import Cluster
 from tests.support.proving import size
+from tests.support.timeouts import HANG_S
+
+KEY = '"\\😀'
+
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork"),
     pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning"),
 ]
-
-
-class Child:
-    """A forked process that does `work` once it is let go, and tells what came of it as JSON."""
-
-    def __init__(self, work: Callable[[], Any]) -> None:
-        told, telling = os.pipe()
-        going, go = os.pipe()
-        self._pid = os.fork()
-        if self._pid == 0:
-            os.close(go)
-            try:
-                os.read(going, 1)
-                answer = work()
-            except BaseException:
-                answer = traceback.format_exc()
-            os.write(telling, json.dumps(answer).encode())
-            os._exit(0)
-        os.close(going)
-        os.close(telling)
-        self._told, self._go = told, go
-
-    def let_go(self) -> None:
-        os.close(self._go)
-
-    def result(self) -> Any:
-        with open(self._told, "rb") as stream:
-            answer = stream.read()
-        os.waitpid(self._pid, 0)
-        return json.loads(answer)
-
-
-def in_child(work: Callable[[], Any]) -> Any:
-    child = Child(work)
-    child.let_go()
-    return child.result()
 
 
 @pytest.mark.proof
@@ -214,3 +180,16 @@ def test_an_asyncio_client_goes_on_in_the_loop_of_a_child_and_in_that_of_its_par
         watch, telling, lock = runner.run(begin())
         assert (runner.run(fork_in_loop()) if running else fork()) == ["child", True, True, True]
         runner.run(end())
+
+
+def test_a_forked_process_has_sessions_of_its_own(alone: Cluster, client: Client) -> None:
+    def work() -> int:
+        with db:
+            return db.incr(KEY).value
+
+    with ddb.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True) as db:
+        db.incr(KEY)
+        assert in_child(work) == 2 and in_child(db.close) is None
+        db.incr(KEY)
+        first, childs, last = (change.client for change in db.history(key=KEY, reverse=True, limit=3))
+        assert first == last != childs and childs

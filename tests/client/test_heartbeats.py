@@ -21,8 +21,8 @@ from ddb.client.connecting import Choice
 from ddb.client.retry import Answer, Exchange, Failed
 from ddb.client.servers import NO_HEARTBEAT_S, Knowledge
 from ddb.protocol import HEARTBEAT
-from tests.client.test_retry import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 from tests.support import virtual_time
+from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 
 PROMISE = wire.encode(ok(heartbeats=True, address=A, members=3))
 OLD_PONG = wire.encode(ok(node="n1"))

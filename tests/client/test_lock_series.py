@@ -16,11 +16,11 @@ import ddb.testing
 from ddb.client import retry, runtime, spares
 from ddb.client.generated import leases, recipes
 from ddb.client.generated.client import Client
-from tests.client.test_recipes import interrupted_at
-from tests.client.timing import HANG_S, HOUR_S
 from tests.support import releases
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster, wait
+from tests.support.interrupts import interrupted_at
+from tests.support.timeouts import HANG_S, HOUR_S
 
 
 @pytest.fixture(autouse=True)
@@ -44,12 +44,6 @@ def db(alone: Cluster, client: Client, patience: None) -> Iterator[Client]:
     with ddb.connect(alone.addresses, timeout_s=HOUR_S) as db:
         series(db)
         yield db
-
-
-@pytest.fixture
-def server() -> Iterator[FakeServer]:
-    with FakeServer() as server:
-        yield server
 
 
 def series(db: Client, count: int = spares.SERIES_MIN) -> None:

@@ -20,26 +20,32 @@ from ddb import aio
 from ddb.client import runtime, spares
 from ddb.client.generated import leases
 from ddb.client.generated.client import Client
-from tests.client.test_closing import refuse_after, relay  # noqa: F401
-from tests.client.test_exactly_once import VALUE, Relay, sessions
-from tests.client.test_fork import in_child
-from tests.client.timing import HANG_S, HOUR_S
+from tests.support.forks import in_child
 from tests.support.harness import Cluster, wait
+from tests.support.lost_replies import Relay, refuse_after
 from tests.support.processes import environment
+from tests.support.timeouts import HANG_S, HOUR_S
 
-# ruff: noqa: F811
+VALUE = ['"\\', 10**30, "😀"]
+
 
 forks = pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
+
+
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 
 
-def run(program: str, directory: Path, *arguments: str) -> None:
+def run_program(program: str, directory: Path, *arguments: str) -> None:
     """Run `program`, which must end well and print no error."""
     path = directory / "program.py"
     path.write_text(textwrap.dedent(program), encoding="utf-8")
     command = [sys.executable, str(path), *arguments]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=HANG_S, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def sessions(cluster: Cluster) -> int:
+    return int(cluster.nodes[0].status(HANG_S)["sessions"])
 
 
 # A client that the program has dropped
@@ -122,7 +128,7 @@ def test_a_program_ends_while_a_generator_is_in_a_block(
         next(generator)
     """
     before = client.leases()
-    run(program, tmp_path, f"localhost:{alone.nodes[0].port}")
+    run_program(program, tmp_path, f"localhost:{alone.nodes[0].port}")
     assert len(client.leases()) == len(before) and client.barrier("b").wait(0)
     assert client.queue("q").get(wait_s=0) == "letter"
 
@@ -133,7 +139,7 @@ def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
 ) -> None:
     program = f"""
         import asyncio, inspect, sys, {module}
-        from tests.client.test_closing import lose_reply
+        from tests.support.lost_replies import lose_reply
 
         async def main():
             db = {module}.connect(sys.argv[1], discover=False, timeout_s=60)
@@ -149,7 +155,7 @@ def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
     """
     client.queue("q").put(VALUE)
     refuse_after("txn", relay, lambda: "status" in relay.ops)  # only the end of the program asks for that
-    run(program, tmp_path, relay.address)
+    run_program(program, tmp_path, relay.address)
     assert client.queue("q").size() == 1 and client.queue("q").get(wait_s=0) == VALUE
 
 
@@ -183,7 +189,7 @@ def test_the_children_of_multiprocessing_close_their_sessions(
     alone: Cluster, client: Client, tmp_path: Path, method: str
 ) -> None:
     before = sessions(alone)
-    run(CHILDREN, tmp_path, alone.addresses, method)
+    run_program(CHILDREN, tmp_path, alone.addresses, method)
     assert client.queue("q").size() == 10 and sessions(alone) == before
 
 
@@ -223,3 +229,28 @@ def test_a_child_with_an_event_loop_is_warned_too(
         assert len(warnings_of(caplog, *[lambda: asyncio.run(db.count())] * 2)) == 1
         runner.run(db.close())
     assert watch.closed
+
+
+FORGETFUL = """
+import asyncio, sys, ddb, ddb.aio
+
+async def main():
+    global kept
+    kept = ddb.aio.connect(sys.argv[1], exactly_once=True, timeout_s=60)
+    await kept.incr("n")
+
+asyncio.run(main())
+db = ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60)
+ddb.client.clock.BRIEF_S = 60
+db.incr("n")
+ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60).incr("n")  # this one is collected before the end
+"""
+
+
+def test_a_program_that_never_closes_its_clients_leaves_no_session(alone: Cluster, client: Client) -> None:
+    before = sessions(alone)
+    command = [sys.executable, "-c", FORGETFUL, alone.addresses]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=2 * HANG_S)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert client["n"] == 3
+    assert sessions(alone) == before

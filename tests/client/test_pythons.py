@@ -5,23 +5,16 @@ from __future__ import annotations
 import importlib.util
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.client.timing import HANG_S
 from tests.support.harness import Cluster
 from tests.support.processes import environment
+from tests.support.timeouts import HANG_S
 
 
-@pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("secured"), 1, secure=True) as cluster:
-        yield cluster
-
-
-def run(program: str, cluster: Cluster, *arguments: str) -> None:
+def run_program(program: str, cluster: Cluster, *arguments: str) -> None:
     """Run a program of programs/ with a name of the cluster's node. It must print "done", and no traceback."""
     variables = {"DDB_CREDENTIALS": str(cluster.directory / "registry" / "admin.ddb")}
     path, address = Path(__file__).with_name("programs") / program, f"localhost:{cluster.nodes[0].port}"
@@ -35,8 +28,8 @@ def run(program: str, cluster: Cluster, *arguments: str) -> None:
 def test_green_threads_use_locks_watches_and_leases_over_tls(secured: Cluster, library: str, when: str) -> None:
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed")
-    run("green.py", secured, library, when)
+    run_program("green.py", secured, library, when)
 
 
 def test_the_client_needs_nothing_that_windows_lacks(secured: Cluster) -> None:
-    run("windows.py", secured)
+    run_program("windows.py", secured)

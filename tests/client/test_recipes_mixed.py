@@ -23,9 +23,9 @@ from ddb.client.retry import LATE, Failed
 from ddb.client.servers import Knowledge
 from ddb.state import kv
 from ddb.verify.hostile_values import STRINGS
-from tests.state.test_kv import Database
 from tests.support import virtual_time
 from tests.support.proving import examples, size
+from tests.support.state_machines import Database
 
 SEEDS = st.integers(0, 10_000)
 

@@ -18,10 +18,10 @@ from ddb.client import replicated_class
 from ddb.client.generated import replicated, replicated_log
 from ddb.client.replicated_copy import CALLS_MIN
 from ddb.security.credentials import Credentials, hash_token
-from tests.client.timing import HANG_S, HOUR_S
 from tests.support import processes
 from tests.support.alone import node_alone
 from tests.support.harness import wait
+from tests.support.timeouts import HANG_S, HOUR_S
 
 NAME = 'a/"b"\\ 🪑'
 HOSTILE = ['say "hi"\\', "🦆", 10**30, {"": [None, 1.5]}, b"\x00\xff"]

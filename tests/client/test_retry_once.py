@@ -14,8 +14,8 @@ from ddb import errors
 from ddb.client import retry
 from ddb.client.retry import Exchange, Failed, Outcome
 from ddb.client.servers import Knowledge
-from tests.client.test_retry import CUT, LOST, REFUSED, A, Answer, B, World, in_turn, knowing, no, ok
 from tests.support.proving import examples
+from tests.support.scripted_servers import CUT, LOST, REFUSED, A, Answer, B, World, in_turn, knowing, no, ok
 
 INCR = {"op": "incr", "key": "n", "by": 1, "client": 7, "seq": 3}
 OPEN_CODES = ["timeout", "internal"]

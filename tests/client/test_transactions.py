@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -13,11 +16,12 @@ import ddb.aio
 from ddb import errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.transactions import Attempt
-from tests.client.timing import HANG_S, each_request_takes
-from tests.cluster.test_upgrade import agreed, replace
 from tests.support import releases
-from tests.support.fake_server import FakeServer
+from tests.support.either_client import client_of
+from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
+from tests.support.timeouts import HANG_S, each_request_takes
+from tests.support.upgrading import agreed, replace
 
 BIG = 'C:\\"🦉' * 5000
 
@@ -238,3 +242,73 @@ def test_the_blocking_client_refuses_a_coroutine_instead_of_writing_nothing(clie
 
     with pytest.raises(errors.BadRequest, match="returned a coroutine"):
         client.transact(write)
+
+
+# Conflicts
+
+
+def test_a_transaction_that_is_left_after_it_was_overtaken_is_not_passed_over_in_silence(
+    server: FakeServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    server.answer = lambda r: {"ok": True, "found": False, "key": "k", "succeeded": False, "results": [], "rev": 1}
+    with client_of(server) as db:
+        for attempt in db.transaction():
+            with attempt as tx:
+                tx["k"] = tx.get("k", 0) + 1
+            break
+    assert "it did nothing" in caplog.text and server.ops == ["get", "txn"]
+
+
+def test_a_transaction_whose_error_is_caught_within_the_loop_does_not_count_as_committed(server: FakeServer) -> None:
+    server.answer = lambda request: failure("internal")
+    with client_of(server) as db, pytest.raises(errors.BadRequest, match="to its end"):
+        for attempt in db.transaction():
+            with contextlib.suppress(errors.Internal), attempt as tx:
+                tx.put("k", 1)
+    assert server.ops == ["txn"] and attempt.committed is None
+
+
+def test_a_transaction_that_is_overtaken_again_and_again_ends_in_time_and_did_nothing(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    each_request_takes(100, server, monkeypatch)
+    server.answer = lambda r: {"ok": True, "found": False, "key": "k", "succeeded": False, "results": [], "rev": 1}
+    with client_of(server) as db, pytest.raises(errors.Conflict) as caught:
+        db.transact(lambda tx: tx.put("k", tx.get("k")), timeout_s=1050)
+    assert caught.value.definite and server.ops == ["get", "txn"] * 5
+    assert server.requests[1]["if"] == [{"key": "k", "rev": 0}]
+
+
+def test_a_transaction_without_a_time_limit_is_tried_again(server: FakeServer) -> None:
+    server.answer = lambda r: {"ok": True, "succeeded": len(server.requests) > 1, "results": [], "rev": 1}
+    with client_of(server) as db:
+        db.transact(lambda tx: tx.put("k", 1), timeout_s=math.inf)
+    assert server.ops == ["txn", "txn"]
+
+
+@pytest.mark.parametrize("prefix", ["seat/", '"\\\n\U0001f600'])
+def test_a_transaction_that_reads_a_range_notices_who_else_writes_there(client: Client, prefix: str) -> None:
+    def book(n: int) -> bool:
+        def take(tx: ddb.Attempt) -> bool:
+            taken = list(tx.items(prefix))
+            if len(taken) == 3:
+                return False
+            tx.put(f"{prefix}{n}", {"before": len(taken)})
+            assert len(list(tx.items(prefix))) == len(taken) + 1
+            tx.put("outside", n)
+            return True
+
+        return client.transact(take, timeout_s=30)
+
+    client.update({f"{prefix}\U0010ffff": None, prefix[:-1] + "a": "not a seat"})
+    with ThreadPoolExecutor(8) as pool:
+        assert sum(pool.map(book, range(8))) == 2
+    assert sorted(seat["before"] for seat in client.values(prefix) if seat) == [1, 2]
+    client.transact(lambda tx: [tx.delete(key) for key, _ in tx.items(prefix)])
+    assert client.count(prefix) == 0 and client.count() == 2
+
+
+def test_a_write_after_the_end_of_its_transaction_is_refused(client: Client) -> None:
+    late = client.transact(lambda tx: tx)
+    with pytest.raises(errors.BadRequest, match="has ended"):
+        late.put("k", 1)

@@ -16,11 +16,11 @@ from ddb import aio, errors
 from ddb.client.retry import Call, together
 from ddb.net.loop import PAUSE_S
 from ddb.service.deadlines import AHEAD_MS_MAX
-from tests.client.timing import HANG_S
 from tests.support.harness import wait
 from tests.support.proving import few
 from tests.support.proxy import Proxy
 from tests.support.talk import Talk
+from tests.support.timeouts import HANG_S
 
 KEY = 'jobs/"new"\\ 🙂'
 

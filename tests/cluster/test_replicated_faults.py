@@ -9,11 +9,11 @@ import sys
 import pytest
 
 import ddb.testing
-from tests.client.timing import HANG_S
 from tests.cluster.programs import ledger
 from tests.support.harness import wait
 from tests.support.processes import environment
 from tests.support.proving import few, size
+from tests.support.timeouts import HANG_S
 
 CALLS = size(1_200, 10_000)
 FAULTS = ["kill leader", "freeze caller", "freeze leader", "kill caller"] * size(1, 5)

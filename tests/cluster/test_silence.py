@@ -5,7 +5,6 @@ Each timeout that must not count is an hour. tests/client/test_heartbeats.py has
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import math
@@ -21,11 +20,12 @@ import ddb
 from ddb import aio, errors, wire
 from ddb.client.connections import Link
 from ddb.net.loop import PAUSE_S
-from tests.client.test_addresses import VALUE, Either
-from tests.client.timing import HANG_S, HOUR_S
+from tests.support.either_client import Program
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.proving import few
+from tests.support.timeouts import HANG_S, HOUR_S
 
+VALUE = ['"\\', 10**30, "😀"]
 HEARTBEAT = {"event": "heartbeat"}
 
 
@@ -79,23 +79,23 @@ def test_calls_and_watches_leave_a_frozen_leader(
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(Cluster(tmp_path, secure=True)) if secure else request.getfixturevalue("three")
         options = {"credentials": cluster.registry.directory / "admin.ddb"} if secure else {}
-        leader, runner, clients = cluster.wait_ready(), stack.enter_context(asyncio.Runner()), []
-        for either in (Either(ddb, runner), Either(aio, runner)):
-            db = either.connect(leader.address, discover=False, timeout_s=HOUR_S, **options)
-            stack.callback(lambda either=either, db=db: either.do(db.close()))
-            clients.append((either, db, either.do(db.watch("left"))))
-            either.do(db.get("left"))
+        leader, clients = cluster.wait_ready(), []
+        for module in (ddb, aio):
+            do = stack.enter_context(contextlib.closing(Program(module)))
+            db = do.connect(leader.address, discover=False, timeout_s=HOUR_S, **options)
+            clients.append((do, db, do(db.watch("left"))))
+            do(db.get("left"))
             db._known.given += tuple(node.address for node in cluster.nodes if node is not leader)
         stack.enter_context(frozen(leader))
-        for either, db, _ in clients:
+        for do, db, _ in clients:
             db._known.heard(leader.address)  # its watch may have noticed first
             db._known.leader = leader.address
             with contextlib.suppress(errors.Timeout):  # without a connection, it is not sent there, and succeeds
-                either.do(db.put("lost", VALUE))
+                do(db.put("lost", VALUE))
             assert db._known.leader != leader.address
-        for either, db, watch in clients:
-            either.do(db.put("left", VALUE, repeat=True))
-            assert either.do(watch.wait(HANG_S)).value == VALUE
+        for do, db, watch in clients:
+            do(db.put("left", VALUE, repeat=True))
+            assert do(watch.wait(HANG_S)).value == VALUE
 
 
 def test_a_node_sends_heartbeats_while_a_write_waits_for_a_majority(three: Cluster) -> None:

@@ -9,7 +9,12 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from ddb import wire
+
 Answer = Callable[[dict[str, Any]], "dict[str, Any] | bytes | None"]
+
+
+WATCH_HEAD = {"ok": True, "watch": True, "rev": 7}
 
 
 class FakeServer:
@@ -98,3 +103,41 @@ class FakeServer:
 def failure(code: str, **fields: Any) -> dict[str, Any]:
     """A reply that says no."""
     return {"ok": False, "error": code, "message": f"The fake server says {code}.", **fields}
+
+
+def frames(*messages: dict[str, Any]) -> bytes:
+    """The `messages` as they travel."""
+    return b"".join(wire.frame(json.dumps(message).encode()) for message in messages)
+
+
+def put_event(rev: int, value: Any = None) -> dict[str, Any]:
+    """The message of a watch that tells a change of the key "k"."""
+    return {"event": "put", "key": "k", "value": value, "rev": rev, "version": 1}
+
+
+def watch_stream(*messages: dict[str, Any]) -> Callable[[dict[str, Any]], bytes]:
+    """An `answer` that begins each watch, and tells it the `messages`."""
+    return lambda request: frames(WATCH_HEAD, *messages) if request["op"] == "watch" else frames({"ok": True})
+
+
+class FakeLeases:
+    """A server of leases that answers signs of life as long as it is `willing`."""
+
+    def __init__(self, server: FakeServer) -> None:
+        self.willing = True
+        self.known = True
+        self.server = server
+        server.answer = self.answer
+
+    def answer(self, request: dict[str, Any]) -> dict[str, Any] | None:
+        if request["op"] == "lease_grant":
+            return {"ok": True, "lease": 5, "ttl": request["ttl"]}
+        if not self.known:
+            return failure("bad_request", lease=5)
+        if request["op"] == "lease_keepalive":
+            return {"ok": True, "ttl": 1} if self.willing else failure("no_leader")
+        return {"ok": True}
+
+    @property
+    def beats(self) -> int:
+        return self.server.ops.count("lease_keepalive")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -12,16 +10,13 @@ import pytest
 
 import ddb
 from ddb import errors
-from ddb.cli import console
 from ddb.client import aio_client, recipe_keys
 from ddb.client.generated.client import Client
-from ddb.client.generated.recipes import Hold
-from ddb.client.servers import Knowledge
 from ddb.state.commands import KEY_BYTES_MAX
-from tests.support.harness import wait
-from tests.support.proving import few
 
 NOBODY = "127.0.0.1:1"
+
+
 MAKERS: dict[str, Callable[[Any, Any], Any]] = {
     "lock": lambda db, name: db.lock(name),
     "semaphore": lambda db, name: db.semaphore(name, 2),
@@ -126,137 +121,3 @@ def test_who_has_for_ever_waits_as_long_as_it_takes(client: Client, wait_s: Any)
         for thread in threads:
             thread.join(10)
     assert sorted(map(str, taken)) == ["True", "letter"]
-
-
-def test_what_did_not_come_in_time_is_no_unknown_outcome() -> None:
-    every = [error for error in vars(errors).values() if isinstance(error, type) and issubclass(error, errors.DdbError)]
-    assert errors.NotInTime("").exit_code == console.CONDITION_NOT_MET
-    assert {error for error in every if error.exit_code == 6} == {
-        error
-        for error in every
-        if not error.definite and error is not errors.Internal  # that is a bug: 1
-    }
-
-
-def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client) -> None:
-    class Interrupted(Client):
-        def call(self, request: Any, **named: Any) -> Any:
-            if request["op"] == "put":
-                raise KeyboardInterrupt
-            return super().call(request, **named)
-
-    with Interrupted(Knowledge(client.servers), 5.0) as other:
-        barrier = other.barrier("b", ttl_s=60)
-        with pytest.raises(KeyboardInterrupt):
-            barrier.hold()
-        assert not client.leases()
-        with pytest.raises(errors.BadRequest, match="is not held here"):
-            barrier.token
-
-
-def test_a_barrier_stands_until_the_outermost_of_its_blocks_ends(client: Client) -> None:
-    with client.barrier("b") as barrier:
-        with barrier:
-            pass
-        assert not client.barrier("b").wait(0)
-    assert client.barrier("b").wait(-3), "less than no time is no time"
-
-
-def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: Client) -> None:
-    lock, taken = client.lock("l"), []
-    assert lock.acquire()
-    (hold,) = lock._holds
-    again = threading.Thread(target=lambda: taken.append(lock._take(Hold(hold.owner, "k", 1, None), hold)))
-
-    def let_go() -> None:
-        del hold.lease._let_go
-        again.start()
-        again.join(0.05)
-        hold.lease._let_go()
-
-    hold.lease._let_go = let_go
-    lock.release()
-    again.join(5)
-    assert taken == [False] and not lock.held
-
-
-def test_a_double_barrier_is_left_before_it_is_entered_again(client: Client) -> None:
-    barrier = client.double_barrier("d", 1)
-    assert barrier.enter()
-    with pytest.raises(errors.BadRequest, match="'d' already"):
-        barrier.enter()
-    assert barrier.leave() and barrier.enter() and barrier.leave()
-    assert not client.leases()
-
-
-def test_who_leaves_a_double_barrier_after_its_lease_ran_out_is_told_that_the_others_may_be_gone(
-    client: Client,
-) -> None:
-    barrier = client.double_barrier("d", 1)
-    assert barrier.enter()
-    client.lease_revoke(client.leases()[0].id)
-    with pytest.raises(errors.LockLost, match="took it for dead"):
-        barrier.leave()
-    assert barrier.enter() and barrier.leave()
-
-
-def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
-    """Do `work`, and raise an exception when it calls the client's own functions, or returns from them, for the
-    `moment`th time, as a signal's handler may. Returns whether there was such a moment."""
-
-    def look(frame: Any, event: str, _argument: object) -> None:
-        nonlocal moment
-        if event in ("call", "return") and frame.f_code.co_filename.endswith(OWN):
-            moment -= 1
-            if moment < 0:
-                sys.setprofile(None)
-                raise KeyboardInterrupt
-
-    sys.setprofile(look)
-    try:
-        work()
-    except KeyboardInterrupt:
-        return True
-    finally:
-        sys.setprofile(None)
-    return False
-
-
-OWN = (
-    "generated/recipes.py",
-    "generated/leases.py",
-    "generated/barriers.py",
-    "generated/queues.py",
-    "client/runtime.py",
-    "client/spares.py",
-)
-
-
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize(
-    "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 4)
-)
-def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
-    queue = client.queue("q")
-    make: Callable[[], Any] = {
-        "lock": lambda: client.lock("l", 1),
-        "semaphore": lambda: client.semaphore("s", 1, 1),
-        "barrier": lambda: client.barrier("b", 1),
-        "lasting barrier": lambda: client.barrier("b"),
-        "double barrier": lambda: client.double_barrier("d", 1, 1),
-        "lease": lambda: client.lease(1),
-        "task": lambda: queue.take(0, 1),
-    }[kind]
-
-    def work() -> None:
-        with make():
-            pass
-
-    for moment in itertools.count():
-        if kind == "task" and not queue.size():
-            queue.put("letter")
-        if not interrupted_at(moment, work):
-            break
-        wait(lambda: not [one for one in threading.enumerate() if one.name.startswith("ddb-lease")])
-        wait(lambda: not {*client.children("ddb/queue/q/"), *client.children("ddb/")} - {"queue/", "item/", "tickets"})
-    assert moment > 10

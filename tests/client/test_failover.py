@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import os
 import random
 import signal
 import subprocess
@@ -13,24 +12,31 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import ddb
-from ddb import errors
+from ddb import connect, errors
 from ddb.client import aio_client
 from ddb.client.results import Event
 from ddb.clock import now
-from tests.client.timing import HANG_S, HOUR_S
 from tests.conftest import failed_key
-from tests.support.harness import Cluster, wait
+from tests.support.harness import Cluster, ask, wait
 from tests.support.processes import environment
 from tests.support.proving import State, few, size
+from tests.support.timeouts import HANG_S, HOUR_S
 
 INCREMENTS = size(400, 16_000)
+
+
 KILLS = size(1, 10)
+
+
 CLIENTS = size(4, 16)
+
+
 EVENTS = size(100, 3_000)
 
 
@@ -237,6 +243,7 @@ def test_a_watch_for_asyncio_tells_each_change_once_through_kills(three: Cluster
 
 # Holders that die
 
+
 HOLDER = """
 import sys, time, ddb
 db = ddb.connect(sys.argv[1], timeout_s=30)
@@ -431,21 +438,6 @@ def test_tasks_share_locks_and_queues_through_leader_kills(three: Cluster) -> No
     assert sorted(finished) == list(range(40))
 
 
-def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(cluster: Callable[..., Cluster]) -> None:
-    one = cluster(1, registry=False)
-    before = set(threading.enumerate())
-    with ddb.connect(one.addresses) as db, db.lock("resource"):
-        interrupt = threading.Thread(
-            target=lambda: (wait(lambda: db.count("ddb/lock/") == 2), os.kill(os.getpid(), signal.SIGINT))
-        )
-        interrupt.start()
-        with pytest.raises(KeyboardInterrupt):
-            db.lock("resource").acquire()
-        interrupt.join()
-        assert db.count("ddb/lock/") == 1
-    wait(lambda: set(threading.enumerate()) <= before, HANG_S, "the watch that was being opened ends")
-
-
 def test_a_client_tells_how_it_stands_to_its_cluster(cluster: Callable[..., Cluster]) -> None:
     one = cluster(1, registry=False)
     states: list[str] = []
@@ -462,3 +454,70 @@ def test_a_client_tells_how_it_stands_to_its_cluster(cluster: Callable[..., Clus
     assert states[0] == "connected" and states[-1] == "connected"
     assert [a for a, b in itertools.pairwise(states) if a == b] == []
     assert {"suspended", "lost"} <= set(states)
+
+
+@pytest.mark.proof
+def test_one_address_is_enough_to_outlive_every_leader(cluster: Callable[..., Cluster]) -> None:
+    """Each node is killed in turn and comes back; the client, told of the first alone, loses nothing it was
+    promised."""
+    three = cluster(3)
+    kept: dict[str, int] = {}
+    with connect(three.nodes[0].address, timeout_s=15) as db:
+        for round_number in range(size(2, 3)):
+            for n in range(20):
+                key = f"{round_number}/{n}"
+                kept[key] = db.put(key, n).rev
+            leader = three.leader()
+            leader.kill()
+            kept[f"{round_number}/after"] = db.put(f"{round_number}/after", 1).rev
+            assert {item.key: item.rev for item in db.scan_all()} == kept
+            leader.start()
+            three.wait_ready()
+        assert set(db.servers) == {node.address for node in three.nodes}
+
+
+def test_a_leader_that_leaves_costs_no_request(cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3)
+    with connect(three.addresses, timeout_s=10) as db:
+        for _ in range(10):
+            db.incr("n")
+        leader = three.leader()
+        leader.ask_to_leave()
+        value = 10
+        while leader.alive or value < 200:
+            value += 1
+            assert db.incr("n").value == value
+        assert leader.term() == 0
+
+
+def test_the_registry_is_enough_to_find_the_cluster(cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    two = cluster(2)
+    assert two.registry is not None
+    with connect(registry=two.registry.address) as db:
+        db.put("k", "v")
+        two.registry.kill()
+        assert db.get("k") is not None
+    assert len(ask(two.nodes[0].address, op="members")["members"]) == 2
+
+
+def test_members_are_promoted_and_removed_and_each_node_tells_its_own_log(cluster: Callable[..., Cluster]) -> None:
+    three = cluster(3)
+    fourth = three.new_node()
+    fourth.start()
+    with connect(three.addresses, timeout_s=30) as db:
+
+        def roles() -> dict[str, str]:
+            return {member.address: member.role for member in db.members()}
+
+        wait(lambda: any(member.get("spare") for member in db.call({"op": "members"})["members"]), 30)
+        name = db.ping(at=fourth.address)["node"]
+        with pytest.raises(errors.BadRequest, match=f"{name!r} stays a spare"):
+            db.member_promote(name)
+        promoted = db.member_promote(three.nodes[0].name)  # it votes already
+        assert roles()[fourth.address] == "learner" and promoted > 0
+
+        rev = db.put("k", "v").rev
+        wait(lambda: db.snapshot(at=fourth.address) >= rev)
+        assert db.status(at=fourth.address)["snapshot"]["rev"] >= rev
+        assert [entry["index"] for entry in db.log(rev, 1, at=fourth.address)] == [rev]
+        assert db.member_remove(name) > promoted and fourth.address not in roles()

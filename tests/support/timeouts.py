@@ -1,17 +1,19 @@
 """How the client's tests show that a call ends in time, though the machine may be slow.
 
 No test measures a call. Each time-out that must not count is an hour, so a call that waits for the wrong one hangs, and
-conftest.py fails the test. Or the clock is simulated, and the test counts requests.
+tests/client/conftest.py fails the test. Or the clock stands still, and the test counts requests.
 """
 
 from __future__ import annotations
 
 import time
-
-import pytest
+from typing import TYPE_CHECKING
 
 from ddb.client import retry
 from tests.support.fake_server import FakeServer
+
+if TYPE_CHECKING:
+    import pytest
 
 HOUR_S = 3600.0
 HANG_S = 60.0  # only a call that hangs takes so long

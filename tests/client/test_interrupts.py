@@ -1,0 +1,206 @@
+"""Ctrl-C, or an exception from another signal's handler, loses nothing and leaves nothing held."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import os
+import signal
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import ddb
+from ddb import errors
+from ddb.client.generated.client import Client
+from ddb.client.generated.queues import Queue
+from ddb.client.runtime import surely
+from ddb.client.servers import Knowledge
+from tests.support.either_client import client_of
+from tests.support.fake_server import FakeServer, frames, put_event, watch_stream
+from tests.support.harness import Cluster, wait
+from tests.support.interrupts import interrupted_at, interrupting
+from tests.support.proving import few
+from tests.support.timeouts import HANG_S, HOUR_S
+
+KEY = '"\\😀'
+
+
+def test_ctrl_c_within_a_watch_drops_no_event(client: Client) -> None:
+    def write() -> None:
+        for n in range(0, 2000, 20):
+            client.update({f"e/{n + m:04}": m for m in range(20)})
+
+    seen: list[str] = []
+    with client.watch(prefix="e/") as watch, ThreadPoolExecutor() as pool:
+        pool.submit(write)
+        with interrupting(0.001) as call:
+            while len(seen) < 2000:
+                event = call(lambda: watch.wait(1))
+                seen += [event.key] if event is not None else []
+    assert seen == [f"e/{n:04}" for n in range(2000)]
+
+
+@pytest.mark.parametrize("error", few([KeyboardInterrupt, ArithmeticError]), ids=["ctrl-c", "a time limit"])
+def test_an_interrupt_within_a_queues_get_loses_no_item(client: Client, error: type[BaseException]) -> None:
+    got: list[int] = []
+    with client.queue("q") as queue:
+        queue.put_all(range(100))
+        with interrupting(0.02, error) as call:
+            while len(got) < 100:
+                value = call(lambda: queue.get(wait_s=HANG_S))
+                got += [value] if value is not None else []
+    assert sorted(got) == list(range(100))
+
+
+def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, remove, start = client.queue("q"), Queue._remove, threading.Thread.start
+    queue.put("letter")
+    interrupted = threading.Event()
+
+    def remove_and_interrupt(*arguments: Any) -> bool:
+        remove(*arguments)
+        raise KeyboardInterrupt
+
+    def start_late_and_interrupt(thread: threading.Thread) -> None:
+        run = thread.run
+        thread.run = lambda: interrupted.wait(HANG_S) and run()  # type: ignore[method-assign]
+        start(thread)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(Queue, "_remove", remove_and_interrupt)
+        patch.setattr(threading.Thread, "start", start_late_and_interrupt)
+        queue.get()
+    interrupted.set()
+    assert queue.get(wait_s=HANG_S) == "letter"
+
+
+def test_an_interrupt_before_a_write_is_sent_leaves_its_session_usable(client: Client) -> None:
+    with client.session() as session:
+        for _ in range(100):
+            session.begin([{"op": "put", "key": "k", "value": 1}], 1)  # and no `end`, because Ctrl-C came
+        assert client.put("k", 2)
+
+
+def test_ctrl_c_ends_a_call_at_once_and_leaves_the_client_usable(server: FakeServer) -> None:
+    server.silent = True
+    with client_of(server) as db:
+        interrupt = threading.Thread(
+            target=lambda: (wait(lambda: server.requests), os.kill(os.getpid(), signal.SIGINT)), daemon=True
+        )
+        interrupt.start()
+        with pytest.raises(KeyboardInterrupt):
+            db.put("k", 1, timeout_s=HOUR_S)
+        interrupt.join()
+        server.silent = False
+        server.answer = lambda request: {"ok": True, "rev": 5}
+        assert db.put("k", 2).rev == 5
+
+
+def test_ctrl_c_ends_a_wait_for_a_change_and_the_watch_goes_on_afterwards(server: FakeServer) -> None:
+    server.answer = watch_stream()
+    with client_of(server) as db, db.watch("k") as watch:
+        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+        with pytest.raises(KeyboardInterrupt):
+            next(watch)
+        server._connections[0].sendall(frames(put_event(8)))
+        assert next(watch).rev == 8
+
+
+def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
+    class Thing:
+        taken: object = None
+
+        def _taken(self) -> object:
+            return self.taken
+
+        def __enter__(self) -> None:
+            self.taken = object()
+
+        @surely
+        def __exit__(self, *_: object) -> None:
+            self.taken = None
+            raise errors.LockLost("It was lost within its block.")
+
+    thing = Thing()
+    with pytest.raises(errors.LockLost) as old, thing:
+        pass
+    with pytest.raises(errors.LockLost), thing:
+        del old
+        gc.collect()
+        still_taken = thing.taken is not None
+    assert still_taken
+
+
+def test_ctrl_c_leaves_the_client_usable(alone: Cluster, client: Client) -> None:
+    with ddb.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True) as db:
+        with interrupting(0.001) as call:
+            done = [call(lambda: db.txn((), {"op": "incr", "key": KEY})) for _ in range(200)]
+        assert sum(map(bool, done)) < db.incr(KEY).value <= len(done) + 1
+
+
+def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(cluster: Callable[..., Cluster]) -> None:
+    one = cluster(1, registry=False)
+    before = set(threading.enumerate())
+    with ddb.connect(one.addresses) as db, db.lock("resource"):
+        interrupt = threading.Thread(
+            target=lambda: (wait(lambda: db.count("ddb/lock/") == 2), os.kill(os.getpid(), signal.SIGINT))
+        )
+        interrupt.start()
+        with pytest.raises(KeyboardInterrupt):
+            db.lock("resource").acquire()
+        interrupt.join()
+        assert db.count("ddb/lock/") == 1
+    wait(lambda: set(threading.enumerate()) <= before, HANG_S, "the watch that was being opened ends")
+
+
+def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client) -> None:
+    class Interrupted(Client):
+        def call(self, request: Any, **named: Any) -> Any:
+            if request["op"] == "put":
+                raise KeyboardInterrupt
+            return super().call(request, **named)
+
+    with Interrupted(Knowledge(client.servers), 5.0) as other:
+        barrier = other.barrier("b", ttl_s=60)
+        with pytest.raises(KeyboardInterrupt):
+            barrier.hold()
+        assert not client.leases()
+        with pytest.raises(errors.BadRequest, match="is not held here"):
+            barrier.token
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize(
+    "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 4)
+)
+def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
+    queue = client.queue("q")
+    make: Callable[[], Any] = {
+        "lock": lambda: client.lock("l", 1),
+        "semaphore": lambda: client.semaphore("s", 1, 1),
+        "barrier": lambda: client.barrier("b", 1),
+        "lasting barrier": lambda: client.barrier("b"),
+        "double barrier": lambda: client.double_barrier("d", 1, 1),
+        "lease": lambda: client.lease(1),
+        "task": lambda: queue.take(0, 1),
+    }[kind]
+
+    def work() -> None:
+        with make():
+            pass
+
+    for moment in itertools.count():
+        if kind == "task" and not queue.size():
+            queue.put("letter")
+        if not interrupted_at(moment, work):
+            break
+        wait(lambda: not [one for one in threading.enumerate() if one.name.startswith("ddb-lease")])
+        wait(lambda: not {*client.children("ddb/queue/q/"), *client.children("ddb/")} - {"queue/", "item/", "tickets"})
+    assert moment > 10

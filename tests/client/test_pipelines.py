@@ -1,0 +1,32 @@
+"""A pipeline sends its calls together, and they take effect in order."""
+
+from __future__ import annotations
+
+import pytest
+
+from ddb import errors
+from tests.support.either_client import client_of
+from tests.support.fake_server import FakeServer, failure
+
+
+def test_a_pipeline_sends_everything_before_it_reads_and_more_than_fits_into_any_buffer(server: FakeServer) -> None:
+    server.answer = lambda request: {"ok": True, "found": False, "key": "k", "pad": "x" * 100_000}
+    with client_of(server, timeout_s=30) as db:
+        with db.pipeline() as pipe:
+            calls = [pipe.put("k", "y" * 100_000) if n % 2 else pipe.get("k") for n in range(300)]
+        server.answer = lambda request: {"ok": True, "rev": 1, "found": False}
+        assert all(call.error is None for call in calls) and len(server.ops) == 300
+
+
+def test_a_pipeline_raises_the_first_error_and_keeps_the_others_with_their_calls(server: FakeServer) -> None:
+    server.answer = lambda r: failure("bad_request") if r["key"] == "bad" else {"ok": True, "rev": 1, "value": 1}
+    with client_of(server) as db:
+        with pytest.raises(errors.BadRequest), db.pipeline() as pipe:
+            good, bad = pipe.incr("good"), pipe.incr("bad")
+            with pytest.raises(errors.BadRequest, match="not been sent"):
+                good.result
+        assert good.result.value == 1 and isinstance(bad.error, errors.BadRequest)
+        with pytest.raises(ZeroDivisionError), db.pipeline() as pipe:
+            pipe.incr("never")
+            1 / 0
+    assert len(server.requests) == 2

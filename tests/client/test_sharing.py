@@ -1,0 +1,219 @@
+"""Threads and tasks may share the object of a recipe, and release what another one holds."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from ddb import aio, errors
+from ddb.client.generated.client import Client
+from ddb.client.generated.recipes import Hold
+from tests.support.harness import Cluster
+from tests.support.timeouts import HANG_S
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+def test_threads_that_share_a_lock_or_semaphore_exclude_one_another(client: Client, limit: int) -> None:
+    shared = client.lock("l") if limit == 1 else client.semaphore("s", 2)
+    inside: list[int] = []
+    most: list[int] = []
+
+    def work(n: int) -> None:
+        for _ in range(3):
+            with shared:
+                inside.append(n)
+                most.append(len(inside))
+                time.sleep(0.005)
+                inside.remove(n)
+
+    workers = [threading.Thread(target=work, args=(n,)) for n in range(4)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    assert len(most) == 12 and max(most) <= limit and not client.leases() and not shared.held
+
+
+HOLDS: dict[str, tuple[Callable[[Any], Any], str, str]] = {
+    "lock": (lambda db: db.lock("l"), "acquire", "release"),
+    "read lock": (lambda db: db.read_lock("l"), "acquire", "release"),
+    "write lock": (lambda db: db.write_lock("l"), "acquire", "release"),
+    "semaphore": (lambda db: db.semaphore("s", 2), "acquire", "release"),
+    "election": (lambda db: db.election("e"), "campaign", "resign"),
+    "party": (lambda db: db.party("p"), "acquire", "release"),
+    "barrier": (lambda db: db.barrier("b", 60), "hold", "release"),
+    "lasting barrier": (lambda db: db.barrier("b"), "hold", "release"),
+    "double barrier": (lambda db: db.double_barrier("d", 1), "enter", "leave"),
+}
+"""How each recipe is made, and its methods that take it and give it back."""
+
+
+@pytest.mark.parametrize("kind", HOLDS)
+def test_a_thread_may_release_what_another_one_holds(client: Client, kind: str) -> None:
+    make, take, give_back = HOLDS[kind]
+    recipe = make(client)
+    with ThreadPoolExecutor(1) as other:
+        other.submit(getattr(recipe, take)).result()
+        assert client.count("ddb/") and recipe.token
+        getattr(recipe, give_back)()
+        assert not client.count("ddb/")
+
+        recipe.__enter__()
+        assert client.count("ddb/")
+        other.submit(recipe.__exit__, None, None, None).result()  # as web frameworks do, with a pool
+        assert not client.count("ddb/")
+
+
+@pytest.mark.parametrize("kind", HOLDS)
+def test_a_task_may_release_what_another_one_holds(alone: Cluster, client: Client, kind: str) -> None:
+    make, take, give_back = HOLDS[kind]
+
+    async def work() -> None:
+        async with aio.connect(alone.addresses) as db:
+            recipe = make(db)
+
+            async def release() -> None:
+                await getattr(recipe, give_back)()
+
+            await getattr(recipe, take)()
+            assert await db.count("ddb/")
+            await asyncio.create_task(release())
+            assert not await db.count("ddb/")
+
+    asyncio.run(work())
+
+
+def test_tasks_that_take_a_blocking_lock_in_the_same_thread_of_a_pool_exclude_one_another(client: Client) -> None:
+    lock = client.lock("l")
+
+    async def work() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        assert await asyncio.to_thread(lock.acquire)
+        first = lock.token
+        second = asyncio.create_task(asyncio.to_thread(lock.acquire, HANG_S))
+        while len(lock.contenders()) < 2 and not second.done():
+            await asyncio.sleep(0.005)
+        assert not second.done()
+        lock.release()
+        assert await second and lock.token > first
+        await asyncio.to_thread(lock.release)
+
+    asyncio.run(work())
+    assert not client.count("ddb/")
+
+
+def test_who_did_not_get_a_shared_lock_can_not_release_that_of_a_block(alone: Cluster, client: Client) -> None:
+    lock = client.lock("l")
+    with lock, ThreadPoolExecutor(1) as other:
+        assert not other.submit(lock.acquire, 0).result()
+        with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
+            other.submit(lock.release).result()
+        assert client.put("guarded", 1, if_=lock.guard)
+
+    async def work() -> None:
+        async with aio.connect(alone.addresses) as db, db.lock("l") as lock:
+
+            async def release() -> None:
+                await lock.release()
+
+            with pytest.raises(errors.BadRequest, match="Only the task or thread that holds"):
+                await asyncio.create_task(release())
+            assert await db.put("guarded", 1, if_=lock.guard)
+
+    asyncio.run(work())
+
+
+def test_a_block_whose_lock_was_released_within_leaves_only_a_running_holder_alone(client: Client) -> None:
+    lock = client.lock("l")
+    with ThreadPoolExecutor(1) as other:
+        with lock:
+            lock.release()
+            assert other.submit(lock.acquire, 0).result()
+        assert lock.held and client.put("guarded", 1, if_=lock.guard)
+        lock.release()
+    with lock:
+        lock.release()
+        with ThreadPoolExecutor(1) as ended:
+            assert ended.submit(lock.acquire, 0).result()
+    assert not client.count("ddb/")
+
+
+def test_calls_in_the_threads_of_a_pool_release_their_own_place(client: Client) -> None:
+    semaphore = client.semaphore("s", 2)
+    assert semaphore.acquire()
+    token = semaphore.token
+
+    async def work(in_same_thread: bool) -> None:
+        with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+            loop = asyncio.get_running_loop()
+            loop.set_default_executor(first)
+            assert await asyncio.to_thread(semaphore.acquire)
+            assert await asyncio.to_thread(lambda: semaphore.token) > token
+            loop.set_default_executor(first if in_same_thread else second)
+            await asyncio.to_thread(semaphore.release)
+
+    for in_same_thread in (True, False):
+        asyncio.run(work(in_same_thread))
+        assert [holder.token for holder in semaphore.holders()] == [token]
+
+
+def test_a_thread_is_one_holder_within_its_event_loop_and_outside(client: Client) -> None:
+    """A task that waited for another one's blocking lock would stop the loop for ever."""
+    lock = client.lock("l")
+
+    async def acquire() -> bool:
+        return lock.acquire(HANG_S)
+
+    def work() -> None:
+        assert asyncio.run(acquire())
+        for again in (lambda: asyncio.run(acquire()), lambda: lock.acquire(HANG_S)):
+            with pytest.raises(errors.BadRequest, match="already"):
+                again()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(work).result()
+
+
+def test_a_thread_releases_its_own_place_first_and_that_of_a_running_thread_last(client: Client) -> None:
+    semaphore = client.semaphore("s", 4)
+
+    def acquire() -> int:
+        assert semaphore.acquire()
+        return semaphore.token
+
+    def tokens() -> list[int]:
+        return [holder.token for holder in semaphore.holders()]
+
+    with semaphore, ThreadPoolExecutor(1) as ada, ThreadPoolExecutor(1) as bob:
+        of_block, of_ada = semaphore.token, ada.submit(acquire).result()
+        bob.submit(acquire).result()
+        with ThreadPoolExecutor(1) as ended:
+            of_ended = ended.submit(acquire).result()
+        for left in ([of_block, of_ada, of_ended], [of_block, of_ada], [of_block]):
+            bob.submit(semaphore.release).result()
+            assert tokens() == left
+    assert not tokens()
+
+
+def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: Client) -> None:
+    lock, taken = client.lock("l"), []
+    assert lock.acquire()
+    (hold,) = lock._holds
+    again = threading.Thread(target=lambda: taken.append(lock._take(Hold(hold.owner, "k", 1, None), hold)))
+
+    def let_go() -> None:
+        del hold.lease._let_go
+        again.start()
+        again.join(0.05)
+        hold.lease._let_go()
+
+    hold.lease._let_go = let_go
+    lock.release()
+    again.join(5)
+    assert taken == [False] and not lock.held

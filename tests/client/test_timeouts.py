@@ -1,0 +1,64 @@
+"""Each call ends by its timeout, whatever the servers do."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+
+import pytest
+
+import ddb
+from ddb import errors
+from tests.support.either_client import client_of
+from tests.support.fake_server import FakeServer, failure
+from tests.support.harness import wait
+from tests.support.timeouts import HOUR_S, each_request_takes
+
+
+def test_without_a_node_every_call_ends_in_time() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # accepts, and never answers
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        hasty = ddb.connect(address, timeout_s=0.05, unreachable_s=HOUR_S, discover=False)
+        with hasty, ddb.connect(address, timeout_s=HOUR_S, discover=False) as db:
+            calls: list[Callable[[], object]] = [
+                lambda: hasty.lock("l").acquire(wait_s=0),
+                lambda: db.transact(lambda tx: tx.get("k"), timeout_s=0.05),
+                lambda: db.watch("k", timeout_s=0.05),
+                lambda: hasty.queue("q").get(wait_s=0),
+                lambda: hasty.barrier("b").wait(wait_s=0),
+                lambda: db.put("k", 1, timeout_s=0.05),
+                lambda: db.get("k", timeout_s=0.05),
+            ]
+            for call in calls:
+                with pytest.raises(errors.Unreachable):
+                    call()
+
+
+def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majority(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    each_request_takes(100, server, monkeypatch)
+    server.answer = lambda request: failure("no_leader")
+    with ddb.connect(server.address, discover=False, timeout_s=250) as db:
+        for work in (lambda: db.lock("l").acquire(wait_s=0), lambda: db.queue("q").get(wait_s=0)):
+            with pytest.raises(errors.NoLeader):
+                work()
+    assert server.ops == ["lease_grant"] * 3 + ["scan"] * 3
+
+
+def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.generated.watch.HEAD_FIRST_S", HOUR_S)
+    server.answer = lambda request: {"ok": True, "watch": True, "rev": 7}
+    with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db, db.watch("k") as watch:
+        server.silent = True
+        server._connections[-1].shutdown(socket.SHUT_RDWR)
+        wait(lambda: len(server.requests) == 2, what="the watch asks again")
+        assert watch.wait(0.01) is None
+
+
+def test_a_watch_that_no_node_serves_is_unreachable_in_time(server: FakeServer) -> None:
+    server.close()
+    with client_of(server, timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
+        db.watch("k", timeout_s=0.05)

@@ -1,0 +1,86 @@
+"""Ctrl-C for the blocking client: as real signals, or at each call and return of its functions."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+
+@contextlib.contextmanager
+def interrupting(
+    every_s: float, error: type[BaseException] = KeyboardInterrupt
+) -> Iterator[Callable[[Callable[[], Any]], Any]]:
+    """Gives a function that calls another one and returns its result, or None if a signal raised `error` within.
+
+    The signals come more rarely while no call gets through, so that a slow machine makes progress, too.
+    """
+    within, pause_s, stop = False, every_s, threading.Event()
+
+    def interrupt(*_: object) -> None:
+        if within:  # and not in the few instructions of the test itself, where no client could help
+            raise error
+
+    def call(work: Callable[[], Any]) -> Any:
+        nonlocal within, pause_s
+        result = None
+        try:
+            within = True
+            result = work()
+            within = False
+            pause_s = every_s
+        except error:
+            within = False
+            pause_s *= 1.5
+            interrupts.append(1)
+        return result
+
+    def send() -> None:
+        while not stop.wait(pause_s):
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+
+    interrupts: list[int] = []
+    handler, thread = signal.signal(signal.SIGINT, interrupt), threading.Thread(target=send)
+    thread.start()
+    try:
+        yield call
+    finally:
+        stop.set()
+        thread.join()
+        signal.signal(signal.SIGINT, handler)
+    assert interrupts
+
+
+OWN = (
+    "generated/recipes.py",
+    "generated/leases.py",
+    "generated/barriers.py",
+    "generated/queues.py",
+    "client/runtime.py",
+    "client/spares.py",
+)
+
+
+def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
+    """Do `work`, and raise an exception when it calls the client's own functions, or returns from them, for the
+    `moment`th time, as a signal's handler may. Returns whether there was such a moment."""
+
+    def look(frame: Any, event: str, _argument: object) -> None:
+        nonlocal moment
+        if event in ("call", "return") and frame.f_code.co_filename.endswith(OWN):
+            moment -= 1
+            if moment < 0:
+                sys.setprofile(None)
+                raise KeyboardInterrupt
+
+    sys.setprofile(look)
+    try:
+        work()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+    return False

@@ -1,0 +1,137 @@
+"""Servers by script, without sockets or a real clock, for tests of a client's decisions in retry.py."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from ddb.client import retry
+from ddb.client.retry import Exchange, Failed, Sleep, Steps
+from ddb.client.servers import Knowledge
+
+A, B, C, REGISTRY = "a:1", "b:2", "c:3", "registry:9"
+
+
+REFUSED = Failed("connection refused", sent=False, connected=False)
+
+
+CUT = Failed("connection reset by peer", sent=False)
+
+
+LOST = Failed("no answer in time", sent=True)
+
+
+MOMENT_S = 0.001
+
+
+Answer = dict[str, Any] | bytes | Failed
+
+
+Step = Exchange | Sleep
+
+
+Server = Callable[[dict[str, Any]], Answer]
+
+
+class Highest(random.Random):
+    """Chance that always draws the most."""
+
+    def uniform(self, a: float, b: float) -> float:
+        """The upper end."""
+        return b
+
+
+class World:
+    """A network by script, and a clock that goes on by a moment with each exchange.
+
+    `servers` maps an address to what its server answers, in order (the last answer for ever), or to a function of
+    the request. Where LOST comes back, the exchange takes all of its time.
+    """
+
+    def __init__(self, **servers: Iterable[Answer] | Server) -> None:
+        self.now_s = 100.0
+        self.rng: random.Random = Highest()
+        self.servers: dict[str, Server] = {}
+        self.effects: list[Step] = []
+        for name, answers in servers.items():
+            address = {"a": A, "b": B, "c": C, "registry": REGISTRY}[name]
+            self.servers[address] = answers if callable(answers) else in_turn(list(answers))
+
+    def begin(
+        self, knowledge: Knowledge, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
+    ) -> Steps[dict[str, Any]]:
+        return retry.Call(knowledge, request, at, timeout_s, lambda: self.now_s, self.rng).run()
+
+    def call(
+        self, knowledge: Knowledge, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
+    ) -> dict[str, Any]:
+        return dict(self.drive(self.begin(knowledge, request, timeout_s, at)))
+
+    def drive(self, steps: Steps[Any]) -> Any:
+        answers: Any = None
+        while True:
+            try:
+                step = steps.send(answers)
+            except StopIteration as end:
+                return end.value
+            answers = self.perform(step)
+
+    def perform(self, step: Step) -> list[bytes | Failed] | None:
+        self.effects.append(step)
+        if isinstance(step, Sleep):
+            self.now_s += step.seconds
+            return None
+        answers = [self.servers[step.address](json.loads(payload)) for payload in step.payloads]
+        self.now_s = max(self.now_s, step.deadline_s) if LOST in answers else self.now_s + MOMENT_S
+        return [json.dumps(answer).encode() if isinstance(answer, dict) else answer for answer in answers]
+
+    @property
+    def asked(self) -> list[tuple[str, str]]:
+        """Who was asked what, in order."""
+        return [(e.address, json.loads(payload)["op"]) for e in self.exchanges for payload in e.payloads]
+
+    @property
+    def exchanges(self) -> list[Exchange]:
+        return [e for e in self.effects if isinstance(e, Exchange)]
+
+    @property
+    def pauses(self) -> list[float]:
+        return [e.seconds for e in self.effects if isinstance(e, Sleep)]
+
+
+def in_turn(answers: list[Answer]) -> Server:
+    return lambda request: answers.pop(0) if len(answers) > 1 else answers[0]
+
+
+def ok(**fields: Any) -> dict[str, Any]:
+    return {"ok": True, **fields}
+
+
+def no(code: str, **fields: Any) -> dict[str, Any]:
+    return {"ok": False, "error": code, "message": f"The script says {code}.", **fields}
+
+
+def knowing(*addresses: str, **fields: Any) -> Knowledge:
+    """What a client knows that was given these addresses and is to learn no others. All have answered before."""
+    return Knowledge(addresses, **{"discover": False, "answering": set(addresses), **fields})
+
+
+PUT = {"op": "put", "key": "k", "value": 1}
+
+
+GET = {"op": "get", "key": "k"}
+
+
+STALE = {**GET, "read": "stale"}
+
+
+def eventful() -> tuple[World, Knowledge]:
+    """A world in which a call takes every kind of step."""
+    puts = in_turn([no("no_leader"), REFUSED, ok(rev=1)])
+    status = ok(members=[{"address": A}, {"address": B}], leader={"address": B})
+    world = World(
+        registry=[ok(nodes=[{"address": A}])], a=lambda r: status if r["op"] == "status" else puts(r), b=[ok(rev=2)]
+    )
+    return world, Knowledge([], REGISTRY, answering={A, B})
