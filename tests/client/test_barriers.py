@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from ddb import errors
 from ddb.client.generated.client import Client
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
+from tests.support.proving import examples, few, size
+from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, each_request_takes
 
 
@@ -71,3 +77,77 @@ def test_a_double_barrier_is_entered_though_the_changes_that_completed_it_are_no
     server.answer = answer
     with client_of(server) as db:
         assert db.double_barrier("d", 2).enter(wait_s=HANG_S)
+
+
+# On simulated time
+
+
+SEEDS = st.integers(0, 10_000)
+
+
+@pytest.mark.parametrize("kind", ["lasting barrier", "double barrier"])
+@pytest.mark.parametrize("seed", few(range(5), 2))
+@simulated()
+async def test_tasks_that_release_for_others_at_the_same_time_each_end_another_hold(
+    sim: Observed, kind: str, seed: int
+) -> None:
+    db = sim.connect()
+    barrier, double = db.barrier("b"), db.double_barrier("d", 3)
+    take, give_back = (barrier.hold, barrier.release) if kind == "lasting barrier" else (double.enter, double.leave)
+
+    async def call(method: Callable[[], Any]) -> None:
+        await method()
+
+    await asyncio.gather(*(call(take) for _ in range(3)))
+    assert await db.count("ddb/") == 3
+    await asyncio.gather(*(call(give_back) for _ in range(3)))
+    assert not await db.count("ddb/")
+
+
+@simulated()
+async def test_a_barrier_that_tasks_share_falls_when_the_last_one_has_left(sim: Observed) -> None:
+    db = sim.connect()
+    barrier = db.barrier("b", ttl_s=10)
+
+    async def hold(seconds: float) -> None:
+        async with barrier:
+            async with barrier:
+                pass
+            await asyncio.sleep(seconds)
+
+    tasks = [asyncio.create_task(hold(seconds)) for seconds in (1, 3)]
+    await asyncio.sleep(2)
+    assert not await db.barrier("b").wait(wait_s=0)
+    await asyncio.gather(*tasks)
+    assert await db.barrier("b").wait(wait_s=0)
+
+
+@given(seed=SEEDS, rounds=st.integers(1, 3), count=st.integers(1, 5), shared=st.booleans())
+@examples(size(40, 240))
+@simulated()
+async def test_a_double_barrier_lets_all_in_together_and_out_together_round_after_round(
+    sim: Observed, seed: int, rounds: int, count: int, shared: bool
+) -> None:
+    db, entered = sim.connect(), []
+    one = db.double_barrier("d", count)
+
+    async def take_part() -> None:
+        barrier = one if shared else db.double_barrier("d", count)
+        for number in range(rounds):
+            await asyncio.sleep(sim.rng.uniform(0, 1))
+            assert await barrier.enter()
+            entered.append(number)
+            assert entered.count(number - 1) in (0, count)
+            assert await barrier.leave()
+
+    await asyncio.gather(*(take_part() for _ in range(count)))
+    assert sorted(entered) == sorted([*range(rounds)] * count)
+
+
+@simulated()
+async def test_the_last_participant_of_a_double_barrier_enters_without_waiting(sim: Observed) -> None:
+    db = sim.connect()
+    assert not await db.double_barrier("d", 2).enter(wait_s=0)
+    first = asyncio.create_task(db.double_barrier("d", 2).enter())
+    await asyncio.sleep(1)
+    assert await db.double_barrier("d", 2).enter(wait_s=0) and await first

@@ -20,12 +20,12 @@ from ddb.client.aio_connections import Link
 from ddb.client.connections import ready
 from ddb.client.servers import Knowledge
 from ddb.security.credentials import Credentials
-from tests.support import virtual_time
 from tests.support.either_client import aio_of, client_of
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
 from tests.support.proving import size
-from tests.support.timeouts import HANG_S, HOUR_S, each_request_takes
+from tests.support.simulated_tests import Observed, simulated
+from tests.support.timeouts import HANG_S, HOUR_S, bytes_take, each_request_takes
 
 
 def free_address() -> str:
@@ -49,12 +49,15 @@ def test_an_unknown_operation_is_treated_like_a_write(server: FakeServer, other:
     assert other.ops == []
 
 
-def test_a_write_that_a_silent_server_took_ends_in_time_with_outcome_unknown(server: FakeServer) -> None:
+def test_a_write_that_a_silent_server_took_ends_in_time_with_outcome_unknown(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    each_request_takes(100, server, monkeypatch)  # so its time is not over before it is sent
     server.silent = True
     with client_of(server, timeout_s=HOUR_S) as db:
         db.ping()  # so that the write is the next thing to be sent
         with pytest.raises(errors.OutcomeUnknown):
-            db.put("k", "v", timeout_s=0.2)
+            db.put("k", "v", timeout_s=0.05)
 
 
 def test_a_read_whose_answer_is_lost_is_asked_elsewhere(server: FakeServer, other: FakeServer) -> None:
@@ -67,7 +70,7 @@ def test_a_read_whose_answer_is_lost_is_asked_elsewhere(server: FakeServer, othe
 def test_a_read_that_no_server_answers_is_unreachable_not_unknown(server: FakeServer) -> None:
     server.answer = lambda request: failure("timeout")
     with client_of(server) as db, pytest.raises(errors.Unreachable) as caught:
-        db.get("k", timeout_s=0.2)
+        db.get("k", timeout_s=0.05)
     assert caught.value.exit_code == 5
 
 
@@ -137,11 +140,10 @@ def test_when_nobody_can_be_reached_it_goes_on_no_longer_than_asked_to() -> None
 
 def test_a_host_name_that_can_not_be_one_is_unreachable() -> None:
     with ddb.connect(f"{'a' * 70}.example:80") as db, pytest.raises(errors.Unreachable):
-        db.put("k", 1, timeout_s=0.2)
+        db.put("k", 1, timeout_s=0.05)
 
 
-def test_a_server_of_another_kind_is_named(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
+def test_a_server_of_another_kind_is_named(server: FakeServer) -> None:
     server.answer = lambda request: b"220 mail.example ESMTP\r\n"
     with client_of(server, unreachable_s=0) as db, pytest.raises(errors.Unreachable, match="does not speak ddb's"):
         db.get("k")
@@ -182,20 +184,11 @@ def test_threads_may_share_a_client(server: FakeServer) -> None:
     assert len(answers) == 200 and all(answers)
 
 
-def test_progress_counts_a_large_value_over_a_slow_line_arrives(server: FakeServer) -> None:
-    value = "x" * 400_000
-
-    def answer(request: dict[str, Any]) -> bytes:
-        reply = b'{"ok":true,"found":true,"key":"k","value":"%b","rev":1,"created":1,"version":1}' % value.encode()
-        frame = b"%d\n%b\n" % (len(reply), reply)
-        for start in range(0, len(frame), 20_000):  # in more than a second, which is longer than one attempt
-            server._connections[-1].sendall(frame[start : start + 20_000])
-            time.sleep(0.06)
-        return b""
-
-    server.answer = answer
-    with ddb.connect(server.address, discover=False, timeout_s=30) as db:
-        assert db.get("k", "") == value
+def test_a_large_value_reaches_a_thread_over_a_thin_line(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    server.answer = lambda request: {"ok": True, "value": "x" * 1000}
+    bytes_take(HOUR_S / 100, monkeypatch)  # ten times as long as one attempt
+    with client_of(server, timeout_s=100 * HOUR_S) as db:
+        assert db.call({"op": "get", "key": "k"})["value"] == "x" * 1000
     assert server.ops == ["get"], "it was asked once"
 
 
@@ -209,7 +202,7 @@ def test_a_unix_socket_that_takes_nobody_ends_a_call_in_time(tmp_path: Path, mon
             other.setblocking(False)
             other.connect_ex("socket")
         with ddb.connect(str(tmp_path / "socket"), timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
-            db.ping(timeout_s=0.2)
+            db.ping(timeout_s=0.05)
 
 
 def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) -> None:
@@ -303,30 +296,28 @@ def test_a_cancelled_task_disturbs_no_other_on_its_connection(server: FakeServer
     assert asyncio.run(work()) == list(range(1, 40, 2))
 
 
-def test_a_call_that_is_cancelled_together_with_its_new_connection_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aio_connections, "dial", lambda *_: asyncio.sleep(60))
-
-    async def work() -> None:
-        db = aio_client.connect("h:1")
-        call = asyncio.create_task(db.get("k"))
-        await asyncio.sleep(0.1)
-        (link,) = db._connections.links["h:1"]
-        for task in (link.opening, call):  # as asyncio.run does when the program ends
-            task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await call
-
-    virtual_time.run(work())
+@simulated()
+async def test_a_call_that_is_cancelled_together_with_its_new_connection_ends(sim: Observed) -> None:
+    sim.kill("n1", power=True)
+    db = sim.connect()
+    call = asyncio.create_task(db.get("k"))
+    await asyncio.sleep(0.1)
+    (link,) = db._connections.links[sim.address("n1")]
+    for task in (link.opening, call):  # as asyncio.run does when the program ends
+        task.cancel()
+    with sim.takes(0, 0.001), pytest.raises(asyncio.CancelledError):
+        await call
 
 
 def test_a_name_whose_first_address_is_dead_is_reached_at_its_second(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", 0.1)
     addresses = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)) for port in (1, server.port)]
     connect = asyncio.SelectorEventLoop.sock_connect
 
     async def work() -> None:
-        async with aio_client.connect("both:1", discover=False) as db:
+        async with aio_client.connect("both:1", discover=False, timeout_s=HANG_S) as db:
             await db.ping()
 
     async def connected(loop: Any, sock: socket.socket, address: Any) -> None:
@@ -337,19 +328,15 @@ def test_a_name_whose_first_address_is_dead_is_reached_at_its_second(
     asyncio.run(work())
 
 
-def test_a_write_that_was_sent_and_not_answered_is_unknown_and_its_late_answer_is_nobodys(server: FakeServer) -> None:
-    server.silent = True
-
-    async def work() -> None:
-        async with aio_of(server) as db:
-            await db.ping()  # so that the write is the next thing to be sent
-            with pytest.raises(errors.OutcomeUnknown):
-                await db.put("k", 1, timeout_s=0.1)
-            server.silent = False
-            server.answer = lambda request: {"ok": True, "rev": 2}
-            assert (await db.put("k", 2)).rev == 2
-
-    asyncio.run(work())
+@simulated()
+async def test_a_write_that_was_sent_and_not_answered_is_unknown_and_its_late_answer_is_nobodys(sim: Observed) -> None:
+    db = sim.connect()
+    await db.put("k", 1)
+    sim.line().hold(0.55, "down")
+    with sim.takes(0.5, 0.51), pytest.raises(errors.OutcomeUnknown):
+        await db.put("k", 2, timeout_s=0.5)
+    sim.delays_s["put"] = 0.1
+    assert (await db.put("k", 3)).version == 3
 
 
 def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing_for_asyncio_too() -> None:
@@ -385,24 +372,16 @@ def test_credentials_that_are_none_are_refused_by_each_call() -> None:
     asyncio.run(work())
 
 
-def test_a_connection_that_answers_no_cancelled_call_is_left(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", 0.2)
-    server.silent = True
-
-    async def work() -> None:
-        async with aio_of(server) as db:
-            await db.ping()
-            (link,) = db._connections.links[server.address]
-            call = asyncio.create_task(db.get("k"))
-            while not server.requests:
-                await asyncio.sleep(0.001)
-            call.cancel()
-            while not link.retired:
-                await asyncio.sleep(0.01)
-
-    asyncio.run(asyncio.wait_for(work(), HANG_S))
+@simulated()
+async def test_a_connection_that_answers_no_cancelled_call_is_left(sim: Observed) -> None:
+    db = sim.connect()
+    await db.ping()
+    (link,) = db._connections.links[sim.address("n1")]
+    sim.line().hold(600)
+    call = asyncio.create_task(db.get("k"))
+    await asyncio.sleep(0.1)
+    call.cancel()
+    await sim.until(lambda: link.retired, 1.0)
 
 
 def test_a_connection_closed_while_idle_is_noticed_before_a_task_writes(server: FakeServer) -> None:
@@ -433,3 +412,12 @@ def test_thousands_of_calls_at_once_all_get_their_answer(alone: Cluster) -> None
             assert sorted(value.value for value in values) == list(range(1, writes + 1))
 
     asyncio.run(work())
+
+
+@simulated()
+async def test_a_large_value_reaches_a_task_over_a_thin_line(sim: Observed) -> None:
+    await sim.operate(op="put", key="k", value="x" * 400_000)
+    sim.line().bytes_per_s = 100_000
+    with sim.takes(4, 4.1):
+        assert await sim.connect().get("k", "") == "x" * 400_000
+    assert sim.ops == ["get"], "it was asked once"

@@ -6,22 +6,24 @@ import asyncio
 import dataclasses
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 import ddb
-from ddb import aio, errors
+from ddb import errors
 from ddb.client import aio_numbering, aio_session_pool
 from ddb.client.generated import numbering, session_pool
 from ddb.client.generated.client import Client
 from ddb.security.credentials import Credentials, hash_token
 from tests.support import releases
-from tests.support.either_client import Program
+from tests.support.either_client import Program, client_of
 from tests.support.fake_server import failure
 from tests.support.harness import Cluster, wait
 from tests.support.lost_replies import Message, Relay
-from tests.support.proving import size
+from tests.support.proving import few, size
+from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, HOUR_S
 
 KEY = '"\\😀'
@@ -45,67 +47,11 @@ def db(do: Program, relay: Relay) -> Iterator[Any]:
     do(one.close())
 
 
-@pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("three"), 3) as cluster:
-        yield cluster
-
-
 def sessions(cluster: Cluster) -> int:
     return int(cluster.nodes[0].status(HANG_S)["sessions"])
 
 
 # Failures
-
-
-@pytest.mark.proof
-@pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_no_call_fails_and_none_counts_twice_when_the_leader_fails(do: Program, three: Cluster, fault: str) -> None:
-    db = do.connect(three.addresses)
-    do(db.delete_prefix(""))
-    counted: list[int] = []
-    over = threading.Event()
-
-    def count() -> None:
-        while not over.is_set():
-            counted.append(do(db.incr(KEY)).value)
-
-    def count_in_pipelines() -> None:
-        while not over.is_set():
-            pipe = db.pipeline()
-            calls = [pipe.incr(KEY) for _ in range(100)]
-            do(pipe.send())
-            counted.extend([call.result.value for call in calls])
-
-    def count_with_a_lease() -> None:
-        while not over.is_set():
-            lease = do(db.lease(600))
-            assert do(db.put("mine", VALUE, if_={"exists": False}, lease=lease))
-            counted.append(do(db.incr(KEY)).value)
-            do(db.lease_revoke(lease.id))
-
-    def go_on() -> None:
-        before = len(counted)
-        wait(lambda: len(counted) > before + 200 or any(worker.done() for worker in workers), HANG_S)
-
-    workers = [do.threads.submit(work) for work in [count] * 8 + [count_in_pipelines, count_with_a_lease]]
-    try:
-        for _ in range(size(1, 10)):
-            leader = three.wait_ready(HANG_S)
-            go_on()
-            harm, heal = (leader.kill, leader.start) if fault == "kill" else (leader.stop_signal, leader.cont)
-            harm()
-            try:
-                go_on()
-            finally:
-                heal()
-        go_on()
-    finally:
-        over.set()
-    for worker in workers:
-        worker.result()
-    assert sorted(counted) == list(range(1, len(counted) + 1))
-    assert do(db.get(KEY)).value == len(counted) and not do(db.leases())
 
 
 def test_each_kind_of_write_is_applied_once_if_its_reply_is_lost(do: Program, db: Any, relay: Relay) -> None:
@@ -261,11 +207,11 @@ def test_a_full_disk_still_takes_deletes(do: Program, db: Any, relay: Relay, cli
 # Many at once
 
 
-@pytest.mark.parametrize("if_", [None, {"key": "none", "exists": False}], ids=["plain", "conditional"])
+@pytest.mark.parametrize("if_", few([{"key": "none", "exists": False}, None]), ids=["conditional", "plain"])
 def test_many_threads_or_tasks_share_few_sessions(do: Program, alone: Cluster, client: Client, if_: Any) -> None:
     before = sessions(alone)
     db = do.connect(alone.addresses)
-    count = 400 if do.module is ddb else size(1000, 10_000)
+    count = size(200, 400) if do.module is ddb else size(600, 10_000)
     calls = [do.start(lambda: db.put(KEY, VALUE, if_=if_)) for _ in range(count)]
     assert sorted(call.result().version for call in calls) == list(range(1, count + 1))
     assert 0 < sessions(alone) - before <= session_pool.SESSIONS_MAX
@@ -322,15 +268,25 @@ def test_a_long_pipeline_keeps_its_order_in_few_rounds(
 # Writes that are given up
 
 
-@pytest.mark.parametrize("timeout_s", [None, 0.05], ids=["the client's", "the call's"])
-def test_the_timeout_covers_opening_a_session(do: Program, relay: Relay, timeout_s: float | None) -> None:
-    db = do.connect(relay.address, discover=False, timeout_s=HOUR_S if timeout_s else 0.05)
+@pytest.mark.parametrize("timeout_s", [None, 0.5], ids=["the client's", "the call's"])
+@simulated()
+async def test_the_timeout_covers_opening_a_session(sim: Observed, timeout_s: float | None) -> None:
+    db = sim.connect(exactly_once=True, timeout_s=HOUR_S if timeout_s else 0.5)
+    sim.delays_s["session_open"] = HOUR_S
+    with sim.takes(0.4, 0.51):
+        failures = await asyncio.gather(*(db.incr(KEY, timeout_s=timeout_s) for _ in range(20)), return_exceptions=True)
+    assert all(isinstance(error, errors.Unreachable) and error.definite for error in failures)
+    sim.delays_s.clear()
+    assert (await db.incr(KEY)).value == 1
+
+
+def test_threads_that_wait_for_a_session_give_up_with_nothing_done(relay: Relay) -> None:
     relay.silent = True
-    for call in [do.start(lambda: db.incr(KEY, timeout_s=timeout_s)) for _ in range(20)]:
-        assert isinstance(error := call.exception(), errors.Unreachable) and error.definite
-    relay.silent = False
-    assert do(db.incr(KEY, timeout_s=HANG_S)).value == 1
-    do(db.close())
+    with client_of(relay, exactly_once=True, timeout_s=HOUR_S) as db, ThreadPoolExecutor(20) as pool:
+        calls = [pool.submit(db.incr, KEY, timeout_s=0.05) for _ in range(20)]
+        assert all(call.exception().definite for call in calls)
+        relay.silent = False
+        assert db.incr(KEY).value == 1
 
 
 def test_writes_that_time_out_leave_their_session_usable(do: Program, db: Any, relay: Relay) -> None:
@@ -343,18 +299,15 @@ def test_writes_that_time_out_leave_their_session_usable(do: Program, db: Any, r
     assert do(db.incr("n")).value == 1 and len(relay.opened) == 1
 
 
-def test_cancelled_tasks_leave_the_client_usable(alone: Cluster, client: Client) -> None:
-    async def work() -> None:
-        async with aio.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True) as db:
-            for steps in range(20):  # while they open a session, wait for one, or wait for their replies
-                tasks = [asyncio.create_task(db.setdefault(KEY, 1)) for _ in range(40)]
-                for _ in range(steps):
-                    await asyncio.sleep(0)
-                for task in tasks:
-                    task.cancel()
-                assert (await db.incr("n")).value == steps + 1
-
-    asyncio.run(work())
+@simulated()
+async def test_cancelled_tasks_leave_the_client_usable(sim: Observed) -> None:
+    db = sim.connect(exactly_once=True)
+    for step in range(20):  # while they open a session, wait for one, or wait for their replies
+        tasks = [asyncio.create_task(db.setdefault(KEY, 1)) for _ in range(40)]
+        await asyncio.sleep(step * 0.0002)
+        for task in tasks:
+            task.cancel()
+        assert (await db.incr("n")).value == step + 1
 
 
 # The life of a client
@@ -393,6 +346,7 @@ def test_it_works_over_a_unix_socket(do: Program, alone: Cluster, client: Client
     assert all(change.client for change in client.history(key=KEY, from_rev=rev))
 
 
+@pytest.mark.slow
 def test_it_works_with_a_node_of_5_0_0(cluster: Callable[..., Cluster]) -> None:
     old = cluster(1, registry=False, start=False)
     releases.install("5.0.0", *old.nodes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import pickle
 import re
@@ -13,23 +14,30 @@ import pytest
 
 import ddb
 from tests.support.processes import REPOSITORY, environment
+from tests.support.proving import few
 
 _spec = importlib.util.spec_from_file_location("blocking_client", REPOSITORY / "tools/blocking_client.py")
+
+
 assert _spec is not None and _spec.loader is not None
+
+
 blocking_client = importlib.util.module_from_spec(_spec)
+
+
 _spec.loader.exec_module(blocking_client)
 
 
+@functools.cache
 def generated() -> dict[Path, str]:
     """The files of the blocking client, and what they should contain."""
     files: dict[Path, str] = blocking_client.generated()
     return files
 
 
-@pytest.mark.parametrize("path", generated(), ids=lambda path: path.name)
-def test_a_generated_file_is_up_to_date(path: Path) -> None:
-    same = path.read_text(encoding="utf-8") == generated()[path]
-    assert same, "run `python3 tools/blocking_client.py`, and change only the aio_ file"
+def test_the_generated_files_are_up_to_date() -> None:
+    stale = [path.name for path, text in generated().items() if path.read_text(encoding="utf-8") != text]
+    assert not stale, "run `python3 tools/blocking_client.py`, and change only the aio_ file"
 
 
 def test_the_folder_of_generated_files_has_all_of_them_and_nothing_else() -> None:
@@ -46,12 +54,14 @@ ALIASES = "api barriers client leases operations queues recipes sessions transac
 
 @pytest.mark.parametrize(
     "statement",
-    [
-        "import ddb.client.{name} as module",
-        "from ddb.client import {name} as module",
-        "import ddb.client; module = ddb.client.{name}",
-        "import ddb.client.generated.{name}; module = importlib.import_module('ddb.client.{name}')",
-    ],
+    few(
+        [
+            "import ddb.client.{name} as module",
+            "from ddb.client import {name} as module",
+            "import ddb.client; module = ddb.client.{name}",
+            "import ddb.client.generated.{name}; module = importlib.import_module('ddb.client.{name}')",
+        ]
+    ),
 )
 def test_the_earlier_path_of_a_generated_module_gives_the_same_module(statement: str) -> None:
     lines = ["import importlib, sys"]

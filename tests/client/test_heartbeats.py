@@ -21,20 +21,30 @@ from ddb.client.connecting import Choice
 from ddb.client.retry import Answer, Exchange, Failed
 from ddb.client.servers import NO_HEARTBEAT_S, Knowledge
 from ddb.protocol import HEARTBEAT
-from tests.support import virtual_time
+from ddb.sim.host import Host
+from ddb.sim.network import Listener
 from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
+from tests.support.simulated_tests import play_alone
 
 PROMISE = wire.encode(ok(heartbeats=True, address=A, members=3))
+
+
 OLD_PONG = wire.encode(ok(node="n1"))
+
+
 REPLY = wire.encode(ok(rev=7))
+
+
 IN_SESSION = {**PUT, "client": 7, "seq": 1}
+
 
 Script = Sequence[tuple[float, bytes | float]]
 """When the node sends which payload. A number in its place pauses both sides for so long."""
 
 
-def with_threads(script: Script, near: socket.socket, far: socket.socket) -> tuple[Answer, float]:
-    """The answer that the blocking client gets from a node that follows `script`, and when."""
+def with_threads(script: Script) -> tuple[Answer, float, bytes]:
+    """The answer that the blocking client gets from a node that follows `script`, when, and what it has sent."""
+    near, far = socket.socketpair()
     now_s, left = 0.0, list(script)
 
     def readable(link: object, timeout_s: float) -> bool:
@@ -51,33 +61,37 @@ def with_threads(script: Script, near: socket.socket, far: socket.socket) -> tup
         return False
 
     with (
+        near,
+        far,
         mock.patch.object(time, "monotonic", lambda: now_s),
         mock.patch.object(connections, "_dial", lambda *_: (near, None)),
         mock.patch.object(connections.Link, "_readable", readable),
     ):
-        return connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))[0], now_s
+        return connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))[0], now_s, far.recv(1000)
 
 
-def with_asyncio(script: Script, near: socket.socket, far: socket.socket) -> tuple[Answer, float]:
+def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
     """The same for asyncio."""
 
-    async def dial(protocol: asyncio.Protocol, *_: object) -> None:
-        await asyncio.get_running_loop().create_connection(lambda: protocol, sock=near)
+    async def work() -> tuple[Answer, float, bytes]:
+        program = asyncio.get_running_loop().host  # type: ignore[attr-defined]
+        clock, node, service = program.clock, Host("a", program.clock, program.network, program.rng), mock.Mock()
+        Listener(node, wire.parse_address(A)).serve(service)
 
-    def pause(seconds: float) -> None:
-        asyncio.get_running_loop()._selector.now_s += seconds  # type: ignore[attr-defined]
+        def happen(what: bytes | float) -> None:
+            if isinstance(what, bytes):
+                for end in node.ends.values():
+                    end.send(wire.frame(what))
+            else:
+                program.pause()
+                clock.after(what, None, program.resume)
 
-    async def work() -> tuple[Answer, float]:
-        loop, began_s = asyncio.get_running_loop(), time.monotonic()
         for at_s, what in script:
-            loop.call_later(at_s, *((far.sendall, wire.frame(what)) if isinstance(what, bytes) else (pause, what)))
-        pool = aio_connections.Connections(knowing(A, B), 5.0)
-        (answer,) = await pool._exchange(write(began_s))
-        await pool.close()
-        return answer, time.monotonic() - began_s
+            clock.at(at_s, node, happen, what)
+        (answer,) = await aio_connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))
+        return answer, clock.now, wire.encode([call.args[0] for call in service.request.call_args_list])
 
-    with mock.patch.object(aio_connections, "_dial", dial):
-        return virtual_time.run(work())
+    return play_alone(work())
 
 
 def write(now_s: float) -> Exchange:
@@ -104,11 +118,11 @@ SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
 
 @pytest.mark.parametrize("client", [with_threads, with_asyncio])
 @pytest.mark.parametrize("node", SCRIPTS)
-def test_a_write_waits_as_long_as_heartbeats_come(client: Callable[..., tuple[Answer, float]], node: str) -> None:
+def test_a_write_waits_as_long_as_heartbeats_come(
+    client: Callable[..., tuple[Answer, float, bytes]], node: str
+) -> None:
     script, reply, ends_s = SCRIPTS[node]
-    near, far = socket.socketpair()
-    with near, far:
-        answer, took_s = client(script, near, far)
+    answer, took_s, _ = client(script)
     assert took_s == pytest.approx(ends_s, abs=0.01)
     assert answer == reply if reply else isinstance(answer, Failed) and answer.late and answer.sent
 
@@ -119,12 +133,10 @@ def test_a_write_waits_as_long_as_heartbeats_come(client: Callable[..., tuple[An
     [([], Failed, 1.2), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
 )
 def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
-    client: Callable[..., tuple[Answer, float]], script: Script, failure: type, ends_s: float
+    client: Callable[..., tuple[Answer, float, bytes]], script: Script, failure: type, ends_s: float
 ) -> None:
-    near, far = socket.socketpair()
-    with near, far:
-        answer, took_s = client(script, near, far)
-        assert b'"put"' not in far.recv(1000)
+    answer, took_s, sent = client(script)
+    assert b'"ping"' in sent and b'"put"' not in sent
     assert took_s == pytest.approx(ends_s, abs=0.01)
     assert isinstance(answer, failure) and not getattr(answer, "sent", False)
 

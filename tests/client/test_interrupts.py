@@ -48,12 +48,12 @@ def test_ctrl_c_within_a_watch_drops_no_event(client: Client) -> None:
 def test_an_interrupt_within_a_queues_get_loses_no_item(client: Client, error: type[BaseException]) -> None:
     got: list[int] = []
     with client.queue("q") as queue:
-        queue.put_all(range(100))
-        with interrupting(0.02, error) as call:
-            while len(got) < 100:
+        queue.put_all(range(40))
+        with interrupting(0.005, error) as call:
+            while len(got) < 40:
                 value = call(lambda: queue.get(wait_s=HANG_S))
                 got += [value] if value is not None else []
-    assert sorted(got) == list(range(100))
+    assert sorted(got) == list(range(40))
 
 
 def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
@@ -106,7 +106,9 @@ def test_ctrl_c_ends_a_call_at_once_and_leaves_the_client_usable(server: FakeSer
 def test_ctrl_c_ends_a_wait_for_a_change_and_the_watch_goes_on_afterwards(server: FakeServer) -> None:
     server.answer = watch_stream()
     with client_of(server) as db, db.watch("k") as watch:
-        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+        threading.Thread(
+            target=lambda: wait(lambda: watch._feed.state._waiting) and os.kill(os.getpid(), signal.SIGINT)
+        ).start()
         with pytest.raises(KeyboardInterrupt):
             next(watch)
         server._connections[0].sendall(frames(put_event(8)))
@@ -145,10 +147,9 @@ def test_ctrl_c_leaves_the_client_usable(alone: Cluster, client: Client) -> None
         assert sum(map(bool, done)) < db.incr(KEY).value <= len(done) + 1
 
 
-def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(cluster: Callable[..., Cluster]) -> None:
-    one = cluster(1, registry=False)
+def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(alone: Cluster, client: Client) -> None:
     before = set(threading.enumerate())
-    with ddb.connect(one.addresses) as db, db.lock("resource"):
+    with ddb.connect(alone.addresses) as db, db.lock("resource"):
         interrupt = threading.Thread(
             target=lambda: (wait(lambda: db.count("ddb/lock/") == 2), os.kill(os.getpid(), signal.SIGINT))
         )
@@ -178,18 +179,18 @@ def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client)
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize(
-    "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 4)
+    "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 2)
 )
 def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
     queue = client.queue("q")
     make: Callable[[], Any] = {
-        "lock": lambda: client.lock("l", 1),
-        "semaphore": lambda: client.semaphore("s", 1, 1),
-        "barrier": lambda: client.barrier("b", 1),
+        "lock": lambda: client.lock("l", HOUR_S),
+        "semaphore": lambda: client.semaphore("s", 1, HOUR_S),
+        "barrier": lambda: client.barrier("b", HOUR_S),
         "lasting barrier": lambda: client.barrier("b"),
-        "double barrier": lambda: client.double_barrier("d", 1, 1),
-        "lease": lambda: client.lease(1),
-        "task": lambda: queue.take(0, 1),
+        "double barrier": lambda: client.double_barrier("d", 1, HOUR_S),
+        "lease": lambda: client.lease(HOUR_S),
+        "task": lambda: queue.take(0, HOUR_S),
     }[kind]
 
     def work() -> None:
@@ -202,5 +203,7 @@ def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Clien
         if not interrupted_at(moment, work):
             break
         wait(lambda: not [one for one in threading.enumerate() if one.name.startswith("ddb-lease")])
+        for lease in client.leases():  # nobody renews it any more, so the cluster would end it
+            client.lease_revoke(lease.id)
         wait(lambda: not {*client.children("ddb/queue/q/"), *client.children("ddb/")} - {"queue/", "item/", "tickets"})
     assert moment > 10

@@ -10,10 +10,11 @@ from unittest import mock
 import pytest
 
 from ddb import errors
-from tests.support.either_client import aio_of, client_of
+from tests.support.either_client import client_of
 from tests.support.fake_server import FakeLeases, FakeServer
 from tests.support.harness import wait
-from tests.support.timeouts import HANG_S, HOUR_S
+from tests.support.simulated_tests import Observed, simulated
+from tests.support.timeouts import HOUR_S
 
 
 def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(
@@ -60,10 +61,13 @@ def test_a_lease_that_can_not_be_kept_alive_is_lost_and_tells_once(server: FakeS
     assert len(told) == 1
 
 
-def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(server: FakeServer) -> None:
+def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.generated.leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
     leases = FakeLeases(server)
     with client_of(server) as db:
-        lease = db.lease(0.6).keep()
+        lease = db.lease(HOUR_S).keep()
         leases.known = False
         wait(lambda: lease.lost)
         with pytest.raises(errors.BadRequest):
@@ -73,7 +77,7 @@ def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(ser
 def test_a_callback_that_fails_harms_nobody(server: FakeServer, caplog: pytest.LogCaptureFixture) -> None:
     leases = FakeLeases(server)
     with client_of(server) as db:
-        lease = db.lease(0.2, on_lost=lambda: 1 / 0).keep()
+        lease = db.lease(0.01, on_lost=lambda: 1 / 0).keep()
         db.on_state(lambda state: 1 / 0)
         leases.willing = False
         wait(lambda: "a callback of on_lost failed" in caplog.text and lease.lost)
@@ -93,27 +97,36 @@ def test_all_leases_are_listed(server: FakeServer) -> None:
         assert [lease.id for lease in db.leases()] == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_an_asyncio_lease_is_kept_alive_by_a_task_and_tells_when_it_is_lost(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+# On simulated time
+
+
+@simulated()
+async def test_a_lease_is_renewed_three_times_in_its_ttl_by_a_task_that_ends_with_its_block(sim: Observed) -> None:
+    async with sim.connect().lease(3) as lease:
+        await asyncio.sleep(10.5)
+        assert not lease.lost and list(sim.leases) == [lease.id]
+    assert sim.ops == ["lease_grant", *["lease_keepalive"] * 10, "lease_revoke"]
+    assert lease.lost and not sim.leases and asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@pytest.mark.parametrize(
+    ("fault", "least_s", "most_s"),
+    [("the node is frozen", 2.99, 3.01), ("the lease is revoked", 0.99, 1.01), ("the program is frozen", 10, 10.01)],
+)
+@simulated()
+async def test_a_lease_tells_once_that_it_is_lost_and_stays_lost(
+    sim: Observed, fault: str, least_s: float, most_s: float
 ) -> None:
-    monkeypatch.setattr("ddb.client.aio_leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
-    leases = FakeLeases(server)
-    told: list[str] = []
-
-    async def lost() -> None:
-        told.append("lost")
-
-    async def work() -> None:
-        async with aio_of(server) as db:
-            async with db.lease(HOUR_S, on_lost=lost) as lease:
-                while leases.beats < 4:
-                    await asyncio.sleep(0.01)
-                assert not lease.lost and told == []
-                later_s = lease.until_s + HOUR_S  # as if the machine had slept
-                monkeypatch.setattr("ddb.client.aio_leases.now", lambda: later_s)
-                while not told:
-                    await asyncio.sleep(0.01)
-                assert lease.lost
-            assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("ddb")]
-
-    asyncio.run(asyncio.wait_for(work(), HANG_S))
+    told = asyncio.Queue[str]()
+    async with sim.connect().lease(3, on_lost=lambda: told.put("lost")) as lease:
+        with sim.takes(least_s, most_s):
+            if fault == "the lease is revoked":
+                await sim.end_lease(lease.id)
+            else:
+                sim.pause("n1" if fault == "the node is frozen" else "main", 10)
+            await told.get()
+        await asyncio.sleep(15)
+        assert lease.lost and lease.remaining_s == 0 and told.empty() and not sim.leases
+        with pytest.raises(errors.BadRequest):
+            await lease.keepalive()
+    assert asyncio.all_tasks() == {asyncio.current_task()}

@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 
 import ddb
-import ddb.testing
 from ddb.client import retry, runtime, spares
 from ddb.client.generated import leases, recipes
 from ddb.client.generated.client import Client
@@ -114,6 +113,7 @@ def test_postponed_work_waits_until_a_thread_can_start(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.slow
 def test_an_interrupt_at_any_moment_of_a_series_releases_the_lock_at_once(db: Client) -> None:
     for moment in itertools.count():
         if not interrupted_at(moment, lambda: series(db, 1)):
@@ -144,6 +144,7 @@ def test_a_release_does_not_wait_for_a_spare_that_is_refused(server: FakeServer,
         assert server.ops[before:] == ["lease_grant", "lease_revoke"] + ["lease_revoke"] * refused_releases
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
 def test_locks_change_hands_at_a_node_of_5_0_0(cluster: Callable[..., Cluster], exactly_once: bool) -> None:
     def count(db: Client, lock: Any) -> None:
@@ -171,28 +172,13 @@ def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client,
         assert waiting.result(HANG_S) is False
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop_signal"])
-def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fails(
-    cluster: Callable[..., Cluster], fault: str
-) -> None:
-    three = cluster(3)
-    with ThreadPoolExecutor() as pool, ddb.connect(three.addresses, timeout_s=HANG_S) as db:
-        leader = three.leader()
-        with db.lock("l", HOUR_S):
-            lock = db.lock("l", HOUR_S)
-            waiting = pool.submit(lock.acquire)
-            wait(lambda: any(lock._waiting.values()))
-            assert db.status(at=leader.address)["watchers"] == 1
-            getattr(leader, fault)()
-        assert waiting.result(HANG_S)
-
-
-def test_a_spare_hides_no_lease_of_another_cluster_and_ends_quietly(caplog) -> None:
-    with ddb.testing.Cluster(1) as one, ddb.testing.Cluster(1) as other, other.connect() as elsewhere:
-        db = one.connect()
+def test_a_spare_hides_no_lease_of_another_cluster_and_ends_quietly(cluster: Callable[..., Cluster], caplog) -> None:
+    one, other = cluster(1, registry=False), cluster(1, registry=False)
+    with other.client(timeout_s=HANG_S) as elsewhere:
+        db = one.client(timeout_s=HANG_S, unreachable_s=0)
 
         def has_spare() -> bool:
-            with db.lock("printer"):
+            with db.lock("printer", HOUR_S):
                 pass
             return bool(db.call({"op": "lease_list"})["leases"])
 

@@ -11,6 +11,7 @@ import pytest
 import ddb
 from ddb import aio, errors
 from ddb.cli import console
+from tests.support.processes import environment
 
 
 def test_errors_are_also_those_that_python_programs_catch() -> None:
@@ -35,7 +36,9 @@ def test_what_the_docs_name_can_be_imported() -> None:
 )
 def test_importing_the_package_loads_nothing(package: str, loaded: list[str]) -> None:
     code = f"import sys, {package}; print(sorted(m for m in sys.modules if m.startswith('ddb') or m == 'socket'))"
-    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    shown = subprocess.run(
+        [sys.executable, "-c", code], env=environment(), capture_output=True, text=True, check=True
+    ).stdout
     assert shown == f"{loaded}\n"
 
 

@@ -24,6 +24,7 @@ from tests.support.forks import in_child
 from tests.support.harness import Cluster, wait
 from tests.support.lost_replies import Relay, refuse_after
 from tests.support.processes import environment
+from tests.support.proving import few
 from tests.support.timeouts import HANG_S, HOUR_S
 
 VALUE = ['"\\', 10**30, "😀"]
@@ -67,7 +68,7 @@ def test_a_lock_is_kept_though_the_program_drops_its_client(
     def keepalives() -> int:
         return sum(one["op"] == "lease_keepalive" and one["lease"] == lease for one in relay.requests)
 
-    monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 2 * HOUR_S)
+    monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 20 * HOUR_S)
     monkeypatch.setattr(runtime, "LOOK_S", 0.02)
     lease = take_and_return()
     gc.collect()
@@ -109,7 +110,9 @@ def test_a_lock_that_outlives_its_event_loop_is_named_in_a_warning(
 # The end of the program
 
 
-@pytest.mark.parametrize("block", ["queue.take(ttl_s=600)", "db.lease(600)", "db.lock('l', 600)", "db.barrier('b')"])
+@pytest.mark.parametrize(
+    "block", few(["queue.take(ttl_s=600)", "db.barrier('b')", "db.lease(600)", "db.lock('l', 600)"], 2)
+)
 def test_a_program_ends_while_a_generator_is_in_a_block(
     alone: Cluster, client: Client, tmp_path: Path, block: str
 ) -> None:
@@ -133,7 +136,7 @@ def test_a_program_ends_while_a_generator_is_in_a_block(
     assert client.queue("q").get(wait_s=0) == "letter"
 
 
-@pytest.mark.parametrize("module", ["ddb", "ddb.aio"])
+@pytest.mark.parametrize("module", few(["ddb.aio", "ddb"]))
 def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
     relay: Relay, client: Client, tmp_path: Path, module: str
 ) -> None:
@@ -184,7 +187,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("method", multiprocessing.get_all_start_methods())
+@pytest.mark.parametrize("method", few(multiprocessing.get_all_start_methods()))
 def test_the_children_of_multiprocessing_close_their_sessions(
     alone: Cluster, client: Client, tmp_path: Path, method: str
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import itertools
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from tests.support.harness import Cluster
 from tests.support.processes import environment
+from tests.support.proving import few
 from tests.support.timeouts import HANG_S
 
 
@@ -23,8 +25,7 @@ def run_program(program: str, cluster: Cluster, *arguments: str) -> None:
     assert done.stdout == "done\n" and "Traceback" not in done.stderr, done.stderr
 
 
-@pytest.mark.parametrize("library", ["gevent", "eventlet"])
-@pytest.mark.parametrize("when", ["early", pytest.param("late", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("library", "when"), few(itertools.product(["gevent", "eventlet"], ["early", "late"])))
 def test_green_threads_use_locks_watches_and_leases_over_tls(secured: Cluster, library: str, when: str) -> None:
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed")

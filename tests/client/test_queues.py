@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from typing import Any
+from unittest import mock
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from ddb import errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
+from ddb.state import kv
+from ddb.verify.hostile_values import STRINGS
+from tests.support.proving import examples, size
+from tests.support.simulated_tests import Observed, simulated
 
 
 def test_a_queue_gives_what_is_urgent_first(client: Client) -> None:
@@ -38,3 +47,163 @@ def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_on
             assert task.value == 39
         with pytest.raises(errors.NotInTime):
             slow.get(wait_s=0)
+
+
+# On simulated time
+
+
+SEEDS = st.integers(0, 10_000)
+
+
+@given(seed=SEEDS, items=st.integers(1, 12), consumers=st.integers(1, 5), loss=st.sampled_from([0, 0.3]))
+@examples(size(40, 320))
+@simulated()
+async def test_each_item_of_a_queue_is_got_by_one_consumer_also_if_they_are_impatient(
+    sim: Observed, seed: int, items: int, consumers: int, loss: float
+) -> None:
+    values = [(n, STRINGS[n % len(STRINGS)]) for n in range(items)]
+
+    sim.loss = loss
+    db, got = sim.connect(), []
+    queue = db.queue("q")
+
+    async def consume() -> None:
+        while len(got) < items:
+            with contextlib.suppress(TimeoutError):
+                value = await asyncio.wait_for(queue.get(), sim.rng.uniform(0, 0.05))
+                got.append(tuple(value))
+
+    async def produce() -> None:
+        for value in values:
+            await queue.put(value)
+
+    await asyncio.gather(produce(), *(consume() for _ in range(consumers)))
+    assert sorted(got) == sorted(values) and not await queue.size()
+    assert consumers > 1 or got == values
+
+
+@simulated()
+async def test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_comes(sim: Observed) -> None:
+    queue = sim.connect().queue("q")
+    await queue.put("x" * 40_000)
+    claim = f"{queue.prefix}claim/64{1:014x}"
+    sim.delays_s["txn"] = 0.1
+    getting = asyncio.create_task(queue.get(wait_s=1))
+    await sim.until(lambda: "txn" in sim.ops)
+    await sim.operate(op="put", key=claim, value=1)
+    with pytest.raises(errors.NotInTime):
+        await getting
+    await sim.operate(op="delete", key=claim)
+    sim.delays_s.clear()
+    sim.on_request = lambda request: request["op"] == "txn" and request.lose_reply()
+    with pytest.raises(errors.OutcomeUnknown):
+        await queue.get()
+    sim.on_request = lambda request: None
+    assert len(await queue.get(wait_s=5)) == 40_000 and not await queue.size()
+
+
+@given(seed=SEEDS, items=st.integers(1, 8), workers=st.integers(1, 4), deaths=st.integers(0, 4))
+@examples(size(40, 320))
+@simulated()
+async def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_it(
+    sim: Observed, seed: int, items: int, workers: int, deaths: int
+) -> None:
+    db, tokens, lost = sim.connect(), {}, 0
+    queue = db.queue("q")
+    await queue.put_all(range(items))
+
+    async def work() -> None:
+        nonlocal lost
+        while await queue.size():
+            with contextlib.suppress(errors.LockLost, errors.NotInTime):
+                async with queue.take(wait_s=1) as task:
+                    assert task.token > tokens.get(task.value, 0), "tokens grow from worker to worker"
+                    tokens[task.value] = task.token
+                    task.put(f"done/{task.value}/{task.token}", 1)
+                    await asyncio.sleep(sim.rng.uniform(0, 1))
+                    if lost < deaths and sim.rng.random() < 0.3:
+                        lost += 1
+                        await sim.end_lease(task.guard["value"])
+
+    await asyncio.gather(*(work() for _ in range(workers)))
+    assert [name async for name in db.children("done/")] == [f"{n}/" for n in range(items)]
+    assert await db.count("done/") == items, "what was done is written once, with the end of the item"
+
+
+@simulated()
+async def test_an_item_that_was_put_back_shortly_before_its_claim_is_finished(sim: Observed) -> None:
+    queue = sim.connect().queue("q")
+    await queue.put("letter")
+    put_own = queue._put_own
+
+    async def claim(*arguments: Any) -> Any:
+        await sim.operate(op="put", key=f"{queue.prefix}item/64{1:014x}", value="letter")
+        return await put_own(*arguments)
+
+    with mock.patch.object(queue, "_put_own", claim):
+        async with queue.take() as task:
+            assert task.value == "letter"
+    assert not await queue.size()
+
+
+@pytest.mark.parametrize(("busy", "page_bytes"), [(1, kv.SCAN_BYTES_MAX), (3, kv.SCAN_BYTES_MAX), (3, 0)])
+@simulated()
+async def test_a_queue_keeps_its_order_and_priorities_while_others_work(
+    sim: Observed, busy: int, page_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kv, "SCAN_BYTES_MAX", page_bytes)  # with 0, each item fills a page, as large ones do
+    queue = sim.connect().queue("q")
+    await queue.put_all(range(8))
+    async with contextlib.AsyncExitStack() as workers:
+        for _ in range(busy):
+            await workers.enter_async_context(queue.take())
+        await queue.put("urgent", priority=1)
+        await queue.put("late", priority=200)
+        for item in ["urgent", *range(busy, 8), "late"]:
+            async with queue.take() as task:
+                assert task.value == item
+
+
+@simulated()
+async def test_workers_take_different_items_instead_of_fighting_for_the_first(sim: Observed) -> None:
+    queue = sim.connect().queue("q")
+    await queue.put_all(range(60))
+    taken = []
+
+    async def work() -> None:
+        for _ in range(5):
+            async with queue.take() as task:
+                taken.append(task.value)
+                await asyncio.sleep(1)
+
+    await asyncio.gather(*(work() for _ in range(12)))
+    claims = [request for request in sim.asked if "/claim/" in request.get("key", "") and request["op"] == "put"]
+    assert sorted(taken) == list(range(60)) and len(claims) < 3 * 60
+
+
+@simulated()
+async def test_a_block_writes_nothing_of_an_earlier_block_of_the_same_task(sim: Observed) -> None:
+    db = sim.connect()
+    await db.queue("q").put_all(["a", "b"])
+    task = db.queue("q").take()
+    for name in ("failed", "first", "second"):
+        with contextlib.suppress(OSError):
+            async with task:
+                task.put(f"done/{name}/{task.value}", 1)
+                if name == "failed":
+                    raise OSError
+    written = await db.scan("done/")
+    assert [(item.key, item.version) for item in written] == [("done/first/a", 1), ("done/second/b", 1)]
+
+
+@simulated()
+async def test_a_worker_that_waits_longer_than_its_lease_lives_takes_another_one(sim: Observed) -> None:
+    queue = sim.connect().queue("q")
+    task = asyncio.create_task(queue.take().__aenter__())
+    await asyncio.sleep(1)
+    (lease,) = sim.leases
+    await sim.end_lease(lease)
+    await queue.put("letter")
+    taken = await task
+    assert taken.value == "letter" and not taken.lost
+    await taken.__aexit__(None)

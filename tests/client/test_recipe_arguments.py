@@ -1,4 +1,4 @@
-"""What recipes refuse before anything is asked: names that name nothing, and numbers that count nothing."""
+"""The names, numbers and times that recipes take, and those that they refuse before anything is asked."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ def db(request: pytest.FixtureRequest) -> Any:
     return request.param(NOBODY)
 
 
-@pytest.mark.parametrize("kind", MAKERS)
 @pytest.mark.parametrize(
     ("name", "kinds", "said"),
     [
@@ -47,12 +46,11 @@ def db(request: pytest.FixtureRequest) -> Any:
         ("/" * (KEY_BYTES_MAX // 3), errors.TooLarge, "is .* bytes too long"),
     ],
 )
-def test_a_name_that_can_be_nobodys_is_refused_at_once(
-    db: Any, kind: str, name: Any, kinds: type[Exception], said: str
-) -> None:
-    with pytest.raises(kinds, match=f"^The {kind}'s name {said}") as refused:
-        MAKERS[kind](db, name)
-    assert str(refused.value).count(".") == 1 and str(refused.value).endswith((".", ")."))
+def test_a_name_that_can_be_nobodys_is_refused_at_once(db: Any, name: Any, kinds: type[Exception], said: str) -> None:
+    for kind in MAKERS:
+        with pytest.raises(kinds, match=f"^The {kind}'s name {said}") as refused:
+            MAKERS[kind](db, name)
+        assert str(refused.value).count(".") == 1 and str(refused.value).endswith((".", ")."))
 
 
 @pytest.mark.parametrize("filler", ["x", "ø", "%", "\0"])
@@ -63,7 +61,7 @@ def test_the_longest_name_there_can_be_and_any_character_make_a_recipe_that_work
         assert client.put("guarded", 1, if_=lock.guard).applied
     with client.queue(name) as queue, client.counter(name) as counter, client.double_barrier(name, 1):
         queue.put("first")
-        with queue.take(wait_s=1) as task:
+        with queue.take(wait_s=0) as task:
             assert task.value == "first"
         assert counter.incr() == 1
 
@@ -119,5 +117,5 @@ def test_who_has_for_ever_waits_as_long_as_it_takes(client: Client, wait_s: Any)
         queue.put("letter")
         barrier.release()
         for thread in threads:
-            thread.join(10)
+            thread.join()
     assert sorted(map(str, taken)) == ["True", "letter"]

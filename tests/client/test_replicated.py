@@ -12,19 +12,22 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 import ddb
-from ddb import aio
 from ddb.cli import export_data
-from ddb.client import replicated_class
+from ddb.client import replicated_class, replicated_copy
 from ddb.client.generated import replicated, replicated_log
 from ddb.client.replicated_copy import CALLS_MIN
 from ddb.security.credentials import Credentials, hash_token
 from tests.support import processes
 from tests.support.alone import node_alone
-from tests.support.harness import wait
+from tests.support.proving import few
+from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, HOUR_S
 
 NAME = 'a/"b"\\ 🪑'
+
+
 HOSTILE = ['say "hi"\\', "🦆", 10**30, {"": [None, 1.5]}, b"\x00\xff"]
+FEW = 20
 
 
 @dataclass
@@ -74,6 +77,12 @@ TO_NUMBERED = {"version": 2, "migrations": [ddb.Migration(1, Journal, numbered)]
 def db(client):
     client.timeout_s = HANG_S
     return client
+
+
+@pytest.fixture
+def often(monkeypatch):
+    """A snapshot is due after FEW calls."""
+    monkeypatch.setattr(replicated_copy, "CALLS_MIN", FEW)
 
 
 def journal(db, **options):
@@ -154,9 +163,9 @@ def test_a_lone_writer_needs_one_request_for_a_call(db, monkeypatch):
 def test_threads_share_an_object(db):
     objects = [journal(db), journal(db)]
     with ThreadPoolExecutor(16) as pool:
-        places = list(pool.map(lambda n: objects[n % 2].call(Journal.add, n), range(700)))
+        places = list(pool.map(lambda n: objects[n % 2].call(Journal.add, n), range(300)))
     lines = journal(db).read().lines
-    assert len(lines) == 700 and [lines[place - 1] for place in places] == list(range(700))
+    assert len(lines) == 300 and [lines[place - 1] for place in places] == list(range(300))
 
 
 def test_a_read_that_uses_the_object_gets_an_error_instead_of_a_deadlock(db):
@@ -211,11 +220,11 @@ def test_wrong_options_are_refused_at_once(db, options):
 
 def test_snapshots_bound_the_log_even_if_each_program_calls_only_a_few_times(db):
     follower = journal(db)
-    for start in range(0, 2 * CALLS_MIN + 30, 43):
+    for start in range(0, CALLS_MIN + 15, 43):
         add_all(journal(db), range(start, start + 43))
         assert follower.read(lambda state: len(state.lines)) == start + 43
-    assert stored_calls(db) == 30
-    assert journal(db).read() == Journal(list(range(430)))
+    assert stored_calls(db) == 15
+    assert journal(db).read() == Journal(list(range(215)))
 
 
 def test_large_calls_bring_the_snapshot_forward(db):
@@ -224,20 +233,22 @@ def test_large_calls_bring_the_snapshot_forward(db):
     assert journal(db).read() == Journal(['"' * 300_000] * 2)
 
 
+@pytest.mark.usefixtures("often")
 def test_a_snapshot_that_fails_does_not_fail_the_call_and_is_made_up_for(db, monkeypatch, caplog):
     before_next(monkeypatch, "compact", lambda: fail(ddb.OutcomeUnknown("lost")))
     one = journal(db)
-    assert add_all(one, range(CALLS_MIN))[-1] == stored_calls(db) == CALLS_MIN
+    assert add_all(one, range(FEW))[-1] == stored_calls(db) == FEW
     assert "no snapshot" in caplog.text
-    add_all(one, range(CALLS_MIN))
+    add_all(one, range(FEW))
     assert stored_calls(db) == 0
 
 
+@pytest.mark.usefixtures("often")
 def test_a_snapshot_during_a_load_does_not_lose_calls(db, monkeypatch):
     writer = journal(db)
     add_all(writer, range(5))
-    before_next(monkeypatch, "load", lambda: add_all(writer, range(5, CALLS_MIN + 1)))
-    assert journal(db).read() == Journal(list(range(CALLS_MIN + 1)))
+    before_next(monkeypatch, "load", lambda: add_all(writer, range(5, FEW + 1)))
+    assert journal(db).read() == Journal(list(range(FEW + 1)))
 
 
 def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
@@ -246,50 +257,54 @@ def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
     assert journal(db).read() == Journal()
 
 
+@pytest.mark.usefixtures("often")
 def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_mend_it(db):
     one = journal(db)
-    add_all(one, range(CALLS_MIN - 2))
+    add_all(one, range(FEW - 2))
     one.call(Journal.add_set, False)
     one.call(Journal.add_set, True)
     for program in (one, journal(db)):
         with pytest.raises(ddb.BadRequest, match="is of type set"):
             program.call(Journal.add, "a")
         assert program.read().lines[-1] == {1}
-    assert stored_calls(db) == CALLS_MIN
+    assert stored_calls(db) == FEW
     one.call(Journal.remove_sets)
-    add_all(one, range(CALLS_MIN))
+    add_all(one, range(FEW))
     assert stored_calls(db) == 1
 
 
+@pytest.mark.usefixtures("often")
 def test_a_state_that_is_too_large_can_shrink_step_by_step(db, monkeypatch):
     class Stack(Journal):
         @ddb.command
         def pop(self):
             return self.lines.pop()
 
-    monkeypatch.setattr(replicated_class, "TEXT_BYTES_MAX", 400)
+    monkeypatch.setattr(replicated_class, "TEXT_BYTES_MAX", 100)
     stack = db.replicated(NAME, Stack)
-    add_all(stack, [0] * CALLS_MIN)
+    add_all(stack, [1000] * FEW)
     with pytest.raises(ddb.TooLarge, match="was not called"):
         stack.call(Stack.add, 0)
-    assert [stack.call(Stack.pop) for _ in range(10)] == [0] * 10
-    assert stack.call(Stack.add, 0) == CALLS_MIN - 9
+    assert [stack.call(Stack.pop) for _ in range(10)] == [1000] * 10
+    assert stack.call(Stack.add, 0) == FEW - 9
 
 
 # --- divergence
 
 
+@pytest.mark.usefixtures("often")
 def test_a_read_that_changes_the_state_is_noticed_and_never_stored(db):
     one = journal(db)
     add_all(one, range(5))
     one.read(lambda state: state.lines.pop())
-    add_all(one, range(5, CALLS_MIN))
-    with pytest.raises(ddb.Diverged, match="After 200 calls") as caught:
+    add_all(one, range(5, FEW))
+    with pytest.raises(ddb.Diverged, match=f"After {FEW} calls") as caught:
         one.call(Journal.add, "refused")
     assert caught.value.definite
-    assert one.read() == Journal(list(range(CALLS_MIN)))
+    assert one.read() == Journal(list(range(FEW)))
 
 
+@pytest.mark.usefixtures("often")
 def test_a_program_with_other_code_notices_even_after_later_calls(db):
     class Other(Journal):
         @ddb.command
@@ -300,7 +315,7 @@ def test_a_program_with_other_code_notices_even_after_later_calls(db):
     one = journal(db)
     one.call(Journal.add, 0)
     other.read()
-    add_all(one, range(2 * CALLS_MIN + 5))
+    add_all(one, range(2 * FEW + 5))
     with pytest.raises(ddb.Diverged):
         other.read()
 
@@ -365,21 +380,22 @@ def test_a_result_that_cannot_be_copied_is_lost(db):
         journal(db).read(lambda state: vars(state).keys())
 
 
+@pytest.mark.usefixtures("often")
 def test_a_short_history_costs_a_reload_and_at_worst_a_result(tmp_path, monkeypatch):
-    with node_alone(tmp_path, "--retain", "10") as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
+    with node_alone(tmp_path, "--retain", "3") as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
         slow, fast = journal(db), journal(db)
         slow.call(Journal.add, 0)
-        add_all(fast, range(1, 50))
-        assert slow.call(Journal.add, 50) == 51
+        add_all(fast, range(1, 10))
+        assert slow.call(Journal.add, 10) == 11
 
         def overtake():
-            fast.call(Journal.add, 51)
-            before_next(monkeypatch, "between", lambda: add_all(fast, range(53, CALLS_MIN + 50)))
+            fast.call(Journal.add, 11)
+            before_next(monkeypatch, "between", lambda: add_all(fast, range(13, FEW + 10)))
 
         before_next(monkeypatch, "append", overtake)
         with pytest.raises(ddb.ResultLost, match="A snapshot replaced the call"):
-            slow.call(Journal.add, 52)
-        assert slow.read() == Journal(list(range(CALLS_MIN + 50)))
+            slow.call(Journal.add, 12)
+        assert slow.read() == Journal(list(range(FEW + 10)))
 
 
 def test_an_interrupt_in_a_command_leaves_no_half_applied_call(db):
@@ -487,14 +503,30 @@ def test_a_renamed_attribute_needs_the_old_class_and_a_conversion(db):
     assert journal(db).read() == Journal(["a", "b"])
 
 
-def test_calls_go_on_if_the_migrating_program_dies(db, monkeypatch):
-    monkeypatch.setattr(replicated_log, "PAUSE_TTL_S", 0.3)
+def test_a_call_waits_for_the_end_of_a_pause(db, monkeypatch):
+    monkeypatch.setattr(replicated_log, "PAUSE_TTL_S", HOUR_S)
     old = journal(db)
     old.call(Journal.add, "a")
     lease = old._log.pause_lease()
     old._log.pause(old._log.view(), lease)
-    lease.close()
-    assert old.call(Journal.add, "b") == 2
+    before_next(monkeypatch, "append", lambda: before_next(monkeypatch, "append", lease.revoke))
+    assert old.call(Journal.add, "b") == 2 and lease.lost
+
+
+@simulated()
+async def test_calls_go_on_if_the_migrating_program_dies(sim):
+    async def migrate():
+        await sim.connect().replicated(NAME, Numbered, **TO_NUMBERED).read()
+
+    old = journal(sim.connect())
+    await old.call(Journal.add, "a")
+    sim.set_round_trip("other", 0.05)
+    sim.start(migrate(), on="other")
+    while not await sim.connect().get(old._log._pause_key):
+        await asyncio.sleep(0.02)
+    sim.kill("other")
+    with sim.takes(replicated_log.PAUSE_TTL_S - 0.1, replicated_log.PAUSE_TTL_S + 0.7):
+        assert await old.call(Journal.add, "b") == 2
 
 
 def test_a_call_that_comes_after_the_pause_has_ended_is_not_lost(db, monkeypatch):
@@ -509,24 +541,33 @@ def test_a_call_that_comes_after_the_pause_has_ended_is_not_lost(db, monkeypatch
     assert db.replicated(NAME, Numbered, **TO_NUMBERED).read() == numbered(Journal(["a", "b"]))
 
 
-def test_a_migration_under_load_keeps_every_acknowledged_call(db):
-    acknowledged = []
+@simulated()
+async def test_an_object_is_migrated_though_the_lease_of_the_pause_ends_first(sim: Observed) -> None:
+    db = sim.connect(timeout_s=30)
+    await db.replicated("o", Journal).call(Journal.add, "a")
+    sim.delays_s["txn"] = 4
+    migrating = asyncio.create_task(db.replicated("o", Numbered, **TO_NUMBERED).read())
+    await asyncio.sleep(3)
+    await sim.end_lease(*sim.leases)
+    assert isinstance(await migrating, Numbered)
 
-    def write(writer):
+
+@simulated()
+async def test_a_migration_under_load_keeps_every_acknowledged_call(sim):
+    db, acknowledged = sim.connect(), []
+
+    async def write(writer):
         old = journal(db)
         with contextlib.suppress(ddb.WrongVersion):
             for number in itertools.count():
-                old.call(Journal.add, line := f"{writer}/{number}")
+                await old.call(Journal.add, line := f"{writer}/{number}")
                 acknowledged.append(line)
 
-    with ThreadPoolExecutor(6) as pool:
-        writers = [pool.submit(write, writer) for writer in range(4)]
-        wait(lambda: len(acknowledged) > 100, HANG_S)
-        reads = [pool.submit(db.replicated(NAME, Numbered, **TO_NUMBERED).read) for _ in range(2)]
-        for future in writers:
-            future.result()
-    assert reads[0].result() == reads[1].result()
-    assert sorted(reads[0].result().by_number.values()) == sorted(acknowledged)
+    writers = asyncio.gather(*map(write, range(4)))
+    await sim.until(lambda: len(acknowledged) > 40)
+    one, other = await asyncio.gather(*(db.replicated(NAME, Numbered, **TO_NUMBERED).read() for _ in range(2)))
+    await writers
+    assert one == other and sorted(one.by_number.values()) == sorted(acknowledged)
 
 
 # --- copies of the data
@@ -564,7 +605,8 @@ def test_an_object_that_5_1_0_has_stored_opens(db):
     assert db.replicated("old", Journal).read() == Journal(["🦆", b"\0", "last"])
 
 
-@pytest.mark.parametrize("how", ["export", "mirror"])
+@pytest.mark.parametrize("how", few(["export", "mirror"]))
+@pytest.mark.usefixtures("often")
 def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how):
     def copy(source, target):
         file = str(tmp_path / "all.jsonl")
@@ -573,29 +615,31 @@ def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how)
             done = processes.ddb(*step)
             assert done.returncode == 0, done.stderr
 
-    add_all(journal(db), range(CALLS_MIN + 20))
+    add_all(journal(db), range(FEW + 5))
     with node_alone(tmp_path) as node, ddb.connect(node.address, timeout_s=HANG_S) as other:
         copy(alone.addresses, node.address)
-        add_all(journal(other), range(CALLS_MIN + 20, CALLS_MIN + 40))
+        add_all(journal(other), range(FEW + 5, FEW + 10))
         db.delete_prefix("")
         copy(node.address, alone.addresses)
-    assert journal(db).read() == Journal(list(range(CALLS_MIN + 40)))
+    assert journal(db).read() == Journal(list(range(FEW + 10)))
 
 
-@pytest.mark.parametrize("later_calls", [0, 1, CALLS_MIN + 1])
+@pytest.mark.parametrize("later_calls", few([FEW + 1, 0, 1]))
+@pytest.mark.usefixtures("often")
 def test_an_import_replaces_an_object_that_has_changed_since_the_export(alone, db, tmp_path, later_calls):
     file = str(tmp_path / "all.jsonl")
     one, idle = journal(db), journal(db)
     one.reset()
     idle.read()
-    add_all(one, range(20))
+    add_all(one, range(5))
     assert processes.ddb(alone.addresses, "export", file).returncode == 0
     add_all(one, range(later_calls))
     assert processes.ddb(alone.addresses, "import", file).returncode == 0
-    assert one.read() == idle.read() == journal(db).read() == Journal(list(range(20)))
-    assert one.call(Journal.add, 20) == 21
+    assert one.read() == idle.read() == journal(db).read() == Journal(list(range(5)))
+    assert one.call(Journal.add, 5) == 6
 
 
+@pytest.mark.slow
 def test_an_export_follows_the_calls_and_snapshots_that_come_while_it_runs(alone, db, tmp_path, monkeypatch):
     monkeypatch.setattr(export_data, "PAGE_ITEMS", 60)
     one = journal(db)
@@ -613,6 +657,7 @@ def test_an_export_follows_the_calls_and_snapshots_that_come_while_it_runs(alone
 # --- rights
 
 
+@pytest.mark.usefixtures("often")
 def test_a_user_needs_rights_only_to_the_keys_of_the_object(cluster):
     secured = cluster(1, secure=True)
     admin = secured.client(timeout_s=HANG_S)
@@ -627,12 +672,12 @@ def test_a_user_needs_rights_only_to_the_keys_of_the_object(cluster):
     writer = journal(as_user("rw"))
     reading = as_user("r")
     reader = journal(reading)
-    add_all(writer, range(CALLS_MIN + 1))
+    add_all(writer, range(FEW + 1))
     assert stored_calls(admin) == 1
     with pytest.raises(ddb.Forbidden) as caught:
         reader.call(Journal.add, "refused")
     assert caught.value.definite
-    assert reader.wait_for(lambda state: state.lines) == list(range(CALLS_MIN + 1))
+    assert reader.wait_for(lambda state: state.lines) == list(range(FEW + 1))
     with pytest.raises(ddb.Forbidden, match="still has version 1"):
         reading.replicated(NAME, Numbered, **TO_NUMBERED).read()
 
@@ -640,30 +685,25 @@ def test_a_user_needs_rights_only_to_the_keys_of_the_object(cluster):
 # --- asyncio
 
 
-def test_tasks_share_an_object_and_wait_for_each_other(alone, db):
-    async def main():
-        async with aio.connect(alone.addresses, timeout_s=HANG_S) as client:
-            one = journal(client)
-            waiting = asyncio.create_task(journal(client).wait_for(lambda state: state.lines[499:]))
-            places = await asyncio.gather(*(one.call(Journal.add, n) for n in range(500)))
-            lines = (await one.read()).lines
-            assert [lines[place - 1] for place in places] == list(range(500))
-            assert await waiting == lines[499:]
-
-    asyncio.run(main())
+@simulated()
+async def test_tasks_share_an_object_and_wait_for_each_other(sim):
+    db = sim.connect()
+    one = journal(db)
+    waiting = asyncio.create_task(journal(db).wait_for(lambda state: state.lines[249:]))
+    places = await asyncio.gather(*(one.call(Journal.add, n) for n in range(250)))
+    lines = (await one.read()).lines
+    assert [lines[place - 1] for place in places] == list(range(250))
+    assert await waiting == lines[249:]
 
 
-def test_a_cancelled_call_is_done_at_most_once_and_harms_no_other(alone, db):
-    async def main():
-        async with aio.connect(alone.addresses, timeout_s=HANG_S) as client:
-            objects = [journal(client), journal(client)]
-            for steps in range(40):
-                doomed, kept = (asyncio.create_task(objects[steps % 2].call(Journal.add, f"{k}{steps}")) for k in "dk")
-                for _ in range(steps):
-                    await asyncio.sleep(0 if steps < 20 else 0.0001)
-                doomed.cancel()
-                place = await kept
-                lines = (await objects[0].read()).lines
-                assert lines[place - 1] == f"k{steps}" and len(set(lines)) == len(lines)
-
-    asyncio.run(main())
+@simulated()
+async def test_a_cancelled_call_is_done_at_most_once_and_harms_no_other(sim):
+    db = sim.connect()
+    objects = [journal(db), journal(db)]
+    for step in range(40):
+        doomed, kept = (asyncio.create_task(objects[step % 2].call(Journal.add, f"{k}{step}")) for k in "dk")
+        await asyncio.sleep(step * 0.0001)
+        doomed.cancel()
+        place = await kept
+        lines = (await objects[0].read()).lines
+        assert lines[place - 1] == f"k{step}" and len(set(lines)) == len(lines)

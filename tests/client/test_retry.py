@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
 import random
 import subprocess
 import sys
@@ -21,7 +20,7 @@ from ddb.client import retry
 from ddb.client.retry import Exchange, Failed
 from ddb.client.servers import Knowledge
 from ddb.service.handlers import TIMEOUT_MAX_S
-from tests.support.processes import REPOSITORY
+from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import examples, size
 from tests.support.scripted_servers import (
     CUT,
@@ -744,7 +743,7 @@ def test_the_same_seed_makes_the_same_steps_in_every_process() -> None:
         subprocess.run(
             [sys.executable, "-c", TRACE],
             cwd=REPOSITORY,
-            env={**os.environ, "PYTHONHASHSEED": seed},
+            env=environment(PYTHONHASHSEED=seed),
             capture_output=True,
             check=True,
         ).stdout

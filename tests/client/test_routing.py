@@ -11,8 +11,8 @@ import ddb
 from ddb import errors
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
-from tests.support.harness import Cluster
-from tests.support.timeouts import HOUR_S, each_request_takes
+from tests.support.simulated_tests import Observed, simulated
+from tests.support.timeouts import each_request_takes
 
 
 def free_address() -> str:
@@ -125,11 +125,9 @@ def test_an_address_that_is_none_is_refused_before_anything_is_sent(servers: Any
         ddb.connect(servers)
 
 
-def test_a_first_address_that_never_answers_costs_little_and_no_unknown_outcome(
-    alone: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ddb.client.retry.ASIDE_S", 0.1)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        frozen = f"127.0.0.1:{listener.getsockname()[1]}"
-        with ddb.connect([frozen, alone.addresses], timeout_s=HOUR_S) as db:
-            assert db.incr("first") == 1 and db["first"] == 1
+@simulated(3)
+async def test_a_first_address_that_never_answers_costs_little_and_no_unknown_outcome(sim: Observed) -> None:
+    frozen = sim.followers[0]
+    sim.pause(frozen, 600)
+    with sim.takes(0, 1.3):
+        assert await sim.connect(frozen, sim.leader, timeout_s=600).incr("first") == 1

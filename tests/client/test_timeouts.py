@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 import ddb
-from ddb import errors
+from ddb import aio, errors
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
+from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HOUR_S, each_request_takes
 
 
@@ -62,3 +64,23 @@ def test_a_watch_that_no_node_serves_is_unreachable_in_time(server: FakeServer) 
     server.close()
     with client_of(server, timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
         db.watch("k", timeout_s=0.05)
+
+
+CALLS: dict[str, Callable[[aio.Client], Any]] = {
+    "get": lambda db: db.get("k"),
+    "put": lambda db: db.put("k", 1),
+    "transact": lambda db: db.transact(lambda tx: tx.get("k"), timeout_s=2),
+    "watch": lambda db: db.watch("k"),
+    "lock": lambda db: db.lock("l").acquire(wait_s=0),
+    "queue": lambda db: db.queue("q").get(wait_s=0),
+    "barrier": lambda db: db.barrier("b").wait(wait_s=0),
+}
+
+
+@pytest.mark.parametrize("fault", ["frozen", "killed", "without power"])
+@simulated()
+async def test_without_a_node_a_call_uses_its_timeout_and_no_more(sim: Observed, fault: str) -> None:
+    sim.pause("n1", 600) if fault == "frozen" else sim.kill("n1", power=fault == "without power")
+    for call in CALLS.values():
+        with sim.takes(1.2, 2.01), pytest.raises(errors.Unreachable):
+            await call(sim.connect(timeout_s=2))

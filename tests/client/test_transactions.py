@@ -59,6 +59,7 @@ def test_a_transaction_in_a_session_has_10_000_writes(db: Client) -> None:
             db.transact(puts(10_001))
 
 
+@pytest.mark.slow
 def test_a_txn_in_a_session_has_10_000_conditions_besides_10_000_writes(db: Client) -> None:
     absent: list[Any] = [{"key": f"r/{n}", "rev": 0} for n in range(10_000)]
     with db.session():
@@ -91,6 +92,7 @@ def test_a_queue_takes_large_items_and_tasks_with_many_writes(db: Client) -> Non
     assert (queue.size(), db.count("w/")) == (0, 1100)
 
 
+@pytest.mark.slow
 def test_a_transaction_reads_20_000_keys_in_20_ranges(db: Client) -> None:
     fill(db, 20_000)
     empty = [f"empty/{n}/" for n in range(20)]
@@ -103,6 +105,7 @@ def test_a_transaction_reads_20_000_keys_in_20_ranges(db: Client) -> None:
     assert "upgrade" not in caught.value.message
 
 
+@pytest.mark.slow
 def test_a_transaction_reads_16_mib_in_ranges(db: Client) -> None:
     for n in range(4):
         db.put(f"r/{n}", "x" * ((4 << 20) - 2))
@@ -121,6 +124,7 @@ def test_a_transaction_whose_reads_use_up_its_time_says_so(monkeypatch: pytest.M
             db.transact(lambda tx: [tx.get(f"k{n}") for n in range(10)], timeout_s=250)
 
 
+@pytest.mark.slow
 def test_a_long_reply_survives_a_snapshot_a_restart_and_its_leader(cluster: Callable[..., Cluster]) -> None:
     three = cluster(3)
     db = three.client(timeout_s=HANG_S)
@@ -139,6 +143,7 @@ def test_a_long_reply_survives_a_snapshot_a_restart_and_its_leader(cluster: Call
     agreed(three)
 
 
+@pytest.mark.slow
 def test_a_cluster_of_5_0_0_keeps_its_limits_until_the_upgrade_which_the_errors_name(
     cluster: Callable[..., Cluster],
 ) -> None:

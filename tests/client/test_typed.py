@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests.support.processes import REPOSITORY, environment
+from tests.support.processes import BYTECODE, REPOSITORY, environment
 
 PROGRAM = """
 import asyncio
@@ -95,55 +95,52 @@ main()
 """
 
 
+EARLIER_PATH = """
+import typing, ddb
+from ddb.client.client import Client
+typing.assert_type(Client("a:1"), ddb.Client)
+"""
+MISTAKES = {
+    "rev=rev": 'rev="last"',
+    "rev: int =": "rev: str =",
+    "ddb.DdbError": "ddb.DbError",
+    'who="Ada"': "who=7",
+    "len(s.taken)": "len(s.free)",
+    "cache_mib=8": "cache=8",
+    '{"exists": False}': '{"exist": False}',
+    "kind: str = event.kind": "kind: str = event.sort",
+}
+
+
 @pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same for all tests, so that mypy reads the package once."""
-    return tmp_path_factory.mktemp("typed")
-
-
-def mypy(directory: Path, program: str) -> subprocess.CompletedProcess[str]:
-    """What mypy says of a program outside this repository."""
-    (directory / "program.py").write_text(program, encoding="utf-8")
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir", str(directory / "cache")]
+def said(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """What mypy says of three programs outside this repository. It keeps its cache, so it reads only what has changed."""
+    if importlib.util.find_spec("mypy") is None:
+        pytest.skip("mypy is not installed")
+    directory, misuse = tmp_path_factory.mktemp("typed"), PROGRAM
+    for right, wrong in MISTAKES.items():
+        assert right in misuse
+        misuse = misuse.replace(right, wrong)
+    programs = {"program.py": PROGRAM, "misuse.py": misuse, "earlier_path.py": EARLIER_PATH}
+    for name, text in programs.items():
+        (directory / name).write_text(text, encoding="utf-8")
+    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir", BYTECODE.with_name("mypy")]
     env = environment(MYPYPATH=str(REPOSITORY))
-    return subprocess.run(
-        [*command, "program.py"], cwd=directory, env=env, capture_output=True, text=True, timeout=180, check=False
-    )
+    done = subprocess.run([*command, *programs], cwd=directory, env=env, capture_output=True, text=True, check=False)
+    assert "in 1 file (checked 3 source files)" in done.stdout, done.stdout + done.stderr
+    return done.stdout
 
 
-@pytest.mark.skipif(importlib.util.find_spec("mypy") is None, reason="mypy is not installed")
-def test_a_program_that_uses_the_client_is_strictly_typed(directory: Path) -> None:
-    done = mypy(directory, PROGRAM)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_a_program_that_uses_the_client_is_strictly_typed(said: str) -> None:
+    assert "program.py" not in said
 
 
-@pytest.mark.skipif(importlib.util.find_spec("mypy") is None, reason="mypy is not installed")
-def test_a_program_that_misuses_the_client_is_told_so(directory: Path) -> None:
-    program = PROGRAM
-    mistakes = {
-        "rev=rev": 'rev="last"',
-        "rev: int =": "rev: str =",
-        "ddb.DdbError": "ddb.DbError",
-        'who="Ada"': "who=7",
-        "len(s.taken)": "len(s.free)",
-        "cache_mib=8": "cache=8",
-        '{"exists": False}': '{"exist": False}',
-        "kind: str = event.kind": "kind: str = event.sort",
-    }
-    for right, wrong in mistakes.items():
-        assert right in program
-        program = program.replace(right, wrong)
-    done = mypy(directory, program)
-    assert done.returncode == 1 and done.stdout.count("error:") >= len(mistakes), done.stdout
+def test_a_program_that_misuses_the_client_is_told_so(said: str) -> None:
+    assert len(re.findall(r"^misuse\.py:\d+: error:", said, re.MULTILINE)) >= len(MISTAKES)
 
 
-@pytest.mark.skipif(importlib.util.find_spec("mypy") is None, reason="mypy is not installed")
-def test_the_earlier_path_of_the_client_keeps_its_types(directory: Path) -> None:
-    program = (
-        "import typing, ddb\nfrom ddb.client.client import Client\ntyping.assert_type(Client('a:1'), ddb.Client)\n"
-    )
-    done = mypy(directory, program)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_the_earlier_path_of_the_client_keeps_its_types(said: str) -> None:
+    assert "earlier_path.py" not in said
 
 
 def test_the_package_says_that_it_is_typed() -> None:

@@ -15,11 +15,11 @@ from ddb import aio, errors
 from ddb.client.connections import Stream
 from ddb.client.generated.client import Client
 from ddb.client.results import Event
-from tests.support.either_client import aio_of, client_of
+from tests.support.either_client import client_of
 from tests.support.fake_server import WATCH_HEAD, FakeServer, failure, frames, put_event, watch_stream
 from tests.support.harness import Cluster, wait
-from tests.support.proving import few
-from tests.support.timeouts import HANG_S
+from tests.support.simulated_tests import Observed, simulated
+from tests.support.timeouts import HANG_S, HOUR_S, bytes_take
 
 
 def test_a_watch_stands_when_it_is_returned_and_tells_what_it_is_told(server: FakeServer) -> None:
@@ -56,31 +56,25 @@ def test_a_wait_for_a_change_ends_in_time_and_misses_nothing(server: FakeServer)
         assert watch.wait(HANG_S) == Event("put", "k", None, 8, 1)
 
 
-@pytest.mark.parametrize("kind", few(["threads", "asyncio"]))
-def test_a_change_may_take_long_to_arrive_while_its_bytes_come(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str
+def test_a_change_may_take_long_to_reach_a_thread_while_its_bytes_come(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def slowly() -> None:
-        whole = frames(put_event(8))
-        for start in range(len(whole)):  # in 0.7 s or more
-            server._connections[-1].sendall(whole[start : start + 1])
-            time.sleep(0.01)
-
-    async def work() -> Event | None:
-        async with aio_of(server) as db, db.watch("k") as watch:
-            threading.Thread(target=slowly).start()
-            return await watch.wait(HANG_S)
-
-    for module in ("generated.watch", "aio_watch"):
-        monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", 0.6)
+    monkeypatch.setattr("ddb.client.generated.watch.SILENCE_S", HOUR_S)
     server.answer = watch_stream()
-    if kind == "asyncio":
-        assert asyncio.run(work())
-    else:
-        with client_of(server) as db, db.watch("k") as changes:
-            threading.Thread(target=slowly).start()
-            assert changes.wait(HANG_S)
+    with client_of(server) as db, db.watch("k") as watch:
+        bytes_take(HOUR_S / 100, monkeypatch)
+        server._connections[-1].sendall(frames(put_event(8, "x" * 1000)))
+        assert next(watch).rev == 8
     assert server.ops == ["watch"]
+
+
+@simulated()
+async def test_a_change_may_take_long_to_reach_a_task_while_its_bytes_come(sim: Observed) -> None:
+    async with sim.connect().watch("k") as watch:
+        sim.line().bytes_per_s = 10_000
+        await sim.operate(op="put", key="k", value="x" * 200_000)
+        with sim.takes(20, 20.1):  # so it came only once
+            assert len((await anext(watch)).value) == 200_000
 
 
 def test_a_watch_may_be_closed_from_another_thread_while_it_waits(server: FakeServer) -> None:
@@ -90,7 +84,7 @@ def test_a_watch_may_be_closed_from_another_thread_while_it_waits(server: FakeSe
         seen: list[Event] = []
         thread = threading.Thread(target=lambda: seen.extend(watch))
         thread.start()
-        time.sleep(0.05)
+        wait(lambda: watch._feed.state._waiting)
         watch.close()
         thread.join(HANG_S)
         assert not thread.is_alive() and seen == [] and watch.closed
@@ -135,26 +129,23 @@ def test_no_error_ends_a_watch_in_silence(server: FakeServer, monkeypatch: pytes
             db.watch("k")
 
 
-def test_an_asyncio_watch_may_be_cancelled_and_goes_on(server: FakeServer) -> None:
-    server.answer = watch_stream()
-
-    async def work() -> None:
-        async with aio_of(server) as db, db.watch("k") as watch:
-            assert await watch.wait(0.05) is None
-            task = asyncio.create_task(anext(watch))
-            await asyncio.sleep(0.01)
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            server._connections[-1].sendall(frames(put_event(8), put_event(9)))
-            assert [(await anext(watch)).rev, (await anext(watch)).rev] == [8, 9]
-            closing = asyncio.create_task(watch.__anext__())
-            await asyncio.sleep(0.01)
-            await watch.close()
-            with pytest.raises(StopAsyncIteration):
-                await closing
-
-    asyncio.run(work())
+@simulated()
+async def test_an_asyncio_watch_may_be_cancelled_and_goes_on(sim: Observed) -> None:
+    async with sim.connect() as db, db.watch("k") as watch:
+        with sim.takes(5, 5.01):
+            assert await watch.wait(5) is None
+        task = asyncio.create_task(anext(watch))
+        await asyncio.sleep(1)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        revs = [(await db.put("k", n)).rev for n in range(2)]
+        assert [(await anext(watch)).rev, (await anext(watch)).rev] == revs
+        closing = asyncio.create_task(anext(watch))
+        await asyncio.sleep(1)
+        await watch.close()
+        with pytest.raises(StopAsyncIteration):
+            await closing
 
 
 def test_a_watch_for_asyncio_can_be_looped_over_at_once(alone: Cluster) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-import time
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -20,13 +20,17 @@ from ddb.client.aio_watch import Feed, Watch
 from ddb.client.results import Event
 from ddb.client.retry import Failed
 from ddb.client.servers import Knowledge
-from tests.support import virtual_time
 from tests.support.proving import examples, size
+from tests.support.simulated_tests import play_alone
 
 A, B, C = "a:1", "b:2", "c:3"
 
 
 Message = dict[str, Any]
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 class Log:
@@ -52,7 +56,7 @@ class Log:
 
 
 class Nodes:
-    """Watches scripted nodes in virtual time: each connection tells what `serve` gives it, and then breaks."""
+    """Watches scripted nodes on simulated time: each connection tells what `serve` gives it, and then breaks."""
 
     def __init__(self, serve: Any, *addresses: str, patience_s: float = 5.0, from_rev: int | None = None) -> None:
         self.serve = serve
@@ -76,7 +80,7 @@ class Nodes:
 
             def __init__(self, messages: list[Message | bytes | Failed]) -> None:
                 self.messages = messages
-                self.handshake = mock.Mock(has_heartbeats=nodes.have_heartbeats)
+                self.handshake = SimpleNamespace(has_heartbeats=nodes.have_heartbeats)
 
             @staticmethod
             async def open(known: object, address: str, payload: bytes, deadline_s: float) -> Stream:
@@ -104,7 +108,7 @@ class Nodes:
                 """Nothing to do."""
 
         async def follow() -> None:
-            self.began_s = time.monotonic()
+            self.began_s = now()
             feed = Feed(Connections(self.knowledge, 5.0), {"op": "watch", "prefix": ""}, self.from_rev, self.patience_s)
             try:
                 async with await Watch(feed).start(self.patience_s) as watch:
@@ -113,10 +117,10 @@ class Nodes:
                         self.events.append(await anext(watch))
                         self.rev = watch.rev
             finally:
-                self.lasted_s = time.monotonic() - self.began_s
+                self.lasted_s = now() - self.began_s
 
         with mock.patch.object(aio_watch, "Stream", Stream):
-            virtual_time.run(follow())
+            play_alone(follow())
         return self.events
 
 
@@ -280,7 +284,7 @@ def test_a_watch_that_has_begun_goes_on_for_ever() -> None:
     def serve(address: str, request: Message) -> list[Message] | Failed:
         if len(nodes.requests) == 1:
             return [head(1)]
-        if time.monotonic() < nodes.began_s + 500:
+        if now() < nodes.began_s + 100:
             return Failed("connection refused", sent=False, connected=False)
         return [head(2), *log.messages]
 

@@ -1,12 +1,11 @@
-"""A write that was given up never comes back, and a pipeline keeps its order: real nodes, behind a proxy that holds
-bytes and delivers them later. tests/client/test_deadlines.py has the client's decisions on a simulated clock."""
+"""A write that was given up never comes back, and a pipeline keeps its order, though the network holds bytes and
+delivers them later. tests/client/test_deadlines.py has the client's decisions step by step."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
-import threading
+import functools
 import time
 
 import pytest
@@ -14,42 +13,40 @@ import pytest
 import ddb
 from ddb import aio, errors
 from ddb.client.retry import Call, together
-from ddb.net.loop import PAUSE_S
 from ddb.service.deadlines import AHEAD_MS_MAX
-from tests.support.harness import wait
+from tests.support.either_client import Program
 from tests.support.proving import few
 from tests.support.proxy import Proxy
-from tests.support.talk import Talk
+from tests.support.simulated_tests import simulated
 from tests.support.timeouts import HANG_S
 
 KEY = 'jobs/"new"\\ 🙂'
 
 
-@pytest.fixture(params=["blocking", "asyncio"])
-def connect(request):
-    """Connects either client. Returns it, and a function that gives the result of one of its calls."""
-    with asyncio.Runner() as runner, contextlib.ExitStack() as closing:
-
-        def done(result):
-            return runner.run(result) if inspect.iscoroutine(result) else result
-
-        def connect(address, **options):
-            db = (ddb if request.param == "blocking" else aio).connect(address, timeout_s=HANG_S, **options)
-            closing.callback(lambda: done(db.close()))
-            return db, done
-
-        yield connect
+def assert_refused(reply):
+    assert (reply.get("error"), reply.get("resend")) == ("overloaded", True)
 
 
-@pytest.fixture
-def proxy(alone, client):
-    with Proxy(alone.addresses) as proxy:
-        yield proxy
+class Held:
+    """Keeps what the one open connection of the program sends, as a proxy may. With `hang_up`, it then breaks it."""
 
+    def __init__(self, sim, hang_up):
+        (self._socket,) = sim.loop().host.ends.values()
+        self._sim = sim
+        self._pieces = []
+        self._socket.flows["up"].put = self._pieces.append
+        if hang_up:
+            sim.clock.after(0.01, self._socket.host, self._socket.end, "Connection reset by peer")
 
-def assert_refused(replies):
-    """The write is the last request that the proxy has held."""
-    assert (replies[-1].get("error"), replies[-1].get("resend")) == ("overloaded", True)
+    async def assert_refused(self):
+        """Deliver the write at once. The node must refuse it, and keep the value "new"."""
+        sim = self._sim
+        sim.asked.clear()
+        del self._socket.flows["up"].put
+        self._socket.flows["up"].put(self._pieces[0])
+        await sim.until(lambda: sim.asked and sim.asked[0].responder.done)
+        assert_refused(sim.asked[0].reply)
+        assert (await sim.operate(op="get", key=KEY))["value"] == "new"
 
 
 GIVEN_UP = {
@@ -60,95 +57,101 @@ GIVEN_UP = {
 }
 
 
-@pytest.mark.parametrize(
-    ("write", "hang_up"),
-    [*((write, True) for write in GIVEN_UP), *few([("delete_prefix", False), ("repeated put", False)])],
-)
-def test_a_write_that_was_given_up_does_not_undo_the_write_of_another_client(connect, proxy, client, write, hang_up):
-    db, done = connect(proxy.address, discover=False, exactly_once=write == "delete_prefix")
-    done(db.put(KEY, "first"))
-    proxy.hold(hang_up)
+@pytest.mark.parametrize("hang_up", [True, False])
+@pytest.mark.parametrize("write", GIVEN_UP)
+@simulated()
+async def test_a_write_that_was_given_up_does_not_undo_the_write_of_another_client(sim, write, hang_up):
+    db = sim.connect(exactly_once=write == "delete_prefix")
+    await db.put(KEY, "first")
+    held = Held(sim, hang_up)
     with pytest.raises(errors.OutcomeUnknown) if write == "put" else contextlib.nullcontext():
-        done(GIVEN_UP[write](db))
-    client.put(KEY, "new")
-    assert_refused(proxy.deliver())
+        await GIVEN_UP[write](db)
+    await sim.operate(op="put", key=KEY, value="new")
+    await held.assert_refused()
+
+
+@pytest.mark.parametrize("write", few(["put", "delete_prefix"]))
+def test_the_blocking_client_gives_a_write_up_in_the_same_way(alone, client, write):
+    options = {"discover": False, "timeout_s": HANG_S, "exactly_once": write == "delete_prefix"}
+    with Proxy(alone.addresses) as proxy, ddb.connect(proxy.address, **options) as db:
+        db.put(KEY, "first")
+        proxy.hold(hang_up=True)
+        with pytest.raises(errors.OutcomeUnknown) if write == "put" else contextlib.nullcontext():
+            GIVEN_UP[write](db)
+        client.put(KEY, "new")
+        assert_refused(proxy.deliver()[-1])
     assert client[KEY] == "new"
 
 
-def test_a_write_that_was_held_across_a_restart_is_refused(cluster):
-    one = cluster(1)
-    with Proxy(one.addresses) as proxy, ddb.connect(proxy.address, discover=False, timeout_s=HANG_S) as db:
+def test_a_write_that_was_held_across_a_restart_is_refused(alone, client):
+    with Proxy(alone.addresses) as proxy, ddb.connect(proxy.address, discover=False, timeout_s=HANG_S) as db:
         db.put(KEY, "first")
         db._known.pace.write_s = HANG_S / 4  # so the deadline has not passed after the restart
         proxy.hold(hang_up=True)
         call = Call(db._known, {"op": "put", "key": KEY, "value": "old"}, None, HANG_S, time.monotonic, None)
         db._connections._exchange(together(proxy.address, [call]))  # the whole call would wait for the deadline
-        one.nodes[0].restart()
-        one.client(timeout_s=HANG_S).put(KEY, "new")
-        assert_refused(proxy.deliver())
+        alone.nodes[0].restart()
+        alone.client(timeout_s=HANG_S).put(KEY, "new")
+        assert_refused(proxy.deliver()[-1])
         assert db[KEY] == "new"
 
 
 @pytest.mark.parametrize("writer", ["the same client", "another client"])
-def test_a_cancelled_write_does_not_undo_the_next_one(proxy, client, writer):
-    async def work():
-        async with aio.connect(proxy.address, discover=False, timeout_s=HANG_S) as db:
-            await db.put(KEY, "first")
-            proxy.hold(hang_up=True)
-            old = asyncio.create_task(db.put(KEY, "old"))
-            await asyncio.to_thread(wait, lambda: proxy.held, HANG_S)
-            old.cancel()
-            await asyncio.wait([old])
-            old.cancelled() or old.exception()
-            if writer == "the same client":
-                await db.put(KEY, "new", repeat=True)
-
-    asyncio.run(work())
-    if writer == "another client":
-        client.put(KEY, "new")
-    assert_refused(proxy.deliver())
-    assert client[KEY] == "new"
+@simulated()
+async def test_a_cancelled_write_does_not_undo_the_next_one(sim, writer):
+    async with sim.connect() as db:
+        await db.put(KEY, "first")
+        held = Held(sim, hang_up=True)
+        old = asyncio.create_task(db.put(KEY, "old"))
+        await asyncio.sleep(0.005)
+        old.cancel()
+        await asyncio.wait([old])
+        if writer == "the same client":
+            await db.put(KEY, "new", repeat=True)
+        else:
+            await db.close()
+            await sim.operate(op="put", key=KEY, value="new")
+        await held.assert_refused()
 
 
+@pytest.mark.parametrize("paused_s", [0.1, 0.5, 1.3, 3.0])
 @pytest.mark.parametrize("exactly_once", [True, False])
-def test_a_pipeline_keeps_its_order_across_a_pause_of_the_node(connect, alone, client, exactly_once):
-    node = alone.nodes[0]
-    db, done = connect(node.address, exactly_once=exactly_once)
-    first = done(db.put(KEY, "first"))
+@simulated()
+async def test_a_pipeline_keeps_its_order_across_a_pause_of_the_node(sim, exactly_once, paused_s):
+    db = sim.connect(exactly_once=exactly_once, timeout_s=30)
+    first = await db.put(KEY, "first")
     db._known.pace._byte_s = 0.0  # as on a fast link, so the deadline passes within the pause
-    pipe = db.pipeline()
-    for number in range(60):
-        pipe.put(KEY, [number, "x" * 20_000])
-    last = pipe.get(KEY)
-    node.stop_signal()
-    waking = threading.Timer(1.3 if exactly_once else 2 * PAUSE_S, node.cont)
-    waking.start()
-    try:
-        done(pipe.send())
-    finally:
-        waking.join()
-    assert [change.value[0] for change in client.history(key=KEY, from_rev=first.rev + 1)] == list(range(60))
+    sim.line().bytes_per_s = 2_000_000
+    sim.clock.after(0.02, None, sim.pause, "n1", paused_s)  # some of the writes have arrived by then
+    async with db.pipeline() as pipe:
+        for number in range(60):
+            pipe.put(KEY, [number, "x" * 2_000])
+        last = pipe.get(KEY)
+    assert [change.value[0] for change in await db.history(key=KEY, from_rev=first.rev + 1)] == list(range(60))
     assert last.result.value[0] == 59
 
 
-def test_a_write_of_a_session_waits_for_the_one_that_it_names(cluster):
-    three = cluster(3)
-    with Talk(three.followers()[0].address) as talk:
+@simulated(3)
+async def test_a_write_of_a_session_waits_for_the_one_that_it_names(sim):
+    db = sim.connect()
 
-        def put(client, seq, **fields):
-            return talk.ask(op="put", key=KEY, value=seq, client=client, seq=seq, **fields)
+    async def put(client, seq, **fields):
+        sim.asked.clear()
+        with contextlib.suppress(errors.DdbError):
+            request = {"op": "put", "key": KEY, "value": seq, "client": client, "seq": seq, **fields}
+            await db.call(request, at=sim.address(sim.followers[0]), timeout_s=0.1)
+        return sim.asked[0].reply
 
-        one, other = (talk.ask(op="session_open")["client"] for _ in range(2))
-        assert_refused([put(other, 2, after=[one, 1])])
-        assert put(one, 1)["version"] == 1
-        assert put(other, 2, after=[one, 1])["version"] == 2
-        assert put(other, 2, after=[one, 9])["version"] == 2, "a repetition gets the first reply"
-        for wrong in (7, [one], [one, "1"], [one, 0], [one, True]):
-            assert put(other, 3, after=wrong)["error"] == "bad_request"
-    for node in three.nodes:
-        node.kill()
-    three.start_nodes()
-    assert three.client(timeout_s=HANG_S).get(KEY).version == 2, "the log is replayed in the same way"
+    one, other = [(await db.call({"op": "session_open"}))["client"] for _ in range(2)]
+    assert_refused(await put(other, 2, after=[one, 1]))
+    assert (await put(one, 1))["version"] == 1
+    assert (await put(other, 2, after=[one, 1]))["version"] == 2
+    assert (await put(other, 2, after=[one, 9]))["version"] == 2, "a repetition gets the first reply"
+    for wrong in (7, [one], [one, "1"], [one, 0], [one, True]):
+        assert (await put(other, 3, after=wrong))["error"] == "bad_request"
+    for node in sim.cluster.nodes:
+        sim.kill(node, restart_s=0.1)
+    assert (await db.get(KEY)).version == 2, "the log is replayed in the same way"
 
 
 def test_a_deadline_must_be_a_moment_in_the_next_hour_of_the_nodes_clock(alone):
@@ -160,15 +163,17 @@ def test_a_deadline_must_be_a_moment_in_the_next_hour_of_the_nodes_clock(alone):
 
     assert put(clock + AHEAD_MS_MAX)["ok"] and put(None)["ok"]
     for passed_or_foreign in (clock, 0, -1, clock + 2 * AHEAD_MS_MAX, 10**30):
-        assert_refused([put(passed_or_foreign)])
+        assert_refused(put(passed_or_foreign))
     for wrong in (True, "soon", clock + 1000.5, [clock]):
         assert put(wrong)["error"] == "bad_request"
 
 
-def test_a_secured_client_works_far_from_its_node(connect, cluster):
-    one = cluster(1, secure=True)
-    near = one.client(timeout_s=HANG_S)
+@pytest.mark.slow
+def test_secured_clients_work_far_from_their_node(cluster):
+    near = cluster(1, secure=True).client(timeout_s=HANG_S)
     near.put("ready", True)
-    with Proxy(near.given[0], round_trip_s=0.5) as proxy:
-        db, done = connect(proxy.address, credentials=near._known.credentials, discover=False)
-        assert done(db.put(KEY, "far")).version == 1
+    options = {"credentials": near._known.credentials, "discover": False}
+    with Proxy(near.given[0], round_trip_s=0.5) as proxy, contextlib.ExitStack() as stack:
+        programs = [stack.enter_context(contextlib.closing(Program(module, **options))) for module in (ddb, aio)]
+        calls = [do.start(functools.partial(do.connect(proxy.address).put, KEY, "far")) for do in programs]
+        assert sorted(call.result().version for call in calls) == [1, 2]

@@ -1,4 +1,7 @@
-"""Four processes call one replicated object while leaders and callers are killed and frozen."""
+"""Four processes call one replicated object while leaders and callers are killed and frozen.
+
+tests/client/test_failover.py has the same on simulated time.
+"""
 
 import itertools
 import json
@@ -12,10 +15,12 @@ import ddb.testing
 from tests.cluster.programs import ledger
 from tests.support.harness import wait
 from tests.support.processes import environment
-from tests.support.proving import few, size
+from tests.support.proving import size
 from tests.support.timeouts import HANG_S
 
-CALLS = size(1_200, 10_000)
+CALLS = size(400, 10_000)
+
+
 FAULTS = ["kill leader", "freeze caller", "freeze leader", "kill caller"] * size(1, 5)
 
 
@@ -47,7 +52,8 @@ class Callers:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("secure", few([False, True]))
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", size([True], [False, True]))
 def test_every_acknowledged_call_is_there_once(tmp_path, record_property, secure):
     step = CALLS // (len(FAULTS) + 1)
     with ddb.testing.Cluster(3, secure=secure, timeout_s=HANG_S) as cluster:

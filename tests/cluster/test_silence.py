@@ -1,6 +1,7 @@
 """Real nodes send heartbeats while they are busy, and clients leave those that are frozen.
 
-Each timeout that must not count is an hour. tests/client/test_heartbeats.py has the exact times.
+Each timeout that must not count is an hour. In tests/client/, test_heartbeats.py and test_failover.py have the exact
+times.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from ddb.client.connections import Link
 from ddb.net.loop import PAUSE_S
 from tests.support.either_client import Program
 from tests.support.harness import Cluster, NodeServer, wait
-from tests.support.proving import few
 from tests.support.timeouts import HANG_S, HOUR_S
 
 VALUE = ['"\\', 10**30, "😀"]
+
+
 HEARTBEAT = {"event": "heartbeat"}
 
 
@@ -70,22 +72,22 @@ class Lines(contextlib.closing["Lines"]):
         self.socket.close()
 
 
-@pytest.mark.parametrize("secure", few([False, True]))
-def test_calls_and_watches_leave_a_frozen_leader(
-    tmp_path: Any, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, secure: bool
+@pytest.mark.slow
+def test_secured_calls_and_watches_leave_a_frozen_leader(
+    cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("generated.watch", "aio_watch"):
         monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", HOUR_S)
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(tmp_path, secure=True)) if secure else request.getfixturevalue("three")
-        options = {"credentials": cluster.registry.directory / "admin.ddb"} if secure else {}
-        leader, clients = cluster.wait_ready(), []
+        three = cluster(3, secure=True)
+        options = {"credentials": three.registry.directory / "admin.ddb"}
+        leader, clients = three.wait_ready(), []
         for module in (ddb, aio):
             do = stack.enter_context(contextlib.closing(Program(module)))
             db = do.connect(leader.address, discover=False, timeout_s=HOUR_S, **options)
             clients.append((do, db, do(db.watch("left"))))
             do(db.get("left"))
-            db._known.given += tuple(node.address for node in cluster.nodes if node is not leader)
+            db._known.given += tuple(node.address for node in three.nodes if node is not leader)
         stack.enter_context(frozen(leader))
         for do, db, _ in clients:
             db._known.heard(leader.address)  # its watch may have noticed first

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ddb import errors
 from ddb.protocol import Action, properties
 from tests.support.fake_server import FakeServer, failure
-from tests.support.harness import NodeServer
 from tests.support.timeouts import HANG_S
+
+if TYPE_CHECKING:
+    from tests.support.harness import NodeServer
 
 Message = dict[str, Any]
 

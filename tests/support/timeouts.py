@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from ddb.client import retry
+from ddb.client import connections, retry
 from tests.support.fake_server import FakeServer
 
 if TYPE_CHECKING:
@@ -35,3 +35,17 @@ def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.M
     monkeypatch.setattr(retry, "READ_ATTEMPT_S", HOUR_S)
     monkeypatch.setattr(retry, "ASIDE_S", HOUR_S)
     monkeypatch.setattr(time, "monotonic", lambda: began_s + seconds * answered)
+
+
+def bytes_take(byte_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The blocking client receives ten bytes at a time, and its clock jumps ahead by `byte_s` for each of them."""
+    ahead_s, monotonic, receive = 0.0, time.monotonic, connections.Link._receive
+
+    def slowly(link: connections.Link) -> list[bytes]:
+        nonlocal ahead_s
+        ahead_s += 10 * byte_s
+        return receive(link)
+
+    monkeypatch.setattr(connections, "RECEIVE_BYTES", 10)
+    monkeypatch.setattr(connections.Link, "_receive", slowly)
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + ahead_s)

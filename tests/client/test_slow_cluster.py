@@ -1,0 +1,152 @@
+"""Recipes on a cluster that is slow, or away for a while. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from ddb import errors
+from ddb.client.aio_client import Client
+from ddb.protocol import OPERATIONS
+from tests.support.proving import few
+from tests.support.simulated_tests import Observed, simulated
+
+TIMEOUT_S = 30.0
+
+
+def client(sim: Observed) -> Client:
+    return sim.connect(timeout_s=TIMEOUT_S)
+
+
+def slow_down(sim: Observed, delay_s: float) -> None:
+    """From now on, each request takes so long."""
+    sim.delays_s = dict.fromkeys(OPERATIONS, delay_s)
+
+
+async def take(db: Client, wait_s: float | None = None) -> bool:
+    async with db.queue("q").take(wait_s) as task:
+        return not task.lost
+
+
+WAITS: dict[str, Callable[[Client, float | None], Awaitable[Any]]] = {
+    "lock": lambda db, wait_s: db.lock("l").acquire(wait_s),
+    "semaphore": lambda db, wait_s: db.semaphore("s", 1).acquire(wait_s),
+    "election": lambda db, wait_s: db.election("e").campaign("Ada", wait_s),
+    "barrier": lambda db, wait_s: db.barrier("b").wait(wait_s),
+    "double barrier": lambda db, wait_s: db.double_barrier("d", 1 if wait_s == 0 else 2).enter(wait_s),
+    "get": lambda db, wait_s: db.queue("q").get(wait_s),
+    "take": take,
+}
+
+
+@pytest.mark.parametrize("kind", WAITS)
+@simulated()
+async def test_a_call_that_waits_for_nobody_else_succeeds_on_a_slow_cluster(sim: Observed, kind: str) -> None:
+    slow_down(sim, 2.5)
+    db = client(sim)
+    await db.queue("q").put("letter")
+    assert await WAITS[kind](db, 0)
+
+
+@simulated()
+async def test_a_failed_acquire_leaves_nothing_on_a_slow_cluster(sim: Observed) -> None:
+    slow_down(sim, 1.1)
+    db = client(sim)
+    async with db.lock("l") as lock:
+        assert not await db.lock("l").acquire(wait_s=0)
+        assert list(sim.leases) == [lock.lease.id]
+
+
+@simulated()
+async def test_a_lock_is_kept_though_each_keep_alive_is_slow(sim: Observed) -> None:
+    async with client(sim).lock("l") as lock:
+        slow_down(sim, 2.5)
+        await asyncio.sleep(60)
+        assert lock.held
+
+
+@pytest.mark.parametrize("kind", ["lease", "lock", "barrier"])
+@simulated()
+async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(sim: Observed, kind: str) -> None:
+    sim.delays_s["lease_grant"] = 12
+    db = client(sim)
+    async with db.lease(10) if kind == "lease" else getattr(db, kind)("name", 10) as held:
+        assert not (held if kind == "lease" else held._hold).lost
+
+
+@simulated()
+async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observed) -> None:
+    sim.set_round_trip("main", 0.5)
+    db = client(sim)
+    await db.queue("q").put("letter")
+    with pytest.raises(errors.LockLost, match="more `ttl_s`"):
+        await db.lock("l", 0.1).acquire(wait_s=1)
+    for block in (db.barrier("b", 0.1), db.queue("q").take(1, 0.1)):
+        with pytest.raises(errors.LockLost):
+            await block.__aenter__()
+
+
+@simulated()
+async def test_the_block_of_a_lost_lease_does_not_begin(sim: Observed) -> None:
+    lease = await client(sim).lease(10)
+    await asyncio.sleep(11)
+    with pytest.raises(errors.BadRequest, match="lost"):
+        await lease.__aenter__()
+
+
+@pytest.mark.parametrize("kind", WAITS)
+@pytest.mark.parametrize("waited_s", few([14, 1]))
+@simulated()
+async def test_a_waiter_goes_on_after_an_outage_that_is_longer_than_its_ttl(
+    sim: Observed, kind: str, waited_s: float
+) -> None:
+    other = client(sim)
+    held = [other.lock("l", 600), other.semaphore("s", 1, 600), other.election("e", 600), other.barrier("b")]
+    for one in held:
+        await one.__aenter__()
+    waiting = asyncio.ensure_future(WAITS[kind](sim.connect(), None))
+    await asyncio.sleep(waited_s)
+    sim.pause("n1", 14)
+    await asyncio.sleep(15)
+    assert not waiting.done()
+    for one in held:
+        await one.release()
+    await other.queue("q").put("letter")
+    if kind == "double barrier":
+        assert await other.double_barrier("d", 2).enter()
+    assert await waiting
+
+
+@pytest.mark.parametrize("kind", ["double barrier", "get", "take"])
+@simulated()
+async def test_a_waiter_raises_an_error_if_the_outage_lasts(sim: Observed, kind: str) -> None:
+    waiting = asyncio.ensure_future(WAITS[kind](sim.connect(), None))
+    await asyncio.sleep(1)
+    sim.pause("n1", 600)
+    with pytest.raises(errors.Unreachable):
+        await asyncio.wait_for(waiting, 30 + 5 + 1)
+
+
+@pytest.mark.parametrize("kind", ["barrier", "take"])
+@simulated()
+async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(sim: Observed, kind: str) -> None:
+    db = client(sim)
+    await db.queue("q").put("letter")
+    sim.delays_s = {"put": 12, "lease_keepalive": 60}
+    asyncio.get_running_loop().call_later(11, sim.delays_s.clear)
+    async with db.barrier("b", 10) if kind == "barrier" else db.queue("q").take() as held:
+        assert not (held._hold if kind == "barrier" else held).lost
+        assert len(sim.leases) == 1
+
+
+@simulated()
+async def test_a_client_gets_more_sessions_on_a_slow_cluster(sim: Observed) -> None:
+    slow_down(sim, 1.1)
+    db = client(sim)
+    await db.counter("n").incr()
+    write = {"op": "put", "key": "k", "value": 1, "if": [{"key": "k", "exists": False}]}
+    await asyncio.gather(*(db.call_once(write) for _ in range(4)))
+    assert len(db._pool._windows) > 1
