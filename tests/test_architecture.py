@@ -200,6 +200,17 @@ def test_the_consul_front_stands_on_the_public_client_and_only_its_command_knows
     assert users == ["ddb/cli/consul.py"]
 
 
+def test_no_module_of_the_tests_imports_a_test_module() -> None:
+    """Tests share helpers through tests/support/. This reads lines, so it also sees the programs that are strings."""
+    pattern = re.compile(r"^ *(?:(?:from|import) tests[\w.]*\.test_|from tests[\w.]* import .*\btest_).*", re.MULTILINE)
+    found = [
+        f"{name_of(path)}: {line.strip()}"
+        for path in sorted((REPOSITORY / "tests").rglob("*.py"))
+        for line in pattern.findall(path.read_text(encoding="utf-8"))
+    ]
+    assert found == []
+
+
 def test_no_statement_is_squeezed_past_the_formatter() -> None:
     assert [name_of(path) for path in FILES if "# fmt: skip" in path.read_text(encoding="utf-8")] == []
 
