@@ -11,6 +11,7 @@ import pytest
 
 from ddb.config import CheckpointPolicy
 from ddb.sim import cluster
+from ddb.sim.invariants import Violation
 from ddb.storage.log_record import lines
 from ddb.tracing.observer import Observer
 from tests.support.proving import few
@@ -205,3 +206,24 @@ def test_entries_that_were_never_committed_are_dropped_without_a_warning() -> No
     sim.run(4.0)
     sim.settle()
     assert sim.node(leader).identity.id == id and not sim.node(leader).service.status.warnings()
+
+
+# --- the simulator's operator knows why a node has ended
+
+
+def test_a_loss_that_no_fault_explains_is_a_violation(monkeypatch) -> None:
+    accident = Accident(monkeypatch, "tail", leads="")
+    accident.sim.cluster.may_lose_writes = False
+    with pytest.raises(Violation, match=re.escape(cluster.NO_FALSE_ALARM)):
+        accident.heal()
+
+
+@pytest.mark.parametrize("file", ["identity.json", "state.db", "log/00000001.log"])
+def test_damage_that_no_fault_explains_is_a_violation(file: str) -> None:
+    sim = settled(1)
+    host, path = sim.cluster.hosts["n1"], Path("/n1", file)
+    host.die(power=False)
+    host.disk.put(path, b"damaged" + host.disk.content(path)[7:])
+    with pytest.raises(Violation, match=re.escape(cluster.UNDAMAGED)):
+        host.start()
+        sim.run(1.0)

@@ -18,7 +18,7 @@ from ddb.engine.checkpoints import RETRY_S, Checkpoints
 from ddb.engine.log_retention import CATCH_UP_TIMEOUT_S
 from ddb.engine.snapshot_transfer import SEND_TIMEOUT_S, IncomingFile, SnapshotTransfer
 from ddb.errors import CorruptStore
-from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply
+from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply, SnapshotRequest
 from ddb.raft_state import Ready
 from ddb.replication import Progress, Sending
 from ddb.sim.disk import SimDisk
@@ -113,6 +113,16 @@ def test_a_snapshot_is_installed_once_all_of_it_has_come(receiver: Receiver) -> 
     receiver.disk.crash(random.Random(1))
     with Store.open(HOME / "state.db", disk=receiver.disk) as after:
         assert after.meta == copied.meta
+
+
+def test_a_corrupt_member_asks_for_a_snapshot_once_its_term_is_on_disk(receiver: Receiver) -> None:
+    raft, state = receiver.replica.raft, receiver.replica.state
+    raft.id, raft.leader, raft.term, state.corrupt = "id2", "id1", 4, True
+    for is_durable in (False, True):
+        raft.term_is_durable = is_durable
+        receiver.snapshots.tick(0.0)
+        assert state.send.called is is_durable
+    state.send.assert_called_once_with(SnapshotRequest("id2", "id1", 4))
 
 
 def test_a_chunk_that_finds_no_room_is_taken_when_there_is_some(
