@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 from collections.abc import Iterator
 
@@ -9,7 +10,8 @@ import pytest
 
 import ddb
 from ddb import aio
-from ddb.client import retry
+from ddb.client import aio_watch, retry
+from ddb.client.generated import watch
 from tests.support.either_client import Program
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster
@@ -34,6 +36,15 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     request only if the test wants that."""
     for name in ("READ_ATTEMPT_S", "DOUBTFUL_S", "ASIDE_S"):
         monkeypatch.setattr(retry, name, HOUR_S)
+    for module, name in itertools.product((watch, aio_watch), ("HEAD_FIRST_S", "ASIDE_S")):
+        monkeypatch.setattr(module, name, HANG_S)
+
+
+@pytest.fixture
+def client(client: ddb.Client, patient: None) -> ddb.Client:
+    """The client of tests/conftest.py, with time for a slow machine."""
+    client.timeout_s = client._connections.timeout_s = HANG_S
+    return client
 
 
 @pytest.fixture
@@ -50,7 +61,7 @@ def other() -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def relay(alone: Cluster, client: ddb.Client, patient: None) -> Iterator[Relay]:
+def relay(alone: Cluster, client: ddb.Client) -> Iterator[Relay]:
     """It stands before the node of `alone`, which has no key."""
     with Relay(alone.nodes[0]) as one:
         yield one

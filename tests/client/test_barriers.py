@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -12,11 +13,14 @@ from hypothesis import strategies as st
 
 from ddb import errors
 from ddb.client.generated.client import Client
+from ddb.config import CheckpointPolicy
 from tests.support.either_client import client_of
-from tests.support.fake_server import FakeServer, failure
+from tests.support.fake_server import WATCH_HEAD, FakeServer, failure
+from tests.support.harness import wait
+from tests.support.lost_replies import Relay
 from tests.support.proving import examples, few, size
 from tests.support.simulated_tests import Observed, simulated
-from tests.support.timeouts import HANG_S, each_request_takes
+from tests.support.timeouts import HANG_S, HOUR_S, each_request_takes
 
 
 def test_a_barrier_stands_until_the_outermost_of_its_blocks_ends(client: Client) -> None:
@@ -45,6 +49,29 @@ def test_who_leaves_a_double_barrier_after_its_lease_ran_out_is_told_that_the_ot
     with pytest.raises(errors.LockLost, match="took it for dead"):
         barrier.leave()
     assert barrier.enter() and barrier.leave()
+
+
+def test_a_thread_leaves_a_double_barrier_only_with_the_others(client: Client) -> None:
+    barrier = client.double_barrier("d", 2, HOUR_S)
+    with ThreadPoolExecutor(1) as other:
+        entered = other.submit(barrier.enter)
+        assert barrier.enter() and entered.result() and barrier.count == 2
+        left = other.submit(barrier.leave)
+        wait(lambda: len(barrier.contenders()) == 1 and client.status()["watchers"])
+        assert not left.done()
+        assert barrier.leave() and left.result()
+
+
+def test_a_waiting_thread_looks_again_from_time_to_time(
+    relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.generated.recipes.LOOK_AGAIN_S", 0.01)
+    relay.answer = lambda request: WATCH_HEAD if request["op"] == "watch" else relay.passed_on(request)
+    with client_of(relay) as db, ThreadPoolExecutor(1) as other:
+        with client.barrier("b"):
+            waiting = other.submit(db.barrier("b").wait)
+            wait(lambda: "watch" in relay.ops)  # it tells no change
+        assert waiting.result()
 
 
 def test_a_lasting_barrier_whose_put_got_no_answer_does_not_stay(
@@ -151,3 +178,33 @@ async def test_the_last_participant_of_a_double_barrier_enters_without_waiting(s
     first = asyncio.create_task(db.double_barrier("d", 2).enter())
     await asyncio.sleep(1)
     assert await db.double_barrier("d", 2).enter(wait_s=0) and await first
+
+
+@simulated()
+async def test_a_task_leaves_a_double_barrier_when_the_last_other_one_has_left_or_died(sim: Observed) -> None:
+    async def enter() -> bool:
+        return await sim.connect().double_barrier("d", 2, ttl_s=3).enter()
+
+    other = sim.start(enter(), on="other")
+    barrier = sim.connect().double_barrier("d", 2)
+    assert await barrier.enter() and await sim.result(other)
+    sim.clock.after(5.5, None, sim.kill, "other")
+    with sim.takes(7.9, 8.3):  # its last keep-alive was after 5 s
+        assert await barrier.leave()
+
+
+@simulated(policy=CheckpointPolicy(entries=3, retain_entries=0))
+async def test_a_waiter_looks_again_if_the_changes_since_its_last_look_are_no_longer_kept(sim: Observed) -> None:
+    async def wait_for_it() -> bool:
+        return await sim.connect(timeout_s=30).barrier("b").wait()
+
+    db = sim.connect()
+    async with db.barrier("b"):
+        sim.set_round_trip("other", 0.5)
+        waiting = sim.start(wait_for_it(), on="other")
+        await sim.until(lambda: "scan" in sim.ops)
+        sim.pause("other", 3)
+    for number in range(20):
+        await db.put("k", number)
+        await asyncio.sleep(0.1)
+    assert await sim.result(waiting, 10)

@@ -55,6 +55,31 @@ def test_an_item_is_put_back_once_after_a_get_that_failed(
     assert client.queue("q").size() == 0
 
 
+def test_a_thread_tries_again_and_again_to_put_an_item_back(
+    relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.generated.cleanup.UNDO_MIN_S", 0.02)
+    monkeypatch.setattr("ddb.client.generated.core.UNDO_PAUSE_S", 0.01)
+    client.queue("q").put(VALUE)
+    with client_of(relay) as db:
+        undo = db._undo
+
+        def hasty_undo(*arguments: Any) -> Any:
+            db.timeout_s = 0.02
+            return undo(*arguments)
+
+        monkeypatch.setattr(db, "_undo", hasty_undo)
+        states: list[str] = []
+        db.on_state(states.append)
+        refuse_after("txn", relay, lambda: states.count("lost") > 1)
+        lose_reply(db, "txn")
+        with pytest.raises(errors.Timeout):
+            db.queue("q").get(wait_s=0)
+        wait(client.queue("q").size, HANG_S)
+        wait(lambda: db.state == "connected")
+    assert client.queue("q").get(wait_s=0) == VALUE and not client.queue("q").size()
+
+
 def test_a_get_that_is_under_way_at_close_loses_no_item(do: Program, relay: Relay, client: Client) -> None:
     def answer(request: Message) -> Message:
         reply = relay.passed_on(request)
@@ -230,7 +255,7 @@ def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: Fak
 
 
 def test_ended_threads_and_forgotten_watches_leave_little_behind(client: Client) -> None:
-    before = descriptors()
+    before, old = descriptors(), threads()
     workers = [threading.Thread(target=lambda: client.get("k")) for _ in range(200)]
     for worker in workers:
         worker.start()
@@ -239,7 +264,7 @@ def test_ended_threads_and_forgotten_watches_leave_little_behind(client: Client)
     assert descriptors() < before + 20
     for _ in range(10):
         client.watch("k")
-    wait(lambda: descriptors() < before + 20 and not threads(), what="the forgotten watches end")
+    wait(lambda: descriptors() < before + 20 and threads() <= old, what="the forgotten watches end")
 
 
 def test_closing_the_client_ends_its_watches(server: FakeServer) -> None:

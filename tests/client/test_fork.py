@@ -91,6 +91,9 @@ def test_a_child_leaves_the_spare_lease_to_its_parent(client: Client, monkeypatc
         with client.lock("l", 6000) as lock:
             return lock.lease.id
 
+    monkeypatch.setattr(
+        "ddb.client.deadlines.WINDOW_MIN_S", HANG_S
+    )  # a spare that comes too late is not asked for again
     monkeypatch.setattr(spares, "YOUNG_MAX_S", 600)
     for _ in range(spares.SERIES_MIN + 1):
         lease_of_a_lock()
@@ -100,6 +103,7 @@ def test_a_child_leaves_the_spare_lease_to_its_parent(client: Client, monkeypatc
     assert lease_of_a_lock() == spare
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_child_that_closes_its_client_leaves_the_parents_watch_alone() -> None:
     head, change = b'{"ok":true,"rev":1}', b'{"event":"delete","key":"k","rev":2}'
     with FakeServer(lambda request: wire.frame(head)) as server:

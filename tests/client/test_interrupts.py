@@ -10,11 +10,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import ddb
 from ddb import errors
+from ddb.client.connections import Stream
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.client.runtime import surely
@@ -159,6 +161,16 @@ def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(alone: Cluster, 
         interrupt.join()
         assert db.count("ddb/lock/") == 1
     wait(lambda: set(threading.enumerate()) <= before, HANG_S, "the watch that was being opened ends")
+
+
+def test_an_interrupt_while_a_waiter_opens_its_watch_leaves_nothing(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Stream, "receive", mock.Mock(side_effect=KeyboardInterrupt))
+    with client.lock("l", HOUR_S):
+        with pytest.raises(KeyboardInterrupt):
+            client.lock("l", HOUR_S).acquire()
+        wait(lambda: client.count("ddb/lock/") == 1 and not client.status()["watchers"])
 
 
 def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client) -> None:

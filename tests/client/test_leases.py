@@ -28,7 +28,7 @@ def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(
         own = [t for t in threading.enumerate() if t.name == "ddb-lease-5"]
         assert len(own) == 1
         wait(lambda: leases.beats >= 6 and lease.until_s > first_s + 0.05)
-        assert not lease.lost
+        assert not lease.lost and repr(lease).startswith("<Lease 5 3")
     assert server.ops.count("lease_revoke") == 1  # a keep-alive on another connection may still arrive after it
     assert lease.lost and not own[0].is_alive()
     with pytest.raises(errors.BadRequest, match="closed or lost"):

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 import ddb
-from ddb.client import retry, runtime, spares
+from ddb.client import runtime, spares
 from ddb.client.generated import leases, recipes
 from ddb.client.generated.client import Client
 from tests.support import releases
@@ -30,15 +30,7 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No attempt of a call runs out of time. For a second after a pause, a node refuses the writes whose time would
-    have ended in it, and the client has only one attempt at getting or ending a spare."""
-    monkeypatch.setattr(retry, "READ_ATTEMPT_S", HOUR_S)
-    monkeypatch.setattr(retry, "ASIDE_S", HOUR_S)
-
-
-@pytest.fixture
-def db(alone: Cluster, client: Client, patience: None) -> Iterator[Client]:
+def db(alone: Cluster, client: Client) -> Iterator[Client]:
     """A client that has a spare lease."""
     with ddb.connect(alone.addresses, timeout_s=HOUR_S) as db:
         series(db)
@@ -59,12 +51,12 @@ def threads(name: str = "ddb") -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name.startswith(name)}
 
 
-@pytest.mark.usefixtures("patience")
 @pytest.mark.parametrize("exactly_once", [False, True])
 def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime, "LOOK_S", HANG_S)
+    monkeypatch.setattr("ddb.client.deadlines.WINDOW_MIN_S", HANG_S)  # so no pause of the machine makes a write late
     leases_before, threads_before = all_leases(client), threads()
     with ddb.connect(alone.addresses, timeout_s=HOUR_S, exactly_once=exactly_once) as db:
         series(db, spares.SERIES_MIN + 1)

@@ -1,22 +1,31 @@
-"""Locks, semaphores, elections and parties, on simulated time. test_lock_series.py and test_sharing.py have threads."""
+"""Locks, semaphores, elections and parties: on simulated time, and then with threads at a real node."""
 
 from __future__ import annotations
+
 import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
+import ddb
 from ddb import aio, errors
 from ddb.client import aio_recipes, spares
 from ddb.client.aio_client import Client
 from ddb.client.recipe_keys import is_held
 from ddb.verify.hostile_values import STRINGS
+from tests.support.either_client import client_of
+from tests.support.fake_server import WATCH_HEAD, FakeServer, failure, frames
+from tests.support.harness import wait
 from tests.support.proving import examples, size
 from tests.support.simulated_tests import Observed, simulated
-
+from tests.support.timeouts import HOUR_S
 
 SEEDS = st.integers(0, 10_000)
 
@@ -231,6 +240,19 @@ async def test_a_waiter_looks_again_from_time_to_time_because_its_node_may_tell_
 
 
 @simulated()
+async def test_a_waiter_that_knows_no_leader_watches_at_any_node(sim: Observed) -> None:
+    db = sim.connect()
+    async with sim.connect().lock("l") as holder:
+        with mock.patch.object(type(db._known), "follow"):
+            waiting = asyncio.create_task(db.lock("l").acquire())
+            await asyncio.sleep(1)
+            assert db._known.leader is None
+            await holder.release()
+            with sim.takes(0, 0.1):
+                assert await waiting
+
+
+@simulated()
 async def test_who_got_a_lock_through_wait_for_holds_it_while_other_tasks_wait_in_vain(sim: Observed) -> None:
     db = sim.connect()
     for recipe, ask in ((db.lock("l"), "acquire"), (db.election("e"), "campaign")):
@@ -412,6 +434,14 @@ async def test_a_wait_for_a_lock_can_be_cancelled(sim: Observed) -> None:
 
 
 @simulated()
+async def test_a_client_that_is_closed_leaves_no_spare(sim: Observed) -> None:
+    async with sim.connect() as db:
+        await series(db)
+        assert len(sim.leases) == 1
+    assert not sim.leases
+
+
+@simulated()
 async def test_who_leads_follows_from_the_changes(sim: Observed) -> None:
     db, seen = sim.connect(), []
 
@@ -510,3 +540,57 @@ async def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fail
         sim.kill(leader) if fault == "kill" else sim.pause(leader, 600)
     with sim.takes(0, 3):
         assert await waiting
+
+
+# Threads
+
+
+def test_a_thread_that_loses_its_lease_while_it_waits_begins_again(client: ddb.Client) -> None:
+    semaphore = client.semaphore("s", 1, HOUR_S)
+    with ThreadPoolExecutor(1) as pool:
+        with client.semaphore("s", 1, HOUR_S) as holder:
+            with pytest.raises(errors.BadRequest, match="the limit 1, and not 3"):
+                client.semaphore("s", 3).acquire()
+            waiting = pool.submit(semaphore.acquire)
+            wait(lambda: any(semaphore._waiting.values()))
+            lost = holder.contenders()[1].token
+            client.lease_revoke(max(lease.id for lease in client.leases()))
+        assert waiting.result() and semaphore.token > lost
+
+
+def test_a_thread_sees_who_leads(client: ddb.Client) -> None:
+    ada, bob = client.election("e", HOUR_S), client.election("e", HOUR_S)
+    with contextlib.closing(ada.observe()) as leaders, ThreadPoolExecutor(1) as pool:
+        assert next(leaders) is None
+        assert ada.campaign("Ada") and next(leaders).value == "Ada"
+        campaign = pool.submit(bob.campaign, "Bob")
+        wait(lambda: len(ada.contenders()) == 2)
+        ada.proclaim("Ada!")
+        ada.resign()
+        assert [next(leaders).value, next(leaders).value] == ["Ada!", "Bob"] and campaign.result()
+
+
+@pytest.mark.parametrize("trouble", ["refuses", "is silent"])
+def test_a_waiting_thread_goes_on_if_the_leader_does_not_serve_its_watch(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    keys = ["ddb/lock/l/" + "0" * 16]
+
+    def answer(request: dict[str, Any]) -> dict[str, Any] | bytes:
+        if request["op"] == "watch" and server.ops.count("watch") == 1:
+            return failure("overloaded") if trouble == "refuses" else b""
+        if request["op"] == "watch":
+            del keys[:-1]
+            return frames(WATCH_HEAD, {"event": "delete", "key": "ddb/lock/l/" + "0" * 16, "rev": 9})
+        if request.get("read") == "stale":
+            return failure("no_leader")
+        keys.extend(put["key"] for put in request.get("then", [])[:1])
+        items = [{"key": key, "rev": n, "created": n, "version": 1} for n, key in enumerate(keys, 7)]
+        page = {"items": items, "more": False, "rev": 8}
+        return {"ok": True, "lease": 5, "results": [{}, page], **page}
+
+    monkeypatch.setattr("ddb.client.generated.watch.HEAD_FIRST_S", 0.05)
+    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.05)
+    server.answer = answer
+    with client_of(server) as db:
+        assert db.lock("l", HOUR_S).acquire()

@@ -49,6 +49,14 @@ def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_on
             slow.get(wait_s=0)
 
 
+def test_a_claim_guards_writes_only_while_it_lasts(client: Client) -> None:
+    client.queue("q").put("letter")
+    with client.queue("q").take() as task:
+        guard = task.guard
+        assert client.put("sent", 1, if_=guard)
+    assert not client.put("sent", 2, if_=guard)
+
+
 # On simulated time
 
 

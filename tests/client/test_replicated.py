@@ -14,11 +14,12 @@ import pytest
 import ddb
 from ddb.cli import export_data
 from ddb.client import replicated_class, replicated_copy
-from ddb.client.generated import replicated, replicated_log
+from ddb.client.generated import replicated, replicated_follower, replicated_log
 from ddb.client.replicated_copy import CALLS_MIN
 from ddb.security.credentials import Credentials, hash_token
 from tests.support import processes
 from tests.support.alone import node_alone
+from tests.support.harness import wait
 from tests.support.proving import few
 from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, HOUR_S
@@ -27,6 +28,8 @@ NAME = 'a/"b"\\ 🪑'
 
 
 HOSTILE = ['say "hi"\\', "🦆", 10**30, {"": [None, 1.5]}, b"\x00\xff"]
+
+
 FEW = 20
 
 
@@ -196,6 +199,21 @@ def test_wait_for_returns_when_another_program_meets_the_condition(db):
     for wait_s in (0, 0.05):
         with pytest.raises(ddb.NotInTime):
             journal(db).wait_for(lambda state: state.lines[3:], wait_s)
+
+
+def test_wait_for_reads_once_for_all_changes_that_it_has_been_told(db, monkeypatch):
+    watches, watch = [], db.watch
+    monkeypatch.setattr(db, "watch", lambda *key, **options: watches.append(watch(*key, **options)) or watches[-1])
+    seen = []
+
+    def has_three(state):
+        seen.append(len(state.lines))
+        if watches and not state.lines:
+            add_all(journal(db), "abc")
+            wait(lambda: len(watches[0]._feed.told) >= 3)
+        return state.lines[2:]
+
+    assert journal(db).wait_for(has_three) == ["c"] and seen == [0, 0, 3]
 
 
 def test_reset_and_delete_reach_every_program_and_leave_no_calls(db):
@@ -509,7 +527,10 @@ def test_a_call_waits_for_the_end_of_a_pause(db, monkeypatch):
     old.call(Journal.add, "a")
     lease = old._log.pause_lease()
     old._log.pause(old._log.view(), lease)
-    before_next(monkeypatch, "append", lambda: before_next(monkeypatch, "append", lease.revoke))
+    with monkeypatch.context() as patch, pytest.raises(ddb.Conflict, match="migrating"):
+        patch.setattr(replicated_follower, "now", itertools.count(step=HOUR_S).__next__)
+        old.call(Journal.add, "too late")
+    monkeypatch.setattr(replicated_follower, "sleep", lambda _: lease.revoke())
     assert old.call(Journal.add, "b") == 2 and lease.lost
 
 

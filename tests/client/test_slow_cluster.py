@@ -12,7 +12,7 @@ from ddb import errors
 from ddb.client.aio_client import Client
 from ddb.protocol import OPERATIONS
 from tests.support.proving import few
-from tests.support.simulated_tests import Observed, simulated
+from tests.support.simulated_tests import Asked, Observed, simulated
 
 TIMEOUT_S = 30.0
 
@@ -131,12 +131,17 @@ async def test_a_waiter_raises_an_error_if_the_outage_lasts(sim: Observed, kind:
 
 
 @pytest.mark.parametrize("kind", ["barrier", "take"])
+@pytest.mark.parametrize("is_renewed", [True, False], ids=["for the client", "for the cluster too"])
 @simulated()
-async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(sim: Observed, kind: str) -> None:
+async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(
+    sim: Observed, kind: str, is_renewed: bool
+) -> None:
     db = client(sim)
     await db.queue("q").put("letter")
-    sim.delays_s = {"put": 12, "lease_keepalive": 60}
-    asyncio.get_running_loop().call_later(11, sim.delays_s.clear)
+    sim.delays_s["put"] = 12
+    sim.clock.after(11, None, sim.delays_s.clear)
+    trouble = Asked.lose_reply if is_renewed else lambda request: request.responder.fail(errors.NoLeader("None."))
+    sim.on_request = lambda request: sim.delays_s and request["op"] == "lease_keepalive" and trouble(request)
     async with db.barrier("b", 10) if kind == "barrier" else db.queue("q").take() as held:
         assert not (held._hold if kind == "barrier" else held).lost
         assert len(sim.leases) == 1

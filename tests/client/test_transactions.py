@@ -20,6 +20,7 @@ from tests.support import releases
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
+from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, each_request_takes
 from tests.support.upgrading import agreed, replace
 
@@ -207,6 +208,18 @@ def test_a_key_starts_over_only_if_it_is_put_anew(db: Client) -> None:
     rev = db.transact(change).commit_rev
     stored = [(item.key, item.value, item.created, item.version) for item in db.scan()]
     assert stored == [("anew", 3, rev, 1), ("changed", 2, first, 2), ("new", 2, rev, 1)]
+
+
+@simulated()
+async def test_a_task_deletes_keys_and_puts_them_anew(sim: Observed) -> None:
+    async def change(tx: Any) -> None:
+        tx.put("anew", 2, anew=True)
+        tx.delete("gone")
+
+    db = sim.connect()
+    await db.update({"anew": 1, "gone": 1})
+    await db.transact(change)
+    assert [(item.key, item.value, item.version) for item in await db.scan()] == [("anew", 2, 1)]
 
 
 def test_an_item_is_a_read_so_its_change_repeats_the_transaction(db: Client) -> None:

@@ -30,6 +30,7 @@ def test_a_watch_stands_when_it_is_returned_and_tells_what_it_is_told(server: Fa
     assert {k: v for k, v in server.requests[0].items() if k != "timeout"} == {"op": "watch", "key": "k"}
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_watch_goes_on_behind_what_it_told_when_its_node_dies() -> None:
     with FakeServer() as one, FakeServer() as other:
         for each in (one, other):
@@ -159,11 +160,8 @@ def test_a_watch_for_asyncio_can_be_looped_over_at_once(alone: Cluster) -> None:
     asyncio.run(work())
 
 
-def threads() -> set[str]:
-    return {thread.name for thread in threading.enumerate() if thread.name.startswith("ddb-")}
-
-
 def test_a_callback_gets_each_change_until_its_watch_is_closed(client: Client) -> None:
+    before = set(threading.enumerate())
     told: list[Any] = []
     watch = client.on_change(lambda event: told.append(event.value), prefix="c/")
     client["c/1"] = "a"
@@ -171,4 +169,22 @@ def test_a_callback_gets_each_change_until_its_watch_is_closed(client: Client) -
     wait(lambda: told == ["a", "b"])
     watch.close()
     client["c/3"] = "c"
-    assert told == ["a", "b"] and threads() <= {"ddb-starter"}  # the locks of an earlier test may have left that one
+    assert told == ["a", "b"] and set(threading.enumerate()) <= before
+
+
+@simulated()
+async def test_a_watch_stops_reading_while_its_buffer_is_full_and_misses_nothing(
+    sim: Observed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.client.aio_watch.BUFFER_BYTES_MAX", 200)
+    async with sim.connect() as db, db.watch("k") as watch:
+        revs = [(await db.put("k", "x" * 100)).rev for _ in range(10)]
+        await asyncio.sleep(1)
+        assert len(watch._feed.told) == 2
+        assert [(await anext(watch)).rev for _ in revs] == revs
+
+
+def test_an_error_that_no_other_node_mends_ends_a_watch(server: FakeServer) -> None:
+    server.answer = watch_stream({"event": "error", "error": "forbidden", "message": "Not any more."})
+    with client_of(server) as db, pytest.raises(errors.Forbidden, match="Not any more"), db.watch("k") as watch:
+        next(watch)

@@ -26,7 +26,8 @@ class Relay(FakeServer):
         self.opened: list[int] = []
 
     def passed_on(self, request: Message) -> Message:
-        reply = self.node.ask(HANG_S, **request)
+        """The node's reply. It gets a long timeout, because after a pause it refuses writes with a short one."""
+        reply = self.node.ask(HANG_S, **{**request, "timeout": HANG_S, "timeout_max": None})
         if request["op"] == "session_open":
             self.opened.append(reply["client"])
         return reply

@@ -22,7 +22,6 @@ from unittest import mock
 from ddb import wire
 from ddb.config import Timing
 from ddb.errors import DdbError
-from ddb.net.client_connection import Responder
 from ddb.service.handlers import NodeService
 from ddb.sim.clock import Clock
 from ddb.sim.host import Host
@@ -50,8 +49,10 @@ class Asked(dict[str, Any]):
         return wire.decode(self.responder.out.partition(b"\n")[2])
 
     def lose_reply(self) -> None:
-        """Keep the reply back, and then break the connection."""
-        self.connection.pending.appendleft(Responder(self.connection))
+        """Drop what the node sends from now on, and soon end the connection."""
+        flow = self.connection.far.flows["down"]
+        put = flow.put
+        flow.put = lambda data: data or put(data)
         host = self.connection.host
         host.clock.after(LOST_AFTER_S, host, self.connection.close)
 
