@@ -181,6 +181,7 @@ class Call:
         self.failures: dict[str, DdbError] = {}  # the last one of each server
         self.registry_failure: DdbError | None = None
         self.doubt: DdbError | None = None  # what first left it open whether a write that is repeated was done
+        self.served_by: str | None = None
         self.gave_up = False  # no server has served it in time
         self.pause_s = BACKOFF_FIRST_S
         self.attempt_s = READ_ATTEMPT_S
@@ -220,6 +221,7 @@ class Call:
                     # the time of the next one, which a large write's might.
                     yield from _outwait(self, self.unanswered, (self.now() + self.deadline_s) / 2)
                 continue
+            self.served_by = address
             if knowledge.learn_due and self.at is None:
                 with contextlib.suppress(Failed, DdbError):  # it is useful, but not needed
                     yield from self._learn(address, ASIDE_S)
@@ -550,10 +552,11 @@ def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome
 def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outcome]]:
     outcomes: dict[Call, Outcome] = {}
     left = list(calls)
+    served_by = None  # who served the call that went ahead: a follower, if there was no time to reach the leader
     while left:
         first = left[0]
         knowledge = first.knowledge
-        address = first.at or knowledge.leader
+        address = first.at or (knowledge.leader if knowledge.leader in knowledge.answering else served_by)
         if address in knowledge.answering and not knowledge.closed and first.now() < first.deadline_s:
             sent = left
             answers = yield from first.exchange(together(address, sent))
@@ -566,6 +569,7 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
             first = left.pop(0)
             try:
                 outcomes[first] = yield from first._attempts()
+                served_by = first.served_by
             except DdbError as error:
                 outcomes[first] = error
                 if first.gave_up or isinstance(error, Unauthorized):  # nobody serves the others, either
