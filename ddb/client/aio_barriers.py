@@ -7,7 +7,6 @@ import weakref
 from collections.abc import Coroutine
 from typing import Any
 
-from ddb.client import requests
 from ddb.client.aio_core import Core
 from ddb.client.aio_leases import Lease
 from ddb.client.aio_recipes import Hold, Semaphore, Shared
@@ -49,7 +48,7 @@ class Barrier(Shared):
         return self._take(Hold(owner, key, done.rev, lease), lost)
 
     async def _hold_for_ever(self, owner: object, lost: Hold | None) -> None:
-        """Put a key without a lease. If that fails, delete it, because nothing else would."""
+        """Put a key without a lease. If that fails, delete it."""
         key = f"{self.prefix}{os.urandom(8).hex()}"
         is_sent = is_held = False
         try:
@@ -59,8 +58,7 @@ class Barrier(Shared):
                 done = await self._db.put(key, whoami())
             is_held = self._take(Hold(owner, key, done.rev, None), lost)
         finally:
-            risk = f"the barrier {self.name!r} may stay held until somebody clears it"
-            dropping = self._db._undo([requests.delete(key)], risk) if is_sent and not is_held else None
+            dropping = self._drop(key) if is_sent and not is_held else None
             self._db._end_risk(key)
             if dropping is not None:
                 await dropping.wait(self._db._brief_s)

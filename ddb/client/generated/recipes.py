@@ -32,7 +32,17 @@ from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease, end_all
-from ddb.client.runtime import INTERRUPTS, Monitor, has_ended, share_thread, sleep, surely, tell, this_task
+from ddb.client.runtime import (
+    INTERRUPTS,
+    Background,
+    Monitor,
+    has_ended,
+    share_thread,
+    sleep,
+    surely,
+    tell,
+    this_task,
+)
 from ddb.client.generated.watch import DirectWatch, Watch
 from ddb.client.clock import SECONDS_MAX, Deadline
 from ddb.client.recipe_keys import (
@@ -55,6 +65,8 @@ T = TypeVar("T")
 LOOK_AGAIN_S: Final = 15.0
 OUTAGE_S: Final = 15.0  # that a waiter outlasts, which is more than the default `ttl_s`
 OUTAGE_PAUSE_S: Final = 0.1
+LOSSES_MAX: Final = 10  # of leases in a row, each within SOON_TTLS of its `ttl_s`
+SOON_TTLS: Final = 5
 SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
 
 
@@ -111,11 +123,14 @@ class Recipe:
     def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], bool]) -> bool:
         """Let `take` get something with a new lease. Returns whether it did, and else gives the lease back.
 
-        If `take` raises LockLost, it begins anew with another lease. This raises LockLost only if that goes on beyond
-        the `deadline` and for `timeout_s`, as with a `ttl_s` that is shorter than a round trip.
+        If `take` raises LockLost, it begins anew with another lease. But `ttl_s` may be too short for this cluster. So
+        this raises LockLost if that goes on beyond the `deadline` and for `timeout_s`, or if lease after lease is lost
+        soon after it was granted.
         """
         end_s = math.inf
+        losses = 0
         while True:
+            asked_s = now()
             lease = self._new_lease(ttl_s)
             try:
                 if take(lease):
@@ -126,7 +141,8 @@ class Recipe:
                 lease._abandon()
                 if not deadline.wait_s:
                     end_s = min(end_s, now() + self._db.timeout_s)
-                if not isinstance(error, LockLost) or now() > end_s:
+                losses = losses + 1 if now() < asked_s + SOON_TTLS * ttl_s + self._db.timeout_s else 0
+                if not isinstance(error, LockLost) or now() > end_s or losses == LOSSES_MAX:
                     raise
 
     def _new_lease(self, ttl_s: float) -> Lease:
@@ -312,9 +328,19 @@ class Shared(Recipe):
                 lease._give_back()
             raise
         if hold is not None and lease is None:
-            if not hold.is_parents:
-                self._db.delete(hold.key, repeat=True)
-            self._forget(hold)
+            try:
+                if not hold.is_parents:
+                    self._db.delete(hold.key, repeat=True)
+            except BaseException:
+                self._drop(hold.key)
+                raise
+            finally:
+                self._forget(hold)
+
+    def _drop(self, key: str) -> Background:
+        """Delete a `key` without a lease in the background, because nothing else would."""
+        risk = f"the {self.kind} {self.name!r} may stay held until somebody clears it"
+        return self._db._undo([requests.delete(key)], risk)
 
     def _end(self, lease: Lease) -> None:
         """End the lease of a hold that is released."""
