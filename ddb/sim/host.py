@@ -32,6 +32,7 @@ from ddb.storage.log_writer import LogWriter
 PORT: Final = 8050
 WALL_MS: Final = 1_700_000_000_000  # the time of day when a simulation begins
 FSYNC_S: Final = 0.001
+VERY_SLOW_FSYNC_S: Final = 0.6
 BACKGROUND_S: Final = 0.005
 SLOW_S: Final = 0.1  # for the second worker of a program, so that writes go on while it writes a checkpoint
 BUSY_S: Final = 0.002  # how long an event waits at most for a busy host
@@ -351,8 +352,10 @@ class SimWriter(LogWriter):
 
     @property
     def is_quick(self) -> bool:
-        """Alternates, because a quick disk and a slow one have different crash points."""
-        return self._last_save_id % 2 == 0 and not self._host.is_stalled
+        """Alternates, because a quick disk and a slow one have different crash points. A save in place takes no
+        simulated time, so a very slow disk is never quick."""
+        host = self._host
+        return self._last_save_id % 2 == 0 and not host.is_stalled and host.fsync_s < VERY_SLOW_FSYNC_S
 
     def save(self, *args: Any, **options: Any) -> int:
         save_id = super().save(*args, **options)

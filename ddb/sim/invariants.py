@@ -148,7 +148,8 @@ class Invariants(Observer):
                 self._supporters = set()
         elif kind is ElectionReply:
             # The reply may have waited for the disk. It matters whether a leader was heard when the request came.
-            beside = self._asked_beside.get((message.dst, message.ask))
+            beside = self._asked_beside.get((message.dst, message.ask), [])
+            beside.sort(reverse=message.answer == "leader")  # answers to a repeated request may overtake each other
             if beside and beside.pop(0) and message.answer == "yield":
                 self.fail(NOT_BESIDE, f"{message!r}: {raft}")
         elif getattr(message, "term", 0):

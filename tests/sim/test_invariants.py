@@ -35,6 +35,8 @@ from tests.support.simulated import Simulated
 class Healthy(Simulated):
     """A cluster of three nodes that agree. `first` leads, `follower` and `other` follow."""
 
+    is_traced = True
+
     def __init__(self) -> None:
         super().__init__(3, expect=3)
         self.settle()

@@ -32,7 +32,6 @@ from ddb.messages import (
     Append,
     Batch,
     Configuration,
-    ElectionReply,
     HardState,
     InstallSnapshot,
     Member,
@@ -629,11 +628,6 @@ class Checker(Invariants):
         peer = self._peer
         snapshot = SimpleNamespace(applied=peer.disk.snapshot.index)
         return SimpleNamespace(applied=peer.applied, table=SimpleNamespace(digest=peer.digest, meta=snapshot))
-
-    def sending(self, message: Any) -> None:
-        if type(message) is ElectionReply:  # the answers to a repeated request may overtake each other
-            self._asked_beside.get((message.dst, message.ask), []).sort(reverse=message.answer == "leader")
-        super().sending(message)
 
     def allow_campaign(self) -> None:
         """The test makes the peer stand without support."""

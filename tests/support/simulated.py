@@ -57,13 +57,15 @@ CALM = Timing(tick_s=0.1, heartbeat_s=0.2)
 class Simulated:
     """A registry and nodes, which all start at 0 s. `plan` overrides the settings in PLAN."""
 
+    is_traced = False  # whether `trace` gets the lines that `ddb sim --trace` prints
+
     def __init__(self, nodes: int = 3, seed: int = 1, **plan: Any) -> None:
         self.clock = Clock()
         self.events = Counter[str]()
         self.trace: list[str] = []
         self.cluster = Cluster(
             self.clock, replace(PLAN, nodes=nodes, **plan), random.Random(seed),
-            lambda event: self.events.update([event]), self.trace.append,
+            lambda event: self.events.update([event]), self.trace.append if self.is_traced else None,
         )  # fmt: skip
 
     def run(self, for_s: float) -> None:
