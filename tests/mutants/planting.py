@@ -94,7 +94,7 @@ def _patched(function: FunctionType, patches: list[Patch]) -> FunctionType:
             raise Rotten(f"{where} holds {count} times the text:\n{patch.old}")
         source = source.replace(patch.old, patch.new)
     lines = source.splitlines()
-    while not lines[0].startswith("def "):
+    while not lines[0].startswith(("def ", "async def ")):
         del lines[0]  # a decorator: the function inside is what is wanted
     # Inside of a function, so that `super()` and `__class__` have the same place in the new code as in the old one.
     outer = (

@@ -74,7 +74,7 @@ class SimEventLoop(asyncio.BaseEventLoop):
         sock.connect(address)
         await answered
         if not sock.established:
-            raise sock.error
+            raise sock.error or ConnectionResetError()
 
     async def create_connection(self, factory: Callable[[], Any], *, sock: Socket) -> Any:
         protocol = factory()

@@ -32,6 +32,7 @@ class Line:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.bytes_per_s = 0.0
+        self.sent_bytes = 0
         self.free_at = {"up": 0.0, "down": 0.0}
 
     def hold(self, for_s: float, direction: str = "up") -> None:
@@ -39,6 +40,11 @@ class Line:
         for sock in self.host.ends.values():
             flow = sock.flows[direction]
             flow.held_until = max(flow.held_until, self.host.clock.now + for_s)
+
+    def break_off(self) -> None:
+        """Tell the program that its connections are reset. The bytes that it has sent still arrive."""
+        for sock in self.host.ends.values():
+            sock.end("Connection reset by peer")
 
 
 class Flow:
@@ -81,6 +87,7 @@ class Socket(Connection):
 
     def __init__(self, line: Line) -> None:
         super().__init__(line.host.network, line.host, dialled=True)
+        self._line = line
         self.flows = {"up": Flow(line, "up", self._transmit), "down": Flow(line, "down", self._receive)}
         self.received = deque[bytes]()
         self.has_ended = False  # nothing more will be received
@@ -97,6 +104,7 @@ class Socket(Connection):
 
     def send(self, data: bytes) -> None:
         if not self.closed:
+            self._line.sent_bytes += len(data)
             self.flows["up"].put(data)
 
     def close(self) -> None:
