@@ -7,7 +7,9 @@ tests/storage/test_log.py fill a simulated disk at every single write.)
 from __future__ import annotations
 
 import os
+import sqlite3
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -125,6 +127,14 @@ def test_three_full_nodes_take_a_fourth_and_deletions_and_restart(small: Small) 
     assert len(put_until_refused(leader, "again")) > len(keys) // 2
 
 
+def spare_bytes(snapshot: Path, value_bytes: int) -> int:
+    """How much larger the file is than its values. A range is deleted in steps, and a node that has room again before
+    the last of them writes no further checkpoint."""
+    with closing(sqlite3.connect(snapshot, timeout=30)) as opened:
+        (count,) = opened.execute("SELECT count(*) FROM kv").fetchone()
+    return snapshot.stat().st_size - count * value_bytes
+
+
 @pytest.mark.slow
 def test_deleting_a_range_of_large_values_frees_the_disks_of_three_full_nodes(small: Small) -> None:
     three, disks = small(3, 40 << 20)
@@ -142,7 +152,7 @@ def test_deleting_a_range_of_large_values_frees_the_disks_of_three_full_nodes(sm
     three.wait(lambda: leader.ask(op="put", key="k", value="v")["ok"], what="writes go on")
     for node in full:
         file = disks[node.name].path / "state.db"
-        three.wait(lambda file=file: file.stat().st_size < 1 << 20, what="the snapshot's file is small")
+        three.wait(lambda file=file: spare_bytes(file, 100_000) < 1 << 20, what="the snapshot's file is small")
 
 
 @pytest.mark.slow

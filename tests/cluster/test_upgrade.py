@@ -1,6 +1,7 @@
-"""Upgrades, with the real code of earlier releases: node by node and back since 5.0.0, and all together from 4.0.0.
+"""Upgrades, with the real code of earlier releases: mixed clusters since 5.0.0, and all together from 4.0.0.
 
-The last test gives today's code other feature levels, to try a version that has left the oldest one behind.
+test_upgrade_rolling.py upgrades a cluster node by node. The last test here gives today's code other feature
+levels, to try a version that has left the oldest one behind.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from ddb import __version__
 from ddb.cluster.upgrades import LEVELS
 from ddb.verify.hostile_values import marked
 from tests.support import releases
-from tests.support.harness import Cluster, NodeServer, Server, wait
-from tests.support.load import Load, Register
+from tests.support.harness import Cluster, NodeServer, wait
+from tests.support.load import Load
 from tests.support.processes import ddb
 from tests.support.proving import few
 from tests.support.upgrading import agreed, replace
@@ -26,53 +27,6 @@ LEVEL = LEVELS[-1]
 OLD, NEXT, LATER = (1, LEVEL), (1, LEVEL + 1), (LEVEL + 1, LEVEL + 1)
 ROLLING = releases.since("5.0.0")  # the releases whose nodes work with today's
 TEXT = 'C:\\temp\\new "\u0007🦉'
-
-
-def lead(cluster: Cluster, node: NodeServer) -> None:
-    wait(lambda: node.ask(op="transfer", to=node.name) and cluster.leader() is node, 30, f"{node} leads")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("old", ROLLING)
-def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
-    cluster: Callable[..., Cluster], old: str
-) -> None:
-    three = cluster(3, start=False)
-    assert three.registry
-    n1, n2, n3 = three.nodes
-    releases.install(old, *three.servers)
-    three.start()
-    level = three.leader().status()["level"]
-    assert three.leader().ask(op="lease_grant", ttl=3600)["ok"]  # from level 2 on, the log notes its time
-
-    with Load(three, writers=1) as load, Register(three):
-
-        def step(release: str | None, server: Server, leaders: tuple[NodeServer, ...] = ()) -> None:
-            replace(release, server)
-            assert server.ask(op="status")["version"] == (release or __version__)
-            three.wait_ready(30)
-            load.wait_for(5, time.monotonic())
-            for leader in leaders:
-                lead(three, leader)
-                load.wait_for(5, time.monotonic())
-
-        step(None, n1, leaders=(n1, n2))  # today's version leads a majority of the old one, and follows it
-        step(None, n2, leaders=(n3,))
-        step(None, three.registry)
-        step(None, n3)
-        assert {node.status()["level"] for node in three.nodes} == {level}
-        for number, node in enumerate(three.nodes):  # no write of today's client may bar the way back
-            with three.client(number, discover=False, exactly_once=True, timeout_s=30) as db:
-                with db.pipeline() as pipe:
-                    counts = [pipe.incr(f"piped/{node.name}") for _ in range(30)]
-                assert sorted(count.result for count in counts) == list(range(1, 31))
-                assert db.delete_prefix("piped/") == 1
-        for node in three.nodes:  # so that the old version has to read snapshots of today's, too
-            assert node.ask(op="snapshot")["ok"]
-        for server in (n2, three.registry, n3, n1):
-            step(old, server)
-    agreed(three)
-    load.check(three.nodes)
 
 
 @pytest.mark.parametrize(("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))]))
