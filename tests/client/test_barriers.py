@@ -40,7 +40,7 @@ def test_a_double_barrier_is_left_before_it_is_entered_again(client: Client) -> 
     assert not client.leases()
 
 
-def test_who_leaves_a_double_barrier_after_its_lease_ran_out_is_told_that_the_others_may_be_gone(
+def test_a_thread_that_leaves_a_double_barrier_after_its_lease_ran_out_is_told_that_the_others_may_be_gone(
     client: Client,
 ) -> None:
     barrier = client.double_barrier("d", 1)

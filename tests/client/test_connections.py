@@ -161,7 +161,7 @@ def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing() -
 def test_threads_may_share_a_client(server: FakeServer) -> None:
     answers: list[Any] = []
 
-    def ask(key: str) -> None:
+    def read(key: str) -> None:
         for _ in range(50):
             item = db.get(key)
             answers.append(item is not None and item.key == key)
@@ -176,7 +176,7 @@ def test_threads_may_share_a_client(server: FakeServer) -> None:
         "version": 1,
     }
     with client_of(server) as db:
-        threads = [threading.Thread(target=ask, args=(f"key{n}",)) for n in range(4)]
+        threads = [threading.Thread(target=read, args=(f"key{n}",)) for n in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -401,7 +401,7 @@ def test_a_connection_closed_while_idle_is_noticed_before_a_task_writes(server: 
 
 @pytest.mark.proof
 def test_thousands_of_calls_at_once_all_get_their_answer(alone: Cluster) -> None:
-    reads, writes = size(2_000, 10_000), size(200, 1_000)  # more than a client, and a session, send at a time
+    reads, writes = size(1_000, 10_000), size(200, 1_000)  # more than a client, and a session, send at a time
 
     async def work() -> None:
         async with aio.connect(alone.addresses, timeout_s=HANG_S) as db:

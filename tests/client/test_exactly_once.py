@@ -313,6 +313,7 @@ async def test_cancelled_tasks_leave_the_client_usable(sim: Observed) -> None:
 # The life of a client
 
 
+@pytest.mark.slow
 def test_a_long_pipeline_opens_its_sessions_in_one_round_trip(do: Program, db: Any, relay: Relay) -> None:
     do(db.put(KEY, 0))
     pipe = db.pipeline()

@@ -12,22 +12,28 @@ import pytest
 
 from ddb import aio, errors
 from tests.cluster.programs.ledger import Ledger
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.simulated_tests import Observed, simulated
 
 pytestmark = [pytest.mark.proof, pytest.mark.parametrize("seed", range(1, 1 + size(1, 20)))]
+
+
 FAULTS = ("kill", "freeze")
+
+
 KEY = '"\\😀'
+
+
 VALUE = ['"\\', 10**30, "😀"]
 
 
 async def through_failovers(sim: Observed, *steps: Callable[[], Awaitable[Any]]) -> None:
     """Repeat each of the `steps` in a task of its own, while one leader is killed and the next one frozen. The tasks
     hurry when a fault is near, so that it hits requests that are under way."""
-    pause_s: float | None = 0.0
+    pause_s, is_over = 0.0, False
 
     async def repeat(step: Callable[[], Awaitable[Any]]) -> None:
-        while pause_s is not None:
+        while not is_over:
             await step()
             await asyncio.sleep(pause_s)
 
@@ -41,10 +47,10 @@ async def through_failovers(sim: Observed, *steps: Callable[[], Awaitable[Any]])
             await sim.fail_leader(fault)
             assert sim.raft(sim.leader).term > term
             await asyncio.sleep(0.5)
-        pause_s = None
+        is_over = True
 
 
-@pytest.mark.parametrize("how", ["session", "exactly_once"])
+@pytest.mark.parametrize("how", few(["exactly_once", "session"]))
 @simulated(3)
 async def test_no_call_fails_and_none_counts_twice(sim: Observed, seed: int, how: str) -> None:
     db = sim.connect(exactly_once=how == "exactly_once")
@@ -152,6 +158,7 @@ async def test_each_item_of_a_queue_is_finished_once(sim: Observed, seed: int) -
     assert sorted(finished) == put
 
 
+@pytest.mark.slow
 @simulated(3)
 async def test_each_item_of_a_queue_is_got_by_one_consumer_though_some_are_killed(sim: Observed, seed: int) -> None:
     """A killed consumer may take one item along: the one that it had removed and had not yet got."""

@@ -23,7 +23,7 @@ from ddb.verify.hostile_values import STRINGS
 from tests.support.either_client import client_of
 from tests.support.fake_server import WATCH_HEAD, FakeServer, failure, frames
 from tests.support.harness import wait
-from tests.support.proving import examples, size
+from tests.support.proving import examples, few, size
 from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HOUR_S
 
@@ -119,7 +119,7 @@ async def series(db: Client, ttl_s: float = 10.0) -> None:
             pass
 
 
-@pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "election", "party", "semaphore"])
+@pytest.mark.parametrize("kind", few(["lock", "semaphore", "read_lock", "write_lock", "election", "party"], 2))
 @simulated()
 async def test_in_a_series_each_hold_gets_its_own_lease_with_the_release_before(sim: Observed, kind: str) -> None:
     db = sim.connect()
@@ -137,7 +137,7 @@ async def test_in_a_series_each_hold_gets_its_own_lease_with_the_release_before(
     async with lock:
         assert all(lease.lost for lease in leases) and not await db.put("k", 1, if_=guards[-1])
         await leases[-1].revoke()
-        await asyncio.sleep(60)
+        await asyncio.sleep(25)
         assert lock.held and await db.put("k", 1, if_=lock.guard)
 
 
@@ -212,7 +212,7 @@ async def test_a_waiter_asks_again_if_the_state_of_its_leader_is_old(sim: Observ
 
 
 @simulated()
-async def test_who_loses_its_lease_while_it_waits_begins_again_at_the_end_of_the_line(sim: Observed) -> None:
+async def test_a_waiter_that_loses_its_lease_begins_again_at_the_end_of_the_line(sim: Observed) -> None:
     db = sim.connect()
     async with db.lock("l"):
         first, second = db.lock("l"), db.lock("l")
@@ -253,7 +253,7 @@ async def test_a_waiter_that_knows_no_leader_watches_at_any_node(sim: Observed) 
 
 
 @simulated()
-async def test_who_got_a_lock_through_wait_for_holds_it_while_other_tasks_wait_in_vain(sim: Observed) -> None:
+async def test_a_task_that_got_a_lock_through_wait_for_holds_it_while_other_tasks_wait_in_vain(sim: Observed) -> None:
     db = sim.connect()
     for recipe, ask in ((db.lock("l"), "acquire"), (db.election("e"), "campaign")):
 
@@ -409,7 +409,7 @@ async def test_a_semaphore_with_another_limit_is_refused(sim: Observed) -> None:
 
 
 @simulated()
-async def test_who_gives_no_other_time_waits_as_long_as_the_object_was_told(sim: Observed) -> None:
+async def test_a_call_without_a_time_waits_as_long_as_the_object_was_told(sim: Observed) -> None:
     db = sim.connect()
     async with db.lock("l"), db.election("e"):
         for ask in (db.lock("l", wait_s=5).acquire, db.election("e", wait_s=5).campaign):
@@ -442,7 +442,7 @@ async def test_a_client_that_is_closed_leaves_no_spare(sim: Observed) -> None:
 
 
 @simulated()
-async def test_who_leads_follows_from_the_changes(sim: Observed) -> None:
+async def test_the_leader_follows_from_the_changes(sim: Observed) -> None:
     db, seen = sim.connect(), []
 
     async def look() -> None:

@@ -80,7 +80,9 @@ def test_a_time_to_live_is_never_taken_for_the_number_of_a_locks_holders(client:
 
 
 @pytest.mark.parametrize("wait_s", ["5", b"5", [], float("nan"), 1j])
-def test_who_waits_for_no_number_of_seconds_is_told_so_and_waits_for_nothing(client: Client, wait_s: Any) -> None:
+def test_a_call_that_waits_for_no_number_of_seconds_is_told_so_and_waits_for_nothing(
+    client: Client, wait_s: Any
+) -> None:
     lease = client.lease(60)
     calls = [
         client.lock("l").acquire,
@@ -105,7 +107,7 @@ def test_who_waits_for_no_number_of_seconds_is_told_so_and_waits_for_nothing(cli
 
 
 @pytest.mark.parametrize("wait_s", [float("inf"), 1e300, 10**400, None])
-def test_who_has_for_ever_waits_as_long_as_it_takes(client: Client, wait_s: Any) -> None:
+def test_a_call_that_has_for_ever_waits_as_long_as_it_takes(client: Client, wait_s: Any) -> None:
     with client.queue("q") as queue, client.barrier("b") as barrier, client.watch("k") as watch:
         taken: list[Any] = []
         waits = [lambda: taken.append(queue.get(wait_s)), lambda: taken.append(client.barrier("b").wait(wait_s))]

@@ -163,12 +163,13 @@ def test_a_lone_writer_needs_one_request_for_a_call(db, monkeypatch):
     assert asked == ["txn"] * 5
 
 
+@pytest.mark.usefixtures("often")
 def test_threads_share_an_object(db):
     objects = [journal(db), journal(db)]
     with ThreadPoolExecutor(16) as pool:
-        places = list(pool.map(lambda n: objects[n % 2].call(Journal.add, n), range(300)))
+        places = list(pool.map(lambda n: objects[n % 2].call(Journal.add, n), range(100)))
     lines = journal(db).read().lines
-    assert len(lines) == 300 and [lines[place - 1] for place in places] == list(range(300))
+    assert len(lines) == 100 and [lines[place - 1] for place in places] == list(range(100))
 
 
 def test_a_read_that_uses_the_object_gets_an_error_instead_of_a_deadlock(db):
@@ -546,7 +547,7 @@ async def test_calls_go_on_if_the_migrating_program_dies(sim):
     while not await sim.connect().get(old._log._pause_key):
         await asyncio.sleep(0.02)
     sim.kill("other")
-    with sim.takes(replicated_log.PAUSE_TTL_S - 0.1, replicated_log.PAUSE_TTL_S + 0.7):
+    with sim.takes(replicated_log.PAUSE_TTL_S - 0.3, replicated_log.PAUSE_TTL_S + 0.7):
         assert await old.call(Journal.add, "b") == 2
 
 

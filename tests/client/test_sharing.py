@@ -108,7 +108,9 @@ def test_tasks_that_take_a_blocking_lock_in_the_same_thread_of_a_pool_exclude_on
     assert not client.count("ddb/")
 
 
-def test_who_did_not_get_a_shared_lock_can_not_release_that_of_a_block(alone: Cluster, client: Client) -> None:
+def test_a_caller_that_did_not_get_a_shared_lock_can_not_release_that_of_a_block(
+    alone: Cluster, client: Client
+) -> None:
     lock = client.lock("l")
     with lock, ThreadPoolExecutor(1) as other:
         assert not other.submit(lock.acquire, 0).result()

@@ -80,7 +80,7 @@ async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(s
 @simulated()
 async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observed) -> None:
     sim.set_round_trip("main", 0.5)
-    db = client(sim)
+    db = sim.connect(timeout_s=10)
     await db.queue("q").put("letter")
     with pytest.raises(errors.LockLost, match="more `ttl_s`"):
         await db.lock("l", 0.1).acquire(wait_s=1)

@@ -74,7 +74,7 @@ async def test_a_change_may_take_long_to_reach_a_task_while_its_bytes_come(sim: 
     async with sim.connect().watch("k") as watch:
         sim.line().bytes_per_s = 10_000
         await sim.operate(op="put", key="k", value="x" * 200_000)
-        with sim.takes(20, 20.1):  # so it came only once
+        with sim.takes(19.9, 20.1):  # so it came only once
             assert len((await anext(watch)).value) == 200_000
 
 

@@ -75,7 +75,7 @@ def test_the_blocking_client_gives_a_write_up_in_the_same_way(alone, client, wri
     options = {"discover": False, "timeout_s": HANG_S, "exactly_once": write == "delete_prefix"}
     with Proxy(alone.addresses) as proxy, ddb.connect(proxy.address, **options) as db:
         db.put(KEY, "first")
-        proxy.hold(hang_up=True)
+        proxy.hold()
         with pytest.raises(errors.OutcomeUnknown) if write == "put" else contextlib.nullcontext():
             GIVEN_UP[write](db)
         client.put(KEY, "new")
@@ -87,7 +87,7 @@ def test_a_write_that_was_held_across_a_restart_is_refused(alone, client):
     with Proxy(alone.addresses) as proxy, ddb.connect(proxy.address, discover=False, timeout_s=HANG_S) as db:
         db.put(KEY, "first")
         db._known.pace.write_s = HANG_S / 4  # so the deadline has not passed after the restart
-        proxy.hold(hang_up=True)
+        proxy.hold()
         call = Call(db._known, {"op": "put", "key": KEY, "value": "old"}, None, HANG_S, time.monotonic, None)
         db._connections._exchange(together(proxy.address, [call]))  # the whole call would wait for the deadline
         alone.nodes[0].restart()

@@ -19,7 +19,6 @@ class Proxy:
         self.round_trip_s = round_trip_s
         self.held = bytearray()
         self._holding = set()  # the clients' sockets whose bytes are held
-        self._hangs_up = False
         self._clients = []
         self._sockets = []
         self._listener = listener or socket.create_server(("127.0.0.1", 0))
@@ -27,9 +26,8 @@ class Proxy:
         self._threads = []
         self._start(self._accept)
 
-    def hold(self, hang_up=False):
-        """Keep what clients send on the connections that are open now. With `hang_up`, then close their side."""
-        self._hangs_up = hang_up
+    def hold(self):
+        """Keep what clients send on the connections that are open now, and then close their side."""
         self._holding = set(self._clients)
 
     def deliver(self):
@@ -75,8 +73,7 @@ class Proxy:
                     under_way.put((max(time.monotonic(), connected_at) + self.round_trip_s / 2, data))
                     continue
                 self.held += data
-                if self._hangs_up:
-                    source.shutdown(socket.SHUT_WR)
+                source.shutdown(socket.SHUT_WR)
         under_way.put((time.monotonic() + self.round_trip_s / 2, b""))
 
     def _send(self, sink, under_way):
