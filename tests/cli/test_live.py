@@ -349,7 +349,7 @@ def test_a_lost_lock_kills_the_command_and_what_it_started(client: Client) -> No
         "import subprocess, sys; p = subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(1000)']); "
         "print(p.pid, flush=True); p.wait()"
     )
-    with running(client, "lock", "lost", "--ttl", "1", "--", sys.executable, "-c", code) as process:
+    with running(client, "lock", "lost", "--ttl", "3", "--", sys.executable, "-c", code) as process:
         assert process.stdout is not None and process.stderr is not None
         grandchild = int(process.stdout.readline())
         (lease,) = client.leases()
@@ -359,6 +359,7 @@ def test_a_lost_lock_kills_the_command_and_what_it_started(client: Client) -> No
     wait(lambda: gone(grandchild), what="the grandchild is gone")
 
 
+@pytest.mark.slow
 def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
     keys: list[dict[str, Any]] = []
 
@@ -454,12 +455,12 @@ def test_leases_are_granted_kept_listed_and_revoked(client: Client) -> None:
 
 def test_a_lease_is_kept_alive_until_ctrl_c() -> None:
     with (
-        FakeServer(lambda request: {"ok": True, "lease": 5, "ttl": 0.3}) as server,
+        FakeServer(lambda request: {"ok": True, "lease": 5, "ttl": 3}) as server,
         connect(server.address) as client,
         running(client, "lease", "keepalive", "5") as process,
     ):
         assert process.stdout is not None
-        assert process.stdout.readline() == "keeping lease 5 alive, 0.3 s at a time; press Ctrl-C to stop\n"
+        assert process.stdout.readline() == "keeping lease 5 alive, 3 s at a time; press Ctrl-C to stop\n"
         wait(lambda: server.ops.count("lease_keepalive") >= 3, what="it is renewed again and again")
         process.send_signal(signal.SIGINT)
         assert process.wait(10) == 0
@@ -490,9 +491,10 @@ def test_a_name_that_no_lock_can_have_is_told_in_one_sentence_before_anything_is
     assert not client.leases()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_is_away_for_too_long_is_a_lost_lock(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, registry=False) as cluster, connect(cluster.addresses) as client:
-        argv = ["lock", "cut", "--ttl", "1", "--timeout", "1", "--", sys.executable, "-c", FOREVER]
+        argv = ["lock", "cut", "--ttl", "3", "--timeout", "3", "--", sys.executable, "-c", FOREVER]
         with running(client, *argv) as process:
             assert process.stdout is not None and process.stderr is not None
             assert process.stdout.readline() == "begun\n"

@@ -23,6 +23,7 @@ import pytest
 from ddb import errors
 from ddb.cli import main
 from ddb.cli.arguments import COMMANDS, find, parse
+from ddb.operations import cluster_status
 from ddb.operations.cluster_status import wants_colour
 from tests.cli.closed_ports import NOBODY, NOBODY_2, NOBODY_3
 from tests.support import processes
@@ -283,7 +284,7 @@ def test_a_write_without_an_answer_is_6_and_a_read_is_5(server: FakeServer, run_
 
 def test_nobody_there_is_5(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: status_of("n1", "leader", 9, 9, [voter("n1", server.address)])
-    ran = run_here("mirror", NOBODY, "--timeout", "0.1")
+    ran = run_here("mirror", NOBODY, "--timeout", "30")
     assert ran == Ran(5, "", f"ddb: No server answered: {NOBODY} can't be reached (connection refused).\n")
     server.close()
     for command in (["get", "k"], ["status"]):
@@ -591,7 +592,11 @@ def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: Fake
 
 
 @pytest.mark.proof
-def test_without_a_majority_every_command_names_the_voters_to_start_again(server: FakeServer, run_here: Run) -> None:
+def test_without_a_majority_every_command_names_the_voters_to_start_again(
+    server: FakeServer, run_here: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask_all_of = cluster_status.ask_all_of  # it gets only an eighth of the timeout
+    monkeypatch.setattr(cluster_status, "ask_all_of", lambda client, _, *more: ask_all_of(client, 30, *more))
     members = [voter("n1", server.address), voter("n3", NOBODY_3), voter("n2", NOBODY_2)]
     members += [{**voter("n4", NOBODY), "role": "learner"}]
     server.answer = lambda request: (

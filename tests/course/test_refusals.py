@@ -10,26 +10,35 @@ import pytest
 
 from course import check
 from course.checker.runner import Runner, rule_of
-from course.rules import promises
+from course.rules import appending, committing, majorities, promises, reading, saving, sessions, voting
 from tests.course.mutants import MUTANTS, Mutant
-from tests.support.parallel import in_parallel
+from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY
-from tests.support.proving import few, size
+from tests.support.proving import size
 
 DIFFERENT = size(list({(mutant.name, mutant.refused_by): mutant for mutant in MUTANTS}.values()), MUTANTS)
 """Most mutants exist for several versions. The long form tries all of them, and the others take the latest."""
+SAMPLED = (
+    majorities.commits_nothing_alone,
+    voting.votes_once,
+    appending.compares_the_entry_before,
+    committing.counts_only_its_own_term_in_a_long_log,
+    saving.remembers_its_vote,
+    sessions.repeats_the_reply,
+    reading.leader_asks_a_majority,
+)
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("share", few(range(4)))
-def test_each_mutant_is_refused_every_time(tmp_path: Path, share: int) -> None:
+@pytest.mark.parametrize("mutants", groups(DIFFERENT, *(one for one in DIFFERENT if one.refused_by in SAMPLED)))
+def test_each_mutant_is_refused_every_time(tmp_path: Path, mutants: list[Mutant]) -> None:
     def refuse(mutant: Mutant) -> None:
         failure = Runner(mutant.write(tmp_path), mutant.version).run(mutant.refused_by)
         assert failure is not None
         assert "SyntaxError" not in failure.errors and "NameError" not in failure.errors, failure.errors
         assert str(failure).split()[-3:] == rule_of(mutant.refused_by).split()[-3:]
 
-    in_parallel(refuse, DIFFERENT[share::4] * size(1, 10), at_once=10)
+    in_parallel(refuse, mutants * size(1, 10), at_once=10)
 
 
 def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants(tmp_path: Path) -> None:

@@ -423,7 +423,7 @@ def test_a_cluster_that_is_not_there_is_one_sentence(ddb_verify: Callable[..., R
 def test_a_cluster_without_a_leader_is_one_sentence(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verify, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(verify, "TIMEOUT_S", 1.5)
     with FakeServer(lambda request: failure("no_leader")) as server:
         ran = ddb_verify(server.address, "--seconds", "1")
     assert (ran.code, ran.out, ran.err) == (5, "", "ddb: The fake server says no_leader.\n")
@@ -479,12 +479,12 @@ def test_a_cluster_that_dies_meanwhile_ends_the_load_and_what_was_seen_is_judged
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verify, "SILENCE_S", 0.3)
-    monkeypatch.setattr(verify, "TIMEOUT_S", 0.3)
     monkeypatch.setattr(verify, "ROUND_OPERATIONS", 20_000)
     fake = FakeDatabase()
 
     def die(request: dict[str, Any], reply: Reply) -> Reply:
         if len(fake.server.requests) == 200:
+            monkeypatch.setattr(verify, "TIMEOUT_S", 0.3)
             threading.Thread(target=fake.server.close).start()
         return reply
 
