@@ -58,8 +58,10 @@ class Barrier(Shared):
                 done = await self._db.put(key, whoami())
             is_held = self._take(Hold(owner, key, done.rev, None), lost)
         finally:
-            dropping = self._drop(key) if is_sent and not is_held else None
-            self._db._end_risk(key)
+            try:
+                dropping = self._drop(key) if is_sent and not is_held else None
+            finally:  # also after a second Ctrl-C, or `close` would wait for it
+                self._db._end_risk(key)
             if dropping is not None:
                 await dropping.wait(self._db._brief_s)
 

@@ -19,14 +19,14 @@ from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
 _log = logging.getLogger("ddb.client")
 Request = Mapping[str, Any]
 
-_undos: Final[dict[Undo, int]] = {}  # with the process that has to finish each
+_undos: Final[dict[int, Undo]] = {}  # the unfinished ones, by the identity of their last request
 
 
 class Undo:
     """The `requests` that undo what a failed call may have done. `risk` says what happens if they can't be sent.
 
     A request is sent only if the one before it `succeeded`. Each may be repeated. So `close` and the end of the process
-    can finish an undo, however far its background task has got.
+    can finish an undo, however far its background task has got. Two objects with the same last request are one undo.
     """
 
     def __init__(self, known: Knowledge, timeout_s: float, requests: Sequence[Request], risk: str) -> None:
@@ -34,12 +34,14 @@ class Undo:
         self.timeout_s = timeout_s  # of the client
         self._requests = requests
         self._risk = risk
-        _undos[self] = os.getpid()
+        self._process = os.getpid()
+        self._key = id(requests[-1])
+        _undos[self._key] = self
 
     @property
     def is_pending(self) -> bool:
         """Whether this process still has to finish it."""
-        return _undos.get(self) == os.getpid()
+        return self._key in _undos and self._process == os.getpid()
 
     def requests(self) -> Iterator[Request]:
         """The requests to send. Pass each reply to `answered`. Stop at an error, and pass it to `failed`."""
@@ -48,7 +50,7 @@ class Undo:
     def answered(self, request: Request, reply: Mapping[str, Any]) -> None:
         """Note the `reply` to one of the requests."""
         if request is self._requests[-1] or not reply["succeeded"]:
-            _undos.pop(self, None)
+            _undos.pop(self._key, None)
 
     def failed(self, error: DdbError) -> None:
         """Give up, unless another try may help."""
@@ -57,10 +59,10 @@ class Undo:
 
     def give_up(self, reason: str) -> None:
         """Log the risk, unless the undo has ended."""
-        if _undos.pop(self, None):
+        if _undos.pop(self._key, None):
             _log.warning("%s: %s", self._risk, reason)
 
 
 def pending(known: Knowledge | None = None) -> list[Undo]:
     """The pending undos of the client that has the knowledge `known`, or of all clients."""
-    return [undo for undo in list(_undos) if undo.is_pending and (known is None or undo.known is known)]
+    return [undo for undo in list(_undos.values()) if undo.is_pending and (known is None or undo.known is known)]

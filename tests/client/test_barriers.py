@@ -131,6 +131,25 @@ async def test_tasks_that_release_for_others_at_the_same_time_each_end_another_h
     assert not await db.count("ddb/")
 
 
+@pytest.mark.parametrize("then", ["cancel", "close"])
+@simulated()
+async def test_a_lasting_barrier_falls_though_its_release_is_cut_short(sim: Observed, then: str) -> None:
+    db = sim.connect()
+    barrier = db.barrier("b")
+    await barrier.hold()
+    sim.line().hold(1.5)
+    releasing = asyncio.create_task(barrier.release())
+    await asyncio.sleep(0.01)
+    sim.line().break_off()
+    if then == "cancel":
+        releasing.cancel()
+    else:
+        await db.close()
+    await asyncio.wait([releasing])
+    assert await sim.connect().barrier("b").wait(30)
+    assert releasing.cancelled() or releasing.result() is None
+
+
 @simulated()
 async def test_a_barrier_that_tasks_share_falls_when_the_last_one_has_left(sim: Observed) -> None:
     db = sim.connect()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import itertools
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +18,7 @@ import pytest
 
 import ddb
 from ddb import errors
+from ddb.client import undo
 from ddb.client.connections import Stream
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
@@ -81,6 +84,36 @@ def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
         queue.get()
     interrupted.set()
     assert queue.get(wait_s=HANG_S) == "letter"
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_second_interrupt_at_any_moment_neither_loses_an_item_nor_doubles_it(client: Client) -> None:
+    queue, remove = client.queue("q"), Queue._remove
+
+    def remove_and_interrupt(*arguments: Any) -> bool:
+        look = sys.getprofile()
+        sys.setprofile(None)  # the moments begin after the first interrupt
+        remove(*arguments)
+        sys.setprofile(look)
+        removed.append(True)
+        raise ArithmeticError
+
+    def get() -> None:
+        with contextlib.suppress(ArithmeticError):
+            queue.get()
+
+    for moment in itertools.count():
+        queue.put(moment)
+        removed: list[bool] = []
+        with mock.patch.object(Queue, "_remove", remove_and_interrupt):
+            is_interrupted = interrupted_at(moment, get)
+        assert not client._risky, "else `close` would wait for it"
+        assert queue.get(wait_s=HANG_S) == moment
+        wait(lambda: not undo.pending(client._known))
+        assert not queue.size()
+        if not is_interrupted:
+            break
+    assert removed and moment > 10
 
 
 def test_an_interrupt_before_a_write_is_sent_leaves_its_session_usable(client: Client) -> None:

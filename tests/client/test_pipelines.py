@@ -7,6 +7,7 @@ import pytest
 from ddb import errors
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
+from tests.support.simulated_tests import Observed, simulated
 
 
 def test_a_pipeline_sends_everything_before_it_reads_and_more_than_fits_into_any_buffer(server: FakeServer) -> None:
@@ -30,3 +31,15 @@ def test_a_pipeline_raises_the_first_error_and_keeps_the_others_with_their_calls
             pipe.incr("never")
             1 / 0
     assert len(server.requests) == 2
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+@simulated(3)
+async def test_a_far_pipeline_stays_together_if_there_is_no_time_to_find_the_leader(
+    sim: Observed, exactly_once: bool
+) -> None:
+    sim.set_round_trip("main", 0.5)
+    pipe = sim.connect(sim.followers[0], exactly_once=exactly_once).pipeline(timeout_s=3)
+    puts = [pipe.put(f"k{number}", number) for number in range(30)]
+    await pipe.send()
+    assert all(put.result for put in puts)

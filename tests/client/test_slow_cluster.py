@@ -90,6 +90,16 @@ async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observ
 
 
 @simulated()
+async def test_such_a_ttl_also_ends_a_call_that_would_wait_for_ever(sim: Observed) -> None:
+    sim.set_round_trip("main", 0.5)
+    db = sim.connect(timeout_s=10)
+    await db.queue("q").put("letter")
+    for block in (db.lock("l", 0.1), db.queue("q").take(None, 0.1)):
+        with pytest.raises(errors.LockLost), sim.takes(0, 60):
+            await block.__aenter__()
+
+
+@simulated()
 async def test_the_block_of_a_lost_lease_does_not_begin(sim: Observed) -> None:
     lease = await client(sim).lease(10)
     await asyncio.sleep(11)

@@ -16,24 +16,27 @@ def interrupting(
 ) -> Iterator[Callable[[Callable[[], Any]], Any]]:
     """Gives a function that calls another one and returns its result, or None if a signal raised `error` within.
 
-    The signals come more rarely while no call gets through, so that a slow machine makes progress, too.
+    A call gets two at most: no Python code can clean up under endless interrupts. The signals come more rarely while no
+    call gets through, so that a slow machine makes progress, too.
     """
-    within, pause_s, stop = False, every_s, threading.Event()
+    left, pause_s, stop = 0, every_s, threading.Event()
 
     def interrupt(*_: object) -> None:
-        if within:  # and not in the few instructions of the test itself, where no client could help
+        nonlocal left
+        if left:  # and none in the few instructions of the test itself, where no client could help
+            left -= 1
             raise error
 
     def call(work: Callable[[], Any]) -> Any:
-        nonlocal within, pause_s
+        nonlocal left, pause_s
         result = None
         try:
-            within = True
+            left = 2
             result = work()
-            within = False
+            left = 0
             pause_s = every_s
         except error:
-            within = False
+            left = 0
             pause_s *= 1.5
             interrupts.append(1)
         return result
@@ -80,7 +83,7 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
     try:
         work()
     except KeyboardInterrupt:
-        return True
+        pass
     finally:
         sys.setprofile(None)
-    return False
+    return moment < 0  # also if Python has dropped the exception, as it does in a finalizer

@@ -66,11 +66,13 @@ class Sessional(Recipe):
 
 @dataclass(slots=True, eq=False)
 class _Removal:
-    """How far `Queue.get` has got with deleting an `item`: the attempts that have `begun`, and the `reply`."""
+    """How far `Queue.get` has got with deleting an `item`: the attempts that have `begun`, and the `reply`. If it
+    fails, `put` is the write that puts the item back."""
 
     item: Item | None = None
     begun: list[Request] = field(default_factory=list)
     reply: dict[str, Any] | None = None
+    put: Numbered | None = None
 
 
 class Queue(Sessional):
@@ -114,11 +116,12 @@ class Queue(Sessional):
         try:
             return self._first(lambda item: self._remove(item, removal), Deadline(wait_s), wait_s).value
         except (DdbError, *INTERRUPTS) as error:
-            putting = None if getattr(error, "definite", False) else self._put_back(removal)
-            self._db._end_risk(removal)
-            if putting is None:
-                end(removal.begun)
-            elif not isinstance(error, DdbError):  # else this call has no time left
+            try:
+                putting = self._clean_up(removal, error)
+            except INTERRUPTS:  # such as a second Ctrl-C
+                self._clean_up(removal, error)
+                raise
+            if putting is not None and not isinstance(error, DdbError):  # else this call has no time left
                 putting.wait(self._db.timeout_s)
             raise
 
@@ -135,6 +138,15 @@ class Queue(Sessional):
         end(removal.begun)
         return bool(removal.reply["succeeded"])
 
+    def _clean_up(self, removal: _Removal, error: BaseException) -> Background | None:
+        """End a `removal` that `error` has stopped. Returns the thread that puts the item back, if there is one. Calling
+        this twice does no harm, because both threads send the same numbered put."""
+        putting = None if getattr(error, "definite", False) else self._put_back(removal)
+        self._db._end_risk(removal)
+        if putting is None:
+            end(removal.begun)
+        return putting
+
     def _put_back(self, removal: _Removal) -> Background | None:
         """Put back the item that `removal` may have deleted, in a background thread. Returns None if there is none."""
         item = removal.item
@@ -146,7 +158,7 @@ class Queue(Sessional):
             _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
             return None
         with delete.window.monitor.lock:
-            put = delete.window.number(requests.put(item.key, item.value))
+            put = removal.put = removal.put or delete.window.number(requests.put(item.key, item.value))
         if removal.reply:
             end([delete])
             return self._db._undo([put], risk)

@@ -203,7 +203,7 @@ class Hold:
     key: str
     token: int
     lease: Lease | None
-    process: int = field(default_factory=lambda: os.getpid())
+    process: int = field(default_factory=lambda: os.getpid())  # looked up late: each simulated host has its own
 
     @property
     def is_parents(self) -> bool:
@@ -330,11 +330,13 @@ class Shared(Recipe):
         if hold is not None and lease is None:
             try:
                 if not hold.is_parents:
+                    self._db._begin_risk(hold)
                     self._db.delete(hold.key, repeat=True)
             except BaseException:
                 self._drop(hold.key)
                 raise
             finally:
+                self._db._end_risk(hold)
                 self._forget(hold)
 
     def _drop(self, key: str) -> Background:
