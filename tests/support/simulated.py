@@ -52,6 +52,7 @@ PLAN = Plan(
 )  # fmt: skip
 CALM = Timing(tick_s=0.1, heartbeat_s=0.2)
 """A simulated second takes 20 ms of processor time with the default `timing`, and a third of that with this one."""
+WITHIN_PROGRAM = "a program lets time pass with `await asyncio.sleep(…)` or `await sim.until(…)`"
 
 
 class Simulated:
@@ -70,10 +71,12 @@ class Simulated:
 
     def run(self, for_s: float) -> None:
         """Let simulated time pass."""
+        assert asyncio._get_running_loop() is None, WITHIN_PROGRAM
         self.clock.run(self.clock.now + for_s, 1 << 40)
 
     def wait(self, condition: Callable[[], Any], within_s: float = 30.0) -> float:
         """Let time pass until `condition` holds. Returns how long that took."""
+        assert asyncio._get_running_loop() is None, WITHIN_PROGRAM
         begun_s = self.clock.now
         while not condition():
             assert self.clock.step(begun_s + within_s), f"not within {within_s} s: {self.config}"

@@ -91,6 +91,7 @@ class Trouble:
     ends_at: float
     served_at: float
     over_at: float
+    nodes: tuple[str, ...] = ()  # that it hits
 
 
 class Faults:
@@ -138,6 +139,7 @@ class Faults:
         node = sim.cluster.victim(rng.random())
         lasts_s = rng.choice([0.3, 1.3, 4.0])
         served_at = sim.now + self._failover_s
+        nodes = [node]
         if kind in ("kill", "power"):
             sim.kill(node, kind == "power", restart_s=lasts_s)
         elif kind == "pause":
@@ -149,16 +151,19 @@ class Faults:
         elif kind == "slow disks":
             lasts_s = 4.0
             served_at += lasts_s + 2 * SLOW_FSYNC_S
+            nodes = sim.cluster.nodes
             set_fsync(sim, SLOW_FSYNC_S)
             sim.clock.after(lasts_s, None, set_fsync, sim, self._conditions.fsync_s)
         else:
             lasts_s = rng.choice([2.0, 7.0, 12.0])
             served_at += lasts_s + RESTART_S
             is_paused = rng.random() < 0.5
-            for node in sim.cluster.nodes_from(rng.random())[: rng.choice([2, 3])]:
+            nodes = sim.cluster.nodes_from(rng.random())[: rng.choice([2, 3])]
+            for node in nodes:
                 sim.pause(node, lasts_s) if is_paused else sim.kill(node, restart_s=lasts_s)
         ends_at = sim.now + lasts_s
-        return Trouble(kind, None, sim.now, ends_at, served_at, max(served_at, ends_at + RESTART_S + self._failover_s))
+        over_at = max(served_at, ends_at + RESTART_S + self._failover_s)
+        return Trouble(kind, None, sim.now, ends_at, served_at, over_at, tuple(nodes))
 
     def _hit_program(self, kind: str) -> Trouble:
         sim, rng, network = self._sim, self._rng, self._sim.cluster.network

@@ -198,9 +198,14 @@ class Transfers(Workload):
         transfer = Write(len(self._transfers))
         self._transfers.append(transfer)
         source, target = me.rng.sample(self.accounts, 2)
+        reads_singly = transfer.number % 2
+        requests = 1 + (len(self.accounts) if reads_singly else 1)
 
         async def pay(tx: aio.Attempt) -> int:
-            money = {key: value async for key, value in tx.items("bank/")}
+            if reads_singly:
+                money = {key: await tx.get(key, 0) for key in self.accounts}
+            else:
+                money = {key: value async for key, value in tx.items("bank/")}
             tx.put(source, money.get(source, 0) - 10**30)
             tx.put(target, money.get(target, 0) + 10**30)
             tx.put(f"receipt/{transfer.number}", transfer.number)
@@ -208,7 +213,7 @@ class Transfers(Workload):
 
         began_at = self.run.sim.now
         try:
-            with transfer.trying(), me.expecting("transact", retried=me.exactly_once, limited=True, requests=2):
+            with transfer.trying(), me.expecting("transact", retried=me.exactly_once, limited=True, requests=requests):
                 me.require(await me.db.transact(pay) == 0, ATOMIC, "the accounts do not sum to 0")
         except aio.Conflict:
             me.require(self.run.sim.now > began_at + me.timeout_s / 2, ATOMIC, "it raised Conflict early")

@@ -26,6 +26,7 @@ SUCCEEDS = "a call succeeds if a majority served and there was time (docs/client
 CAUSE = "a call that fails for want of a majority says so (docs/client.md)"
 KEPT = "a lease is lost only if the cluster could not be reached for long (docs/client.md)"
 CANCELLED = "a cancelled call raises CancelledError (docs/client.md)"
+WAITS = "a call waits for other programs as long as `wait_s` says (docs/recipes.md)"
 SLACK_S = 0.02  # for the turns of the event loop
 UNUSED_S = 1.0  # of its timeout, which a failing call may leave: a last pause, and the time for an answer
 
@@ -143,6 +144,28 @@ class Program:
             if limited and not self.was_paused(began_at):
                 took_s = run.sim.now - began_at
                 self.require(took_s <= self.timeout_s + SLACK_S, IN_TIME, f"{what} took {took_s:.2f} s")
+
+    @contextlib.contextmanager
+    def waiting(self, wait_s: float | None) -> Iterator[None]:
+        """Surrounds a call that raises NotInTime when its `wait_s` is over."""
+        began_at = self.run.sim.now
+        try:
+            yield
+        except aio.NotInTime:
+            self.explain_giving_up(wait_s, began_at)
+            raise
+
+    def explain_giving_up(self, wait_s: float | None, began_at: float) -> None:
+        """A call has stopped waiting for others. That may come late by a few requests, and by leases that it lost."""
+        took_s = self.run.sim.now - began_at
+        late_s = self.timeout_s + 4 * self.run.conditions.request_s()
+        is_right = wait_s is not None and wait_s <= took_s + SLACK_S
+        is_right = is_right and (took_s < wait_s + late_s or self.was_unserved(took_s))
+        self.require(is_right, WAITS, f"it gave up after {took_s:.2f} s of {wait_s}")
+
+    def was_undisturbed(self, since_at: float) -> bool:
+        """Whether no fault has come near this program since then."""
+        return all(trouble.over_at < since_at for trouble in self._troubles)
 
     def explain_loss(self, ttl_s: float) -> None:
         """A lease has been lost. Its keep-alives had two thirds of `ttl_s`, so something must have been in their way."""

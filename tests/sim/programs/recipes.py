@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import gc
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 from ddb import aio
+from ddb.client.recipe_keys import is_numbered
 from tests.sim.programs.faults import FAULTS_S, LATE_BYTES, Conditions, Scenario
 from tests.sim.programs.keys import Write
 from tests.sim.programs.program import Program
@@ -25,6 +26,10 @@ ONCE = "each item is done once or still queued (docs/recipes.md)"
 WARNED = "a client gives up an undo only if no node answers (docs/recipes.md)"
 BARRED = "nobody passes a barrier that is held, or enters or leaves a double barrier alone (docs/recipes.md)"
 OUTLASTS = "a waiter keeps waiting through an outage of up to 15 seconds (docs/recipes.md)"
+WAKES = "a waiter goes on as soon as it is its turn (docs/recipes.md)"
+COUNTED = "a lease's time counts from before its keep-alive was sent (docs/client.md)"
+IN_LINE = "a queue is first in, first out (docs/recipes.md)"
+LOCK = 'the "lock" 😀'
 QUEUE = 'the "jobs" 😀'
 
 
@@ -53,6 +58,7 @@ class Leased(Workload):
 
     def begin(self) -> None:
         self.ttl_s = self.run.rng.choice([1.0, 3.0, 10.0, 10.0, 10.0])
+        self.run.note("all programs", f"use ttl_s={self.ttl_s}")
 
     @contextlib.contextmanager
     def expecting(self, me: Program, what: str) -> Iterator[None]:
@@ -80,6 +86,19 @@ class Locks(Leased):
         super().begin()
         self._holders: list[aio.Lease] = []
         self._token = 0
+        self._guards: list[aio.Condition] = []
+        self._turn_at: dict[str, float] = {}  # when each key was first seen at the front of the line
+        self._look_at_line(self.make(self.run.programs[0].db, LOCK, None).prefix)
+
+    def _look_at_line(self, prefix: str) -> None:
+        """Note whose turn it is, and check the holders' leases. This runs four times a second."""
+        sim = self.run.sim
+        for key in [key for key in self.run.stored(prefix) if is_numbered(key, prefix)][: self.limit]:
+            self._turn_at.setdefault(key, sim.now)
+        for lease in self._holders:
+            remaining_s = lease.until_s - sim.now
+            self.require(remaining_s <= lease.ttl_s - self.run.conditions.round_trip_s, COUNTED, f"{remaining_s} s")
+        sim.clock.after(0.25, None, self._look_at_line, prefix)
 
     def make(self, db: aio.Client, name: str, wait_s: float | None) -> aio.Semaphore:
         return db.lock(name, self.ttl_s, wait_s=wait_s)
@@ -88,10 +107,16 @@ class Locks(Leased):
         if me.rng.random() < 0.4:
             await self._take_a_free_one(me)
             return
-        lock = self.make(me.db, 'the "lock" 😀', me.rng.choice([None, None, 0, 2.0]))
+        wait_s = me.rng.choice([None, None, 0, 2.0])
+        lock = self.make(me.db, LOCK, wait_s)
         async with contextlib.AsyncExitStack() as block:
-            with self.expecting(me, "acquire"):
+            began_at = self.run.sim.now
+            with me.waiting(wait_s), self.expecting(me, "acquire"):
                 await block.enter_async_context(lock)
+            late_s = self.run.sim.now - self._turn_at.get(lock.key, self.run.sim.now)
+            is_late = late_s > self.run.conditions.request_s() and me.was_undisturbed(began_at)
+            me.require(not is_late, WAKES, f"it came {late_s:.2f} s after its turn")
+            self._guards.append(lock.guard)
             me.require(not lock.lost, NOT_LOST, lock)
             with _within(self._holders, lock.lease):
                 me.require(_live(self._holders) <= self.limit, ONE_HOLDER, self._holders)
@@ -111,7 +136,7 @@ class Locks(Leased):
             key, began_at = lock.key, self.run.sim.now
         had_time = me.timeout_s > self.run.conditions.request_s()
         if had_time and not me.was_unserved(self.run.sim.now - began_at + self.run.conditions.request_s()):
-            me.require(not self.run.is_stored(key), RELEASED, key)
+            me.require(not self.run.stored(key), RELEASED, key)
 
     async def work(self, me: Program, lock: aio.Semaphore) -> None:
         with me.expecting("a guarded put", retried=me.exactly_once, limited=True):
@@ -122,6 +147,10 @@ class Locks(Leased):
         tokens = [change.value for change in await self.changes(db, "token")]
         self.require(tokens == sorted(tokens) or self.limit > 1, TOKENS_GROW, tokens)
         await self.check_nothing_is_left(db)
+        self.ttl_s = 30.0  # enough for the slowest cluster
+        async with self.make(db, LOCK, None):
+            for guard in self._guards[-2:]:
+                self.require(not await db.put("token", 0, if_=guard), TOKENS_GROW, f"{guard} still lets a write in")
 
 
 class Semaphores(Locks):
@@ -167,11 +196,17 @@ class Barriers(Leased):
         elif me.rng.random() < 0.5:
             await self._hold(me)
         else:
-            began_at = self.run.sim.now
+            began_at, wait_s = self.run.sim.now, me.rng.choice([0, 2.0])
             with me.expecting("wait at the barrier"):
-                is_open = await me.db.barrier("gate").wait(me.rng.choice([0, 2.0]))
+                is_open = await self._within_time(me, me.db.barrier("gate").wait, wait_s)
             held = [lease for since_at, lease in self._holders if since_at < began_at and not (lease and lease.lost)]
             me.require(not (is_open and held), BARRED, held)
+
+    async def _within_time(self, me: Program, wait: Callable[[float], Awaitable[bool]], wait_s: float) -> bool:
+        began_at = self.run.sim.now
+        if not (is_in_time := await wait(wait_s)):
+            me.explain_giving_up(wait_s, began_at)
+        return is_in_time
 
     async def _hold(self, me: Program) -> None:
         barrier = me.db.barrier("gate", me.rng.choice([None, self.ttl_s]))
@@ -191,14 +226,15 @@ class Barriers(Leased):
         inside = self._inside.setdefault(meeting, [])
         barrier = me.db.double_barrier(str(meeting), 2, self.ttl_s)
         with self.expecting(me, "enter"):
-            if not await barrier.enter(4.0):
+            if not await self._within_time(me, barrier.enter, 4.0):
                 return
         try:
             me.require(all((meeting, one.name) in self._arrived for one in self.run.programs), BARRED, "it is alone")
             with _within(inside, barrier.lease):
                 await asyncio.sleep(me.rng.choice([0.0, 1.0]))
             with self.expecting(me, "leave"):
-                me.require(not (await barrier.leave(4.0) and _live(inside)), BARRED, "the other one is inside")
+                have_all_left = await self._within_time(me, barrier.leave, 4.0)
+            me.require(not (have_all_left and _live(inside)), BARRED, "the other one is inside")
         finally:
             await barrier.release()
 
@@ -236,13 +272,13 @@ class Queues(Leased):
             with item.trying(), me.expecting(f"put {item.number}"):
                 await queue.put(item.number)
         elif kind == "get":
-            with me.expecting("get"):
+            with me.waiting(wait_s), me.expecting("get"):
                 self._got.append(await queue.get(wait_s))
         else:
             await self.take(me, queue, wait_s)
 
     async def take(self, me: Program, queue: aio.Queue, wait_s: float | None) -> None:
-        with self.expecting(me, "take"):
+        with me.waiting(wait_s), self.expecting(me, "take"):
             async with queue.take(wait_s, self.ttl_s) as task:
                 me.require(not task.lost, NOT_LOST, task.value)
                 claims = self._claims.setdefault(task.value, [])
@@ -254,9 +290,9 @@ class Queues(Leased):
     async def check(self, db: aio.Client) -> None:
         await self.check_nothing_is_left(db)
         prefix = db.queue(QUEUE).prefix + "item/"
-        stored = {change.value for change in await self.changes(db, prefix) if change.kind == "put"}
+        keys = {change.value: change.key for change in await self.changes(db, prefix) if change.kind == "put"}
         await db.delete(prefix + END)
-        stored.update(item.number for item in self._items if item.outcome == "done")
+        stored = {*keys, *(item.number for item in self._items if item.outcome == "done")}
         end_at = self.run.sim.now + 30  # for items that are being put back
         while True:
             queued = [value async for value in db.values(prefix)]
@@ -266,9 +302,14 @@ class Queues(Leased):
             if not missing or self.run.sim.now > end_at:
                 break
             await asyncio.sleep(3)
-        self.require(len(missing) <= self.run.gave_up("may be lost"), ONCE, f"{missing} are gone")
+        for number in missing:
+            self.require(number in keys and self.run.gave_up(f"the item {keys[number]} "), ONCE, f"{number} is gone")
         for item in self._items:
             self.require(counts[item.number] <= (item.outcome != "refused"), ONCE, f"{counts[item.number]} of {item}")
+        if not missing:
+            await db.queue(QUEUE).put_all(["last but one", "last"])
+            firsts = [await db.queue(QUEUE).get(0) for _ in range(2)]
+            self.require(firsts == [*queued, "last but one", "last"][:2], IN_LINE, f"{firsts} came from {queued}")
 
 
 class Waiters(Queues):
@@ -298,7 +339,7 @@ class Waiters(Queues):
                 await self.take(me, me.db.queue(QUEUE), None)
             else:
                 await asyncio.sleep(0.1)  # behind the holder
-                with self.expecting(me, "wait for the lock"):
+                with me.waiting(None), self.expecting(me, "wait for the lock"):
                     async with me.db.lock("busy", self.ttl_s):
                         await asyncio.sleep(1)
         except aio.DdbError as error:

@@ -120,19 +120,24 @@ class Run(logging.Handler):
             is_excused = any(one.timeout_s < needed_s or one.was_unserved(needed_s) for one in self.programs)
             self.workload.require(is_excused, recipes.RELEASED, text)
 
-    def is_stored(self, key: str) -> bool:
-        """Whether the node that has applied most has `key`."""
+    def stored(self, prefix: str) -> list[str]:
+        """The keys with `prefix` at the node that has applied most, the oldest first."""
         machines = [node.engine.replica.machine for node in self.sim.cluster.running]
-        return max(machines, key=lambda machine: machine.applied).table.row(key) is not None
+        newest = max(machines, key=lambda machine: machine.applied, default=None)
+        rows = newest.table.rows(prefix, prefix + "\U0010ffff") if newest else ()
+        return [key for key, _ in sorted(rows, key=lambda pair: pair[1][2])]
 
-    def gave_up(self, risk: str) -> int:
-        """How many undos clients have given up, with a warning of this `risk`."""
-        return sum(risk in text for text in self._warnings)
+    def gave_up(self, risk: str) -> bool:
+        """Whether a client has given up an undo, with a warning of this `risk`."""
+        return any(risk in text for text in self._warnings)
 
     @property
     def story(self) -> str:
         faults = [
-            (one.began_at, f"FAULT {one.kind} {one.program or ''}, served again by {one.served_at:.3f}")
+            (
+                one.began_at,
+                f"FAULT {one.kind} {one.program or ' '.join(one.nodes)}, served again by {one.served_at:.3f}",
+            )
             for one in self.faults.troubles
         ]
         head = [f"seed {self.seed}: {type(self.workload).__name__}", str(self.scenario), str(self.programs)]

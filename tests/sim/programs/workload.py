@@ -1,4 +1,4 @@
-"""What all workloads have in common."""
+"""The base class of the workloads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ END = "the end"  # of the key that tells a watch that it has all changes
 
 
 class Workload(ABC):
-    """What so many `programs` do in a run. They share this object, so it sees what all of them believe."""
+    """The work of a run. Its `programs` share this object, so it sees what all of them believe."""
 
     programs = 3
     pauses_s: tuple[float, ...] = (0.0, 0.05, 0.5, 1.0)  # between two steps
@@ -34,7 +34,7 @@ class Workload(ABC):
 
     @abstractmethod
     async def step(self, me: Program) -> None:
-        """What a program does again and again. It may be cancelled, and may raise a DdbError."""
+        """One step of a program, which it repeats. It may be cancelled, and may raise a DdbError."""
 
     @abstractmethod
     async def check(self, db: aio.Client) -> None:
