@@ -18,7 +18,7 @@ from typing import Final
 from ddb.cli.arguments import COMMANDS, find, parse, split
 from ddb.cli.console import UsageError
 
-_WORD_OR_BLANKS: Final = re.compile(r"""(?:[^ \t\r\n'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*+")++|[ \t\r\n]+""", re.DOTALL)
+_WORD_OR_BLANKS: Final = re.compile(r"""(?>[^ \t\r\n'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*+")++|[ \t\r\n]+""", re.DOTALL)
 
 
 class Unfinished(Exception):

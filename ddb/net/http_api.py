@@ -31,7 +31,7 @@ from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpEr
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')
-_ANY_ETAGS = re.compile(r'(?:[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
+_ANY_ETAGS = re.compile(r'(?>[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
 _FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # in JSON or in a form
 # Known codings only, because some clients name a charset in Content-Encoding.
 _CODING = re.compile(r"gzip|deflate|compress|zstd|\bbr\b|aes|base64", re.IGNORECASE)

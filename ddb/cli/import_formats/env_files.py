@@ -16,7 +16,8 @@ ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "$": "$", "\\": "\\
 NAME: Final = re.compile(r"[ \t]*(?:export[ \t]+)?([\w./-]+)[ \t]*=")
 _COMMENT: Final = re.compile(r"[ \t]*(?:#.*)?(?:\n|\Z)")
 _QUOTED: Final = re.compile(r"""[ \t]*('[^']*'|"(?:[^"\\]|\\.)*+")""", re.DOTALL)
-_BARE: Final = re.compile(r"""(?![ \t]*['"])(?:[ \t]*+[^\s#]|(?<![ \t])#|[^\S \t\n])*+""")
+# Before Python 3.11.5, `*+` keeps part of a repetition that has failed, unless the group is atomic.
+_BARE: Final = re.compile(r"""(?![ \t]*['"])(?>[ \t]*+[^\s#]|(?<![ \t])#|[^\S \t\n])*+""")
 _VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
 
 
