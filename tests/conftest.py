@@ -16,7 +16,17 @@ from tests.support import proving
 from tests.support.alone import emptied
 from tests.support.harness import Cluster
 
-LONGEST = {"bench", "cluster", "course", "web", "test_docs.py", "test_kills.py", "test_mutants.py", "test_run.py"}
+LONGEST = {
+    "bench",
+    "cluster",
+    "course",
+    "web",
+    "test_docs.py",
+    "test_kills.py",
+    "test_programs.py",
+    "test_mutants.py",
+    "test_run.py",
+}
 
 collect_ignore = ["programs"]  # pytest enters it only if it is named, as `bin/test -e programs` does
 

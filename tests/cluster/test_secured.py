@@ -273,7 +273,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
         node.restart()
     cluster.wait_ready(voters=2)
     stranger = f"{uuid.uuid4()}+1a2b3c4d"  # it has set its data aside, used a join code, and done nothing else yet
-    assert leader.ask(op="member_remove", name=stranger)["ok"]
+    assert cluster.client().call({"op": "member_remove", "name": stranger})["ok"]
     wait(lambda: machine_of(stranger) in grant.read_text(), what="the registry refuses it")
     registry.restart()  # it remembers that, and has not heard of the members
     register = {"op": "register", "name": "n9", "address": "127.0.0.1:1", "cluster": "evil", "former": said["cluster"]}

@@ -29,21 +29,24 @@ DOCUMENTS = sorted((REPOSITORY / "docs" / "course").glob("*.md"))
 CHAPTERS = [document for document in DOCUMENTS if document.name.startswith("v")]
 PATIENCE_S = 20.0
 STEADY_CLOCK = """
-import _thread, time
+import _thread, os, sys, time
 real, lock = time.monotonic, _thread.allocate_lock()
 looked_at = now = real()
+is_launcher = "course.network" in sys.orig_argv
 
 def monotonic():
     global looked_at, now
     with lock:
         before, looked_at = looked_at, real()
-        now += min(looked_at - before, 0.15)
+        now += min(looked_at - before, 0.15) if is_launcher or os.path.exists(os.environ["ALL_LISTEN"]) else 0.0
         return now
 
 time.monotonic = monotonic
+os.fsync = lambda file: None
 """
-"""The nodes look at their clock ten times a second, and this one skips longer gaps. In a pause of the machine, the
-timeouts of two nodes could both run out, and cause an election that no chapter tells of."""
+"""A pause of the machine, a node that starts late or a slow disk could cause an election that no chapter tells of. So
+this clock stands still until all nodes listen, and skips gaps that are longer than the tenth of a second between two
+looks. No chapter cuts the power, so none needs an fsync."""
 
 
 class FirstTerminal:
@@ -51,7 +54,8 @@ class FirstTerminal:
 
     def __init__(self, directory: Path, env: dict[str, str], translation: Translation) -> None:
         self._directory = directory
-        self._env = env
+        self._all_listen = directory.parent / "all-listen"
+        self._env = {**env, "ALL_LISTEN": str(self._all_listen)}
         self._translation = translation
         self._log = directory / "terminal.txt"
         self._log.touch()
@@ -83,6 +87,7 @@ class FirstTerminal:
     def _launch(self, example: Example) -> None:
         if self._process is not None:
             self.close()
+        self._all_listen.unlink(missing_ok=True)
         registry, server = self._translation.ports[:2]
         address = f" 127.0.0.1:{server}" if "v1_0" in example.command else ""
         with self._log.open("ab") as output:
@@ -91,6 +96,7 @@ class FirstTerminal:
                 cwd=self._directory, env={**self._env, "FIRST_PORT": str(registry)}, stdin=subprocess.PIPE, stdout=output, stderr=output,
             )  # fmt: skip
         self.expect(example.expected, example.line)
+        self._all_listen.touch()
 
     def press_enter(self, expected: str) -> None:
         """Press Enter, once as many processes have ended as are `expected` to start again. A kill takes a moment."""
