@@ -32,6 +32,10 @@ NOT_SECURED: Final = "Node {} has no certificate. To secure the cluster, start e
 Request = dict[str, Any]
 
 
+class _NoMajority(BadRequest):
+    """Too few voters have answered lately to commit a change of the members."""
+
+
 class Administration:
     """The requests of administrators to one node."""
 
@@ -46,6 +50,7 @@ class Administration:
         self._now = now
         self._transfers: list[Responder] = []  # that wait for another member to lead
         self._unanswered: list[tuple[str, Responder, DdbError]] = []  # removals of a leader, whose reply was lost
+        self._postponed: list[Callable[[], None]] = []  # changes that wait for a voter's next heartbeat
 
     # --- members ------------------------------------------------------------------------------------------------
 
@@ -66,10 +71,30 @@ class Administration:
         if not config.voters:
             raise BadRequest(f"{member.name!r} is the last voter; a cluster can't be without any.")
         if member.voter and self._lacks_majority(config):
-            raise BadRequest(
+            raise _NoMajority(
                 f"Without {member.name!r} no majority of the voters would be alive; first bring others up."
             )
         self._change(config, responder)
+
+    def patient(self, change: Callable[[Request, Responder], None]) -> Begin:
+        """`change`, but it waits a moment for a majority. After a short pause of a machine, a voter only seems gone."""
+
+        def attempt(request: Request, responder: Responder, until: float) -> None:
+            try:
+                if not self._replica.state.is_leader:
+                    raise NoLeader("The leader has just changed; try again.")
+                change(request, responder)
+            except DdbError as error:
+                if isinstance(error, _NoMajority) and self._now() < until:
+                    self._postponed.append(lambda: attempt(request, responder, until))
+                else:
+                    responder.fail(error)
+
+        def handle(request: Request, responder: Responder) -> None:
+            patience_s = min(self._autopilot.timeouts.unsure_after_s, (responder.deadline - self._now()) / 2)
+            attempt(request, responder, self._now() + patience_s)
+
+        return handle
 
     def confirming(self, remove: Begin) -> Begin:
         """`remove`, at a member that may have to pass it on.
@@ -122,7 +147,7 @@ class Administration:
                 "It votes when a voter dies, or together with another spare."
             )
         if self._lacks_majority(config):
-            raise BadRequest(f"With {member.name!r} as a voter no majority would be alive; first bring others up.")
+            raise _NoMajority(f"With {member.name!r} as a voter no majority would be alive; first bring others up.")
         self._change(config, responder)
 
     def _lacks_majority(self, config: Configuration) -> bool:
@@ -194,6 +219,9 @@ class Administration:
         """Answer the clients that wait for a new leader, or for a removal, or whose time is up."""
         if self._unanswered:
             self._confirm_removals(now)
+        postponed, self._postponed = self._postponed, []
+        for attempt in postponed:
+            attempt()
         leader = self._replica.state.leader
         waiting = self._transfers
         self._transfers = []

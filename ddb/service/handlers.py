@@ -97,6 +97,7 @@ class NodeService:
         metrics = Metrics(identity, engine, self.status, self.watchers, self._answered, server, loop)
         lessons = Lessons(state, self.health, Faults(cluster.peers, loop), self._calls)
         at_leader = self._forwarding.at_leader
+        patient = self._administration.patient
 
         handlers: dict[str, Begin] = {
             **{op: writing.write for op, operation in OPERATIONS.items() if operation.action is Action.WRITE},
@@ -120,8 +121,8 @@ class NodeService:
             "backup": engine.backup.answer,
             "peer": cluster.admission.admit,
             "members": self._members,
-            "member_remove": self._administration.confirming(at_leader(self._administration.remove)),
-            "member_promote": at_leader(self._administration.promote),
+            "member_remove": self._administration.confirming(at_leader(patient(self._administration.remove))),
+            "member_promote": at_leader(patient(self._administration.promote)),
             "transfer": at_leader(self._administration.transfer),
             "secure": at_leader(self._administration.secure),
             "upgrade": at_leader(self._administration.upgrade),

@@ -226,3 +226,12 @@ def test_a_wiped_node_under_its_old_name_is_a_new_member() -> None:
     assert sim.ask(wiped, op="get", key="k")["value"] == 1
     sim.kill(sim.other)
     assert sim.put(sim.first)["ok"], "with the new member alone, the leader has a majority"
+
+
+def test_a_member_is_removed_right_after_a_pause_of_the_others() -> None:
+    sim = Healthy()
+    leader, kept, removed = sim.first, sim.other, sim.follower
+    sim.pause(kept, 0.8)
+    sim.run(0.7)
+    assert sim.ask(leader, op="member_remove", name=removed)["ok"]
+    assert removed not in sim.voters
