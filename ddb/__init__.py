@@ -8,8 +8,8 @@
 To read how the database works, begin with election.py, raft.py, replication.py, reads.py and replica.py. The whole
 order is in docs/architecture.md.
 
-embedded.py has `start_node`, and client/generated/api.py lists what else is in `ddb`. Both are loaded on first use,
-because every server and tool imports this package.
+embedded.py has `start_node` and `start_registry`, and client/generated/api.py lists what else is in `ddb`. Both are
+loaded on first use, because every server and tool imports this package.
 """
 
 import sys
@@ -28,10 +28,13 @@ if TYPE_CHECKING:
     from ddb import testing as testing
     from ddb.client.generated.api import *  # noqa: F403
     from ddb.embedded import NodeProcess as NodeProcess
+    from ddb.embedded import RegistryProcess as RegistryProcess
     from ddb.embedded import start_node as start_node
+    from ddb.embedded import start_registry as start_registry
     from ddb.errors import StartupError as StartupError
 else:
-    _OF_NODES = {"start_node": "ddb.embedded", "NodeProcess": "ddb.embedded", "StartupError": "ddb.errors"}
+    _OF_NODES = dict.fromkeys(("start_node", "NodeProcess", "start_registry", "RegistryProcess"), "ddb.embedded")
+    _OF_NODES["StartupError"] = "ddb.errors"
 
     def __getattr__(name: str) -> Any:
         if name in ("aio", "errors", "testing"):

@@ -1,9 +1,9 @@
-"""`ddb.start_node`: a node that belongs to a program, and runs as its child process.
+"""`ddb.start_node` and `ddb.start_registry`: servers that belong to a program, and run as its child processes.
 
-The node is a process and not a thread, so a busy program can't delay its heartbeats.
+A node is a process and not a thread, so a busy program can't delay its heartbeats.
 
 Invariants:
-- The node ends with its program (parent.py). A fork of the program never stops it.
+- A server ends with its program (parent.py). A fork of the program never stops it.
 - A start that fails or is interrupted leaves no process behind.
 """
 
@@ -17,7 +17,7 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Self, Unpack
+from typing import Final, Self, TypeVar, Unpack
 
 from ddb import parent, wire
 from ddb.config import IS_UNIX, NEEDS_UNIX
@@ -30,11 +30,16 @@ LOG: Final = "ddb.log"
 LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last listened
 NOTICE_S: Final = 1.0  # in this time, a node notices that its program has ended
 
-_started: set[NodeProcess] = set()  # and not stopped, so a node runs on even if the program drops its handle
+P = TypeVar("P", bound="_ServerProcess")
+
+_started: set[_ServerProcess] = set()  # and not stopped, so a server runs on even if the program drops its handle
 
 
-class NodeProcess:
-    """A node that `start_node` has started. Use it in a `with` statement, or `stop` it."""
+class _ServerProcess:
+    """A node or a registry that this program has started."""
+
+    _kind: str
+    _main_file: str  # shows that a directory is one of this kind of server
 
     def __init__(self, child: Child, address: str) -> None:
         self._child = child
@@ -43,12 +48,12 @@ class NodeProcess:
 
     @property
     def address(self) -> str:
-        """The HOST:PORT at which clients reach the node, for `ddb.connect`."""
+        """The HOST:PORT at which others reach it."""
         return self._address
 
     @property
     def pid(self) -> int:
-        """The process id of the node."""
+        """Its process id."""
         return self._child.pid
 
     @property
@@ -58,12 +63,12 @@ class NodeProcess:
 
     @property
     def log_path(self) -> Path:
-        """The node's log. At 8 MiB, the node cuts it to the last 1 MiB."""
+        """Its log, which it cuts at 8 MiB to the last 1 MiB."""
         return self._child.log
 
     @property
     def running(self) -> bool:
-        """Whether the node still runs. A fork of the program can't ask the system, so it tries the node's port."""
+        """Whether it still runs. A fork of the program can't ask the system, so it tries the port."""
         return self._is_own_and_running() if self._owner == os.getpid() else _accepts_clients(self.data_dir)
 
     def _is_own_and_running(self) -> bool:
@@ -71,9 +76,9 @@ class NodeProcess:
         return self._child.running and self._owner == os.getpid()
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Let the node leave gracefully, and wait until it has. Kill it after `timeout_s`. The data stays.
+        """Let it leave gracefully, and wait until it has. Kill it after `timeout_s`. The data stays.
 
-        Does nothing if the node has ended, or in a fork of the program.
+        Does nothing if it has ended, or in a fork of the program.
         """
         if self._is_own_and_running():
             self._child.stop(timeout_s)
@@ -90,7 +95,37 @@ class NodeProcess:
         self.stop()
 
     def __repr__(self) -> str:
-        return f"<ddb node at {self.address}, pid {self.pid}>"
+        return f"<ddb {self._kind} at {self.address}, pid {self.pid}>"
+
+
+class NodeProcess(_ServerProcess):
+    """A node that `start_node` has started. Use it in a `with` statement, or `stop` it. Its `address` is for
+    `ddb.connect`."""
+
+    _kind = "node"
+    _main_file = "identity.json"
+
+
+class RegistryProcess(_ServerProcess):
+    """A registry that `start_registry` has started. Use it in a `with` statement, or `stop` it. Its `address` is for
+    `start_node`."""
+
+    _kind = "registry"
+    _main_file = "registry.json"
+
+    @property
+    def credentials(self) -> Path | None:
+        """The administrator's credentials, for `ddb.connect`. None if the cluster is not secured."""
+        path = self.data_dir / "admin.ddb"
+        return path if path.exists() else None
+
+    def invite(self, uses: int = 1) -> str:
+        """Return a join code for so many new nodes, as `ddb invite` does. Raises BadRequest if the registry is not
+        secured."""
+        from ddb.client.generated.api import connect  # a program that only starts servers needs no client
+
+        with connect([str(self.data_dir / "ddb.sock")], credentials="", unreachable_s=0) as client:
+            return str(client.call({"op": "invite", "uses": uses})["code"])
 
 
 def start_node(
@@ -126,17 +161,10 @@ def start_node(
         with ddb.start_node("data") as node, ddb.connect(node.address) as db:
             db.put("city", "Oslo")
     """
-    if not IS_UNIX:
-        raise StartupError(f"A node {NEEDS_UNIX}. This program can connect to one that runs there.")
-    if not sys.executable or getattr(sys, "frozen", False):  # it would start this program again, and so on
-        raise StartupError("A node needs a Python interpreter, and `sys.executable` names none.")
-    if not (isinstance(timeout_s, int | float) and timeout_s > 0):
-        raise StartupError(f"`timeout_s` must be a number of seconds above 0, not {timeout_s!r}.")
     if not isinstance(join, str | None):
         raise StartupError("`join` must be a string. Give the path of a file as `join_file`.")
     if registry is None and expect not in (None, 1):
         raise StartupError("`expect` needs a `registry`, where the nodes find each other.")
-    deadline = time.monotonic() + timeout_s
     directory = _absolute(data_dir)
     flags = flags_of(
         tuning,
@@ -145,7 +173,7 @@ def start_node(
         host=host,
         port=port,
         advertise=advertise,
-        allow_hosts=allow_hosts if isinstance(allow_hosts, str) else ",".join(allow_hosts) or None,
+        allow_hosts=_joined(allow_hosts),
         name=name,
         expect=expect,
         join_file=None if join_file is None else _absolute(join_file),
@@ -153,18 +181,77 @@ def start_node(
         repair=repair,
         accept_outdated=accept_outdated,
     )
-    _wait_for_directory(directory, deadline)
-    if port is None:
-        flags.append(f"--port={_last_port_if_free(directory, host)}")
-    # The node runs in its directory, because the path of its Unix socket must be short.
-    child = Child("The node", server_command("ddb.node", *flags), directory / LOG, join or "", cwd=directory)
+    return _launch(NodeProcess, directory, flags, host, timeout_s, join or "")
+
+
+def start_registry(
+    data_dir: str | os.PathLike[str],
+    *,
+    timeout_s: float = 30.0,
+    host: str = "127.0.0.1",
+    port: int | None = None,
+    allow_hosts: str | Sequence[str] = (),
+    secure: bool = False,
+    insecure: bool = False,
+) -> RegistryProcess:
+    """Start a registry with its data in `data_dir`, as a child process that ends with this program.
+
+    The keywords are the options of `ddb registry`. Without a `port`, it takes the one that it had last time, or else a
+    free one. Unless `host` is a loopback address or `insecure` is set, the cluster is secured.
+
+    Raises StartupError with the registry's own message if it fails, or does not listen after `timeout_s`.
+
+        with ddb.start_registry("registry") as registry, ddb.start_node("n1", registry.address) as node:
+            ...
+    """
+    if not isinstance(secure, bool):
+        raise StartupError(f"`secure` can't be used: {secure!r} is not True or False.")
+    directory = _absolute(data_dir)
+    flags = flags_of({}, data_dir=directory, host=host, port=port, allow_hosts=_joined(allow_hosts), insecure=insecure)
+    flags += ["--secure"] if secure else []
+    return _launch(RegistryProcess, directory, flags, host, timeout_s)
+
+
+def _launch(kind: type[P], directory: Path, flags: list[str], host: str, timeout_s: float, join: str = "") -> P:
+    """Start a server of this `kind` with `flags`. If those name no port, choose one at `host`."""
+    if not IS_UNIX:
+        raise StartupError(f"A {kind._kind} {NEEDS_UNIX}. This program can connect to one that runs there.")
+    if not sys.executable or getattr(sys, "frozen", False):  # it would start this program again, and so on
+        raise StartupError(f"A {kind._kind} needs a Python interpreter, and `sys.executable` names none.")
+    if not (isinstance(timeout_s, int | float) and timeout_s > 0):
+        raise StartupError(f"`timeout_s` must be a number of seconds above 0, not {timeout_s!r}.")
+    deadline = time.monotonic() + timeout_s
+    _refuse_own_directory(directory)
+    _wait_for_directory(directory, kind._main_file, deadline)
+    if not any(flag.startswith("--port=") for flag in flags):
+        flags = [*flags, f"--port={_last_port_if_free(directory, host)}"]
+    # The server runs in its directory, because the path of its Unix socket must be short.
+    command = server_command(f"ddb.{kind._kind}", *flags)
+    child = Child(f"The {kind._kind}", command, directory / LOG, join, cwd=directory)
     try:
-        node = NodeProcess(child, _start(child, deadline, timeout_s))
-        _started.add(node)
-        return node
+        server = kind(child, _start(child, deadline, timeout_s))
+        _started.add(server)
+        return server
     except BaseException:
         child.kill()
         raise
+
+
+def _joined(hosts: str | Sequence[str]) -> str | None:
+    return hosts if isinstance(hosts, str) else ",".join(hosts) or None
+
+
+def _refuse_own_directory(directory: Path) -> None:
+    """Raise StartupError if a server that this program has started still uses `directory`."""
+    for server in _started.copy():
+        if server.data_dir.resolve() == directory.resolve() and server.running:
+            used = f"The data directory {directory} is in use by the {server._kind} that this program has started"
+            if server._owner != os.getpid():
+                raise StartupError(f"{used} before it forked. Use that one, at {server.address}.")
+            raise StartupError(
+                f"{used} earlier (pid {server.pid}), as when a notebook's cell runs again. Use that one, at "
+                f"{server.address}, or call its `stop()` first."
+            )
 
 
 def _absolute(path: str | os.PathLike[str]) -> Path:
@@ -173,8 +260,8 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
     return Path(os.path.expanduser(path)).absolute()
 
 
-def _wait_for_directory(directory: Path, deadline: float) -> None:
-    """Create the data directory, and wait for a node that is leaving it, as after a crash of this program.
+def _wait_for_directory(directory: Path, main_file: str, deadline: float) -> None:
+    """Create the data directory, and wait for a server that is leaving it, as after a crash of this program.
 
     Raises StartupError if the directory can't be used. Then it gets no log, because it may be somebody else's.
     """
@@ -186,7 +273,7 @@ def _wait_for_directory(directory: Path, deadline: float) -> None:
     began_at = time.monotonic()
     while True:
         try:
-            lock = lock_directory(directory, Disk(), "identity.json")
+            lock = lock_directory(directory, Disk(), main_file)
         except StartupError as error:
             waited_s = time.monotonic() - began_at
             may_wait = "in_use" in error.fields and time.monotonic() < deadline and waited_s < NOTICE_S + parent.LEAVE_S
@@ -225,11 +312,11 @@ def _last_port_if_free(directory: Path, host: str) -> int:
 
 
 def _start(child: Child, deadline: float, timeout_s: float) -> str:
-    """Start the node, wait until its start is over (cluster/readiness.py), and return its address."""
+    """Start the server, wait until its start is over (for a node, see cluster/readiness.py), and return its address."""
     try:
         child.start()
     except (OSError, ValueError) as error:
-        raise StartupError(f"The node's process can't be started: {error}.") from error
+        raise StartupError(f"{child.name}'s process can't be started: {error}.") from error
     while (address := parent.started_address(child.pid, child.output())) is None:
         if not child.running:
             raise child.failure("did not start")
@@ -245,8 +332,9 @@ def _start(child: Child, deadline: float, timeout_s: float) -> str:
 @atexit.register
 def _stop_all() -> None:
     """Stop the nodes together, so that their cluster keeps its voters (cluster/departure.py)."""
-    nodes = [node for node in _started.copy() if node._is_own_and_running()]
-    for node in nodes:
-        node._child.terminate()
-    for node in nodes:
-        node.stop()
+    for kind in (NodeProcess, RegistryProcess):  # a node that leaves tells its registry
+        servers = [one for one in _started.copy() if isinstance(one, kind) and one._is_own_and_running()]
+        for server in servers:
+            server._child.terminate()
+        for server in servers:
+            server.stop()

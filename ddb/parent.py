@@ -35,7 +35,7 @@ def exists() -> bool:
 
 
 def started_message(address: str, doing: str) -> str:
-    """The line with which a node says that its start is over. Two nodes may have been given one log by mistake, so
+    """The line with which a server says that its start is over. Two may have been given one log by mistake, so
     the line names the process."""
     return f"process {os.getpid()} has started at {address} and {doing}"
 

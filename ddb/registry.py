@@ -300,6 +300,8 @@ def main(arguments: list[str] | None = None) -> int:
             log.info("registry listening on %s, data in %s", where, settings.data_dir)
             if registry.cluster is not None:
                 log.info("serves the cluster %s", registry.cluster)
+            if parent.exists():
+                log.info("%s", parent.started_message(registry.security.address, "serves nodes"))
             loop.every(min(0.1, settings.ttl / 10), registry.tick)
             loop.run()
     except StartupError as error:

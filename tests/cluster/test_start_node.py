@@ -188,8 +188,8 @@ def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_th
     assert re.fullmatch(r"The node did not start: Nothing can listen at .* \(its log: .*ddb.log\)", str(raised.value))
 
     node = start()
-    with pytest.raises(ddb.StartupError, match="is in use by another process"):
-        start()
+    with pytest.raises(ddb.StartupError, match=f"this program has started earlier .* at {node.address}, or call"):
+        start("./data/../data")
     assert ask(node.address, PATIENCE_S, op="ready")["ok"]
     node.stop(0)
 
@@ -199,12 +199,41 @@ def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_th
         start()
 
 
+@pytest.mark.parametrize("secure", few([False, True]))
+def test_a_program_brings_up_its_whole_cluster_again_and_again(start: Start, secure: bool) -> None:
+    addresses = set()
+    for visit in (1, 2):
+        with ddb.start_registry("the registry", secure=secure, timeout_s=PATIENCE_S) as registry:
+            addresses.add(registry.address)
+            with pytest.raises(ddb.StartupError, match="in use by the registry that this program has started"):
+                ddb.start_registry("the registry")
+            code = registry.invite(2) if secure and visit == 1 else None
+            nodes = [start(name, registry.address, join=code, expect=2) for name in "ab"]
+            with ddb.connect(nodes[1].address, credentials=registry.credentials, timeout_s=PATIENCE_S) as db:
+                assert db.incr("visits").value == visit
+            assert (registry.credentials is not None) == secure
+            for node in nodes:
+                node.stop(0)
+        assert not registry.running
+    assert len(addresses) == 1
+
+
+def test_a_registry_that_can_not_start_says_why(start: Start) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(ddb.StartupError) as raised:
+        ddb.start_registry("registry", port=busy.getsockname()[1], timeout_s=PATIENCE_S)
+    assert re.match(r"The registry did not start: .*Nothing can listen at", str(raised.value))
+    for wrong in ({"port": "x"}, {"secure": "no"}, {"insecure": "no"}, {"timeout_s": 0}):
+        with pytest.raises(ddb.StartupError, match=f"`{next(iter(wrong))}`"):
+            ddb.start_registry("other", **wrong)
+    assert os.listdir() == ["registry"]
+
+
 def test_of_two_starts_at_once_in_one_directory_one_succeeds(start: Start) -> None:
     with ThreadPoolExecutor(2) as pool:
         starts = [pool.submit(start) for _ in range(2)]
     (node,) = [one.result() for one in starts if one.exception() is None]
     (error,) = [one.exception() for one in starts if one.exception() is not None]
-    assert node.running and "is in use by another process" in str(error)
+    assert node.running and "is in use by" in str(error)
 
 
 @pytest.mark.slow
