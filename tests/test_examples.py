@@ -23,7 +23,7 @@ After a delete: {'discount': 20}
         """Open orders: 30
 The leader of ddb has died.
 Finished steps: 90
-The end: Orders(open={}, shipped=30)
+The end: 0 open, 30 shipped, 599.70 earned
 """
     ),
 }

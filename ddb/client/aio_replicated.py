@@ -3,7 +3,9 @@
 The cluster only orders the calls, and never runs a command. Each program applies them to a copy of its own whenever it
 uses the object, so there is no background work. The parts, from the bottom:
 
-- replicated_class.py runs commands, and turns a state into JSON.
+- replicated_types.py turns values into JSON. replicated_annotations.py finds the program's classes for that.
+- replicated_sets.py and replicated_isolation.py see to it that a command does the same in every program.
+- replicated_class.py runs commands.
 - replicated_copy.py applies calls to a snapshot.
 - aio_replicated_log.py keeps the calls and the snapshot in keys.
 - aio_replicated_follower.py keeps a copy up to date with those.
@@ -26,11 +28,13 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overloa
 from ddb.client.aio_core import Core
 from ddb.client.aio_recipes import LOOK_AGAIN_S, outlast_outage
 from ddb.client.aio_replicated_follower import Attempts, Follower
-from ddb.client.aio_replicated_log import Call, CallLog, End, Head, View
+from ddb.client.aio_replicated_log import Call, CallLog, Check, End, Head, View
 from ddb.client.aio_runtime import Monitor
 from ddb.client.clock import Deadline, seconds
 from ddb.client.recipe_keys import at_least_one
 from ddb.client.replicated_class import Migration, Outcome, ReplicatedClass
+from ddb.client.replicated_copy import STATE_BYTES_PER_CALL, Copy, Snapshot
+from ddb.client.replicated_isolation import raise_if_from_signal
 from ddb.client.requests import listed
 from ddb.clock import now
 from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, ResultLost
@@ -42,8 +46,10 @@ P = ParamSpec("P")
 
 FRESH_S: Final = 1.0
 """An older copy catches up before a call. So the history still has the calls between the copy and the new call."""
-TRIED_BYTES_MAX: Final = 1 << 20
-"""A command is tried out before its first call only if the state is smaller, because the trial copies the state."""
+LARGE_BYTES: Final = 1 << 20
+"""A larger state takes long to copy. So a command gets only one trial run, and a program's first calls no checks."""
+CHECKED_CALLS: Final = 5
+"""So many first calls of a program carry a check. Later ones do as often as the size of the state allows."""
 
 
 class Replicated(Generic[S]):
@@ -62,12 +68,13 @@ class Replicated(Generic[S]):
         self._follower = Follower(self._log, self._kind, version, _by_version(migrations, version), self._keep_outcome)
         self._outcomes: dict[str, Outcome | None] = {}  # of this program's calls that are under way, by key
         self._tried: set[str] = set()  # the commands that have passed a trial
+        self._calls = 0  # of this program
         self._monitor = Monitor()
         self._turn: tuple[int, object] | None = None  # the process and the task that use the follower now
 
     async def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Apply `command` to the object, exactly once. Returns a copy of its result, or raises its exception. A command
-        that raises keeps the changes that it has made. The arguments must be values that `put` accepts.
+        that raises keeps the changes that it has made. The arguments may have the types that the state may hold.
 
         A `definite` DdbError means that the call was not done. OutcomeUnknown means that it may have been done, and
         ResultLost that it was.
@@ -79,8 +86,9 @@ class Replicated(Generic[S]):
         outcome = None
         while outcome is None:
             await attempts.next()
-            head, view = await self._in_turn(self._prepare, name, text, since_s)
-            outcome = await self._append(head, view, Call(self._log.new_key(head), text))
+            if prepared := await self._in_turn(self._prepare, name, text, since_s):
+                head, view, check = prepared
+                outcome = await self._append(head, view, Call(self._log.new_key(head, check), text))
             since_s = now()
         if outcome.error is not None:
             raise outcome.error
@@ -130,17 +138,30 @@ class Replicated(Generic[S]):
 
     # --- the steps of a call ------------------------------------------------------------------------------------
 
-    async def _prepare(self, name: str, text: str, since_s: float) -> tuple[Head, View]:
-        """Make sure that the object exists, and that the call `text` does it no harm. Returns the object's view."""
+    async def _prepare(self, name: str, text: str, since_s: float) -> tuple[Head, View, Check] | None:
+        """Make sure that the object exists, and that the call `text` does it no harm. Returns the object's view and
+        the call's check, or None if the head had to change first."""
         copy = await self._follower.sync(since_s, create=True)
-        is_untried = name not in self._tried and len(copy.snapshot.text) < TRIED_BYTES_MAX
+        after = None
         # Without snapshots the log would grow for ever. So a state that can't be stored takes only calls that mend it.
-        if is_untried or not copy.is_storable:
-            self._kind.try_out(copy.state, name, text)
-            self._tried.add(name)
+        if name not in self._tried or not copy.is_storable:
+            after = self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
+        if not await self._follower.admit(text):
+            return None
+        self._tried.add(name)
         view = self._follower.view
         assert view.head is not None, "it was created"
-        return view.head, view
+        return view.head, view, self._check(copy, after)
+
+    def _check(self, copy: Copy[S], after: str | None) -> Check:
+        """The check for a call on `copy`. `after` is the state that its trial has left, if it had one."""
+        self._calls += 1
+        last = copy.encoded or copy.snapshot
+        is_early = (self._calls <= CHECKED_CALLS or after is not None) and len(last.text) < LARGE_BYTES
+        is_due = (copy.calls - last.calls) >= len(last.text) // STATE_BYTES_PER_CALL
+        before = copy.digest() if is_early or is_due else None
+        predicted = Snapshot(copy.calls + 1, after).digest if before and after else ""
+        return Check(copy.calls, self._follower.last_id, before or "", predicted)
 
     async def _append(self, head: Head, view: View, call: Call) -> Outcome | None:
         """Append `call`, and return its outcome. Returns None if the log has refused it."""
@@ -188,7 +209,8 @@ class Replicated(Generic[S]):
 
     async def _read(self, function: Callable[[S], T], since_s: float) -> T:
         copy = await self._follower.sync(since_s)
-        return _copied(function(copy.state))
+        with self._kind.reading(copy.state):
+            return _copied(function(copy.state))
 
     async def _in_turn(self, work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Do `work` while no other task uses the follower. Raises Overloaded if one keeps it for too long."""
@@ -217,6 +239,7 @@ def _copied(result: T) -> T:
     try:
         return deepcopy(result)
     except Exception as error:
+        raise_if_from_signal(error)
         raise BadRequest(f"The result can't be copied ({error}). Return plain data, such as a list.") from error
 
 

@@ -10,14 +10,16 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
-from ddb.client.aio_replicated_log import Call, CallLog, End, Head, View
+from ddb.client.aio_replicated_log import NO_CALL, TYPED, Call, CallLog, End, Head, View
 from ddb.client.aio_runtime import sleep
 from ddb.client.replicated_class import Migration, Outcome, ReplicatedClass
 from ddb.client.replicated_copy import Copy, Snapshot
+from ddb.client.replicated_isolation import InputSpy, without_signals
 from ddb.clock import now
 from ddb.errors import Conflict, DdbError, Diverged, Forbidden, Unreachable, WrongVersion
 
@@ -25,6 +27,8 @@ S = TypeVar("S")
 
 PROMPT_ATTEMPTS: Final = 3
 PAUSE_S: Final = 0.02
+COMPARED_MAX: Final = 2  # of the checks in the calls that are applied together, because each encodes the state
+SPIED_MAX: Final = 10  # of the last calls, when a program loads the object
 
 
 class Follower(Generic[S]):
@@ -41,7 +45,9 @@ class Follower(Generic[S]):
     ) -> None:
         self.copy: Copy[S] | None = None
         self.view = View(None, 0, End(0, 0, 0))  # the object as the copy has it
+        self.last_id = NO_CALL  # of the calls that the copy has applied
         self._synced_s = -math.inf  # the copy has every call that was done before this time
+        self._reported = ("", 0)  # an epoch, and up to which of its calls this program has raised Diverged
         self._log = log
         self._kind = kind
         self._version = version
@@ -84,20 +90,16 @@ class Follower(Generic[S]):
         self._check_class(head)
         copy = self._copy_of(head)
         calls = None if copy is None else await self._log.between(head, self.view.end, view.end)
+        is_loading = copy is None or calls is None
         if copy is None or calls is None:
             contents = await self._log.load(head, view)
             if contents is None:
                 return None
             copy = Copy(self._kind, contents.snapshot)
             calls = contents.calls
-        self._apply(copy, calls, view, asked_s)
+        self._apply(copy, calls, view, asked_s, SPIED_MAX if is_loading else 0)
         if not copy.agrees_with(head.calls, head.digest):
-            self.copy = None
-            raise Diverged(
-                f"After {head.calls:,} calls, this program's copy of {self._log.name!r} differed from the snapshot. A "
-                "command is not deterministic, a read has changed the state, or two programs run different code. "
-                "Nothing was called now, and the next use starts from the snapshot."
-            )
+            raise self._diverged(view, self._differs(head.calls, "the snapshot"))
         return copy
 
     def _copy_of(self, head: Head) -> Copy[S] | None:
@@ -105,15 +107,52 @@ class Follower(Generic[S]):
         known = self.view.head
         return self.copy if known is not None and known.epoch == head.epoch else None
 
-    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_s: float) -> Copy[S]:
-        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_s`."""
+    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_s: float, spied: int = 0) -> Copy[S]:
+        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_s`. The last
+        `spied` calls are watched as in a trial, because a trial sees only one way through a command."""
+        last_id = self.last_id if copy is self.copy else NO_CALL
         self.copy = None  # in case a command is interrupted
-        for call in calls:
-            self._on_applied(call.key, copy.apply(call.text))
+        epoch, reported = self._reported
+        reported = reported if view.head is not None and view.head.epoch == epoch else 0
+        expected = _expected_digests(calls, copy.calls, last_id, reported)
+
+        def compare() -> None:
+            if copy.calls in expected and not (copy.digest() or "").startswith(expected[copy.calls]):
+                raise self._diverged(view, self._differs(copy.calls, "that of a caller"))
+
+        def apply() -> None:
+            compare()
+            for call in calls:
+                is_from_5_1 = call.check is None
+                is_spied = copy.calls >= max(view.end.calls - spied, reported) and not is_from_5_1
+                with InputSpy() if is_spied else contextlib.nullcontext() as spy:
+                    outcome = copy.apply(call.text, is_from_5_1)
+                if spy is not None and spy.found:
+                    raise self._diverged(view, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
+                compare()
+                self._on_applied(call.key, outcome)
+            copy.sort_sets()
+
+        # A command that catches exceptions would hide one from a signal's handler.
+        without_signals(apply) if calls and self._kind.catches_exceptions else apply()
         self.view = view
+        self.last_id = calls[-1].id if calls else last_id
         self._synced_s = asked_s
         self.copy = copy
         return copy
+
+    def _differs(self, calls: int, other: str) -> str:
+        return (
+            f"After {calls:,} calls, this program's copy of {self._log.name!r} differed from {other}. A command is not "
+            "deterministic, a read has changed the state, or two programs run different code. A command must not "
+            "depend on `hash`, on the environment, or on the order of a set that it has just built."
+        )
+
+    def _diverged(self, view: View, reason: str) -> Diverged:
+        """Drop the copy, and don't report the calls of `view` again."""
+        self.copy = None
+        self._reported = (view.head.epoch if view.head else "", view.end.calls)
+        return Diverged(f"{reason} The next use of the object starts from its snapshot.")
 
     # --- versions -----------------------------------------------------------------------------------------------
 
@@ -129,15 +168,25 @@ class Follower(Generic[S]):
                 f"migrations=[ddb.Migration({migration})]. To discard the state, `reset` the object."
             )
 
-    async def _set_up(self, view: View) -> None:
-        """Create the object of `view`, or migrate it to this version, unless another program is faster."""
+    async def admit(self, text: str) -> bool:
+        """Return whether the head admits the call `text`. If not, change the head, and let the caller begin again."""
+        head = self.view.head
+        if head is None or (typed := head.admitting(text)) is head:
+            return True
+        await self._set_up(self.view, typed)
+        return False
+
+    async def _set_up(self, view: View, typed: Head | None = None) -> None:
+        """Create the object of `view`, give it a `typed` head, or migrate it, unless another program is faster."""
         try:
-            if view.head is None:
+            if typed is not None:
+                await self._log.replace_head(view, typed)
+            elif view.head is None:
                 await self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), view)
             else:
                 await self._migrate(view.head, view)
         except Forbidden as error:
-            if view.head is None:
+            if view.head is None or typed is not None:
                 raise
             raise Forbidden(
                 f"The object {self._log.name!r} still has version {view.head.version}. A user who may write below "
@@ -158,13 +207,13 @@ class Follower(Generic[S]):
             raise WrongVersion(
                 f"The object {self._log.name!r} has version {head.version}, and this program {self._version}. {cure}."
             )
-        old = self._kind if migration.old is None else ReplicatedClass(migration.old)
+        old = ReplicatedClass(migration.old or self._kind.cls, head.attributes)
         if missing := _missing(head, old):
             raise WrongVersion(
                 f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't apply the calls "
                 f"on {self._log.name!r}. Give the ddb.Migration the class of that version as `old`."
             )
-        if migration.convert is None and (dropped := set(head.attributes).difference(self._kind.attributes)):
+        if migration.convert is None and (dropped := set(head.attributes).difference(self._kind.attributes, [TYPED])):
             raise WrongVersion(
                 f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Give the ddb.Migration a "
                 "function `convert`, so that no data is lost by mistake."
@@ -178,7 +227,7 @@ class Follower(Generic[S]):
             if contents is None:
                 return
             state = contents.replay(old).state
-            state = self._kind.decode(old.encode(state)) if migration.convert is None else migration.convert(state)
+            state = self._kind.take_over(old, state) if migration.convert is None else migration.convert(state)
             await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view)
         finally:
             await lease.give_back()
@@ -186,7 +235,25 @@ class Follower(Generic[S]):
 
 def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:
     """The commands and attributes of the stored object that `kind` lacks."""
-    return {*head.commands, *head.attributes}.difference(kind.commands, kind.attributes)
+    return {*head.commands, *head.attributes}.difference(kind.commands, kind.attributes, [TYPED])
+
+
+def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reported: int) -> dict[int, str]:
+    """The last digests that the checks in `calls` tell, by their number of calls. The `calls` come after the first
+    `applied` ones, of which the last has `last_id`. Those among the first `reported` ones don't count."""
+    ids = {applied: last_id}
+    expected = {}
+    for number, call in enumerate(calls, applied + 1):
+        check = call.check
+        own_id = ids.get(check.calls) if check else None
+        ids[number] = call.id
+        if check is None or not check.before or own_id is None or number <= reported:
+            continue
+        if check.last == own_id or NO_CALL in (check.last, own_id):  # else the caller's copy is from before a restore
+            expected[check.calls] = check.before
+            if check.after and check.calls + 1 == number:  # no other call has come between the trial and this one
+                expected[number] = check.after
+    return dict(sorted(expected.items())[-COMPARED_MAX:])
 
 
 class Attempts:

@@ -6,12 +6,15 @@
     log/EPOCH/ID   a call that the snapshot does not cover; revisions give the order
     state          the snapshot
 
+An ID is random. From 5.2.0 on, it ends with a `Check`, which 5.1.0 ignores.
+
 An *epoch* begins whenever a state is put in place of the old one: at creation, at a reset and at a migration.
 
 Invariants:
 - A call is appended only if the head is still the one that its caller knows.
 - One transaction puts a call and counts it. One transaction stores a snapshot and deletes the calls that it covers. So
   the count tells a reader whether it has every call.
+- The head is typed before any call or snapshot is. That locks out programs of 5.1.0, which would misread those.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ from ddb.client.aio_leases import Lease
 from ddb.client.recipe_keys import call_order, prefix_of
 from ddb.client.replicated_class import ReplicatedClass
 from ddb.client.replicated_copy import Copy, Snapshot
+from ddb.client.replicated_isolation import without_signals
+from ddb.client.replicated_types import is_typed
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, Compacted, DdbError, Diverged, OutcomeUnknown
@@ -38,6 +43,10 @@ PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program h
 PAUSE_ROUND_TRIPS: Final = 20  # or for so many round trips, if that is longer
 COVERED_MAX: Final = 9000
 """A new snapshot covers at most this many more calls, because its transaction must delete each."""
+TYPED: Final = "types that need ddb 5.2.0"
+"""A typed head lists this among its attributes. So 5.1.0 raises WrongVersion, and its message quotes these words."""
+RANDOM_DIGITS: Final = 24
+NO_CALL: Final = "0" * 12  # in place of an id, if a copy has applied no call since its snapshot
 
 
 class Head(NamedTuple):
@@ -49,6 +58,15 @@ class Head(NamedTuple):
     attributes: list[str]
     calls: int
     digest: str
+
+    @property
+    def is_typed(self) -> bool:
+        """Whether the object may hold types that 5.1.0 can't read."""
+        return TYPED in self.attributes
+
+    def admitting(self, text: str) -> Head:
+        """This head, but typed if the call or snapshot `text` is."""
+        return self._replace(attributes=[*self.attributes, TYPED]) if is_typed(text) and not self.is_typed else self
 
 
 class End(NamedTuple):
@@ -67,11 +85,34 @@ class View(NamedTuple):
     end: End
 
 
+class Check(NamedTuple):
+    """A caller's copy, for others to compare with theirs. It had applied so many `calls`, of which the `last` had this
+    `Call.id`. Its digest began with `before`, and a trial of the new call gave `after`. The caller may leave out the
+    second digest, or both."""
+
+    calls: int
+    last: str
+    before: str = ""
+    after: str = ""
+
+
 class Call(NamedTuple):
     """A call in the log."""
 
     key: str
     text: str
+
+    @property
+    def id(self) -> str:
+        """A number that tells it from the call in the same place of a log that a restore has replaced."""
+        return self.key.rpartition("/")[2][:12]
+
+    @property
+    def check(self) -> Check | None:
+        """The check in its key. None means that a program of 5.1.0 has made the call."""
+        digits = self.key.rpartition("/")[2][RANDOM_DIGITS:]
+        calls, last, before, after = digits[:12], digits[12:24], digits[24:36], digits[36:]
+        return Check(int(calls, 16), last, before, after) if calls else None
 
 
 class Contents(NamedTuple):
@@ -81,11 +122,17 @@ class Contents(NamedTuple):
     calls: list[Call]
 
     def replay(self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
-        """Apply the calls, or the first `calls_max` of them, to a new copy."""
-        copy = Copy(kind, self.snapshot)
-        for call in self.calls[:calls_max]:
-            copy.apply(call.text)
-        return copy
+        """Apply the calls, or the first `calls_max` of them, to a new copy. No signal can touch that, so it may be
+        stored."""
+
+        def replay() -> Copy[S]:
+            copy = Copy(kind, self.snapshot)
+            for call in self.calls[:calls_max]:
+                copy.apply(call.text, call.check is None)
+            copy.sort_sets()
+            return copy
+
+        return without_signals(replay)
 
 
 class CallLog:
@@ -162,9 +209,14 @@ class CallLog:
 
     # --- write --------------------------------------------------------------------------------------------------
 
-    def new_key(self, head: Head) -> str:
-        """A key for a call that no other call has."""
-        return self._calls_prefix(head.epoch) + os.urandom(12).hex()
+    def new_key(self, head: Head, check: Check) -> str:
+        """A key for a call that no other call has. Exports recognise it by its hexadecimal digits."""
+        digits = f"{check.calls:012x}{check.last}{check.before[:12]}{check.after[:12]}"
+        return self._calls_prefix(head.epoch) + os.urandom(RANDOM_DIGITS // 2).hex() + digits
+
+    async def replace_head(self, view: View, head: Head) -> None:
+        """Put `head` in place of that of `view`, unless that has changed."""
+        await self._write([self._has_head(view)], [requests.put(self._head_key, head._asdict())])
 
     async def append(self, view: View, call: Call) -> tuple[int, End] | None:
         """Append `call`, exactly once. Returns the revision of the call before it, and the new end of the log. Returns
@@ -234,7 +286,10 @@ class CallLog:
         return await self._db.call_once(request, timeout_s=self.timeout_s)
 
     def _puts(self, head: Head, snapshot: Snapshot) -> list[dict[str, Any]]:
-        return [requests.put(self._head_key, head._asdict()), requests.put(self._state_key, snapshot.text)]
+        return [
+            requests.put(self._head_key, head.admitting(snapshot.text)._asdict()),
+            requests.put(self._state_key, snapshot.text),
+        ]
 
     def _has_head(self, view: View) -> Condition:
         return {"key": self._head_key, "rev": view.head_rev}

@@ -3,11 +3,15 @@
 From time to time a copy reaches a *checkpoint*, where it encodes its state. Only a checkpoint is ever stored as a
 snapshot. Checkpoints depend on nothing but the log, so all programs reach the same ones, and each can compare the
 digest of a new snapshot with its own. Clients of all releases must agree on them, so these constants never change.
+
+Invariant: an exception counts as a command's own only if a second replay has raised it at the same place. One from
+outside, such as a time limit, comes only once.
 """
 
 from __future__ import annotations
 
 import hashlib
+import traceback
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from ddb.client.replicated_class import Outcome, ReplicatedClass
@@ -43,13 +47,27 @@ class Copy(Generic[S]):
         self.snapshot = snapshot
         self.digests = {snapshot.calls: snapshot.digest}  # of the checkpoints, by their number of calls
         self.is_storable = True  # whether the state could be encoded at the last checkpoint
+        self.encoded: Snapshot | None = None  # the latest state that `digest` or a checkpoint has encoded
         self._kind = kind
+        self._has_sorted_sets = False
+        self._applied: list[tuple[str, bool]] = []  # since `snapshot`: each call, and whether the sets were sorted
         self._calls_since = 0  # the last checkpoint
         self._bytes_since = 0
 
-    def apply(self, text: str) -> Outcome:
-        """Apply the next call."""
-        outcome = self._kind.run(self.state, text)
+    def sort_sets(self) -> None:
+        """From now on, keep the sets of the state sorted."""
+        if not self._has_sorted_sets:
+            self._kind.sort_sets(self.state)
+            self._has_sorted_sets = True
+
+    def apply(self, text: str, is_from_5_1: bool = False) -> Outcome:
+        """Apply the next call. If this raises an exception, the copy is of no use any more.
+
+        A call that `is_from_5_1` ran on ordinary sets. If they held numbers, it gives the same result on those again.
+        """
+        outcome = self._run(text, is_from_5_1)
+        if outcome.error is not None:
+            self._confirm(outcome.error)
         self.calls += 1
         self._calls_since += 1
         self._bytes_since += len(text)
@@ -59,18 +77,60 @@ class Copy(Generic[S]):
             self._checkpoint()
         return outcome
 
+    def _run(self, text: str, keeps_sets: bool) -> Outcome:
+        if not keeps_sets:
+            self.sort_sets()
+        outcome = self._kind.run(self.state, text)
+        if self._has_sorted_sets:
+            self._kind.sort_sets(self.state, after_command=True)
+        self._applied.append((text, not self._has_sorted_sets))
+        return outcome
+
+    def _confirm(self, error: Exception) -> None:
+        """Raise the `error` of the last call unless it is the command's own. Each place is checked only once."""
+        place = _place_of(error)
+        if place in self._kind.own_errors:
+            return
+        second = Copy(self._kind, self.snapshot)
+        again = None
+        for text, keeps_sets in self._applied:
+            again = second._run(text, keeps_sets).error
+        if again is None or _place_of(again) != place:
+            error.add_note(f"This interrupted a command of {self._kind.name}, which did not raise it a second time.")
+            raise error
+        self._kind.own_errors.add(place)
+
+    def digest(self) -> str | None:
+        """The digest of the state as it is now, or None if that can't be stored."""
+        if self.encoded is None or self.encoded.calls != self.calls:
+            self.sort_sets()  # `__getstate__` may list one
+            if not self._encode():
+                return None
+        assert self.encoded is not None
+        return self.encoded.digest
+
+    def _encode(self) -> bool:
+        try:
+            self.encoded = Snapshot(self.calls, self._kind.encode(self.state))
+        except (BadRequest, TooLarge):
+            return False
+        return True
+
     def _checkpoint(self) -> None:
         self._calls_since = 0
         self._bytes_since = 0
-        try:
-            self.snapshot = Snapshot(self.calls, self._kind.encode(self.state))
-        except (BadRequest, TooLarge):
-            self.is_storable = False
-        else:
-            self.is_storable = True
+        self.is_storable = self._encode()
+        if self.is_storable and self.encoded is not None:
+            self.snapshot = self.encoded
             self.digests[self.calls] = self.snapshot.digest
+            self._applied = []
 
     def agrees_with(self, calls: int, digest: str) -> bool:
         """Whether this copy had the stored snapshot's `digest` after that many `calls`. Forgets earlier checkpoints."""
         self.digests = {at: own for at, own in self.digests.items() if at >= calls}
         return self.digests.get(calls) == digest
+
+
+def _place_of(error: Exception) -> object:
+    """The type of `error`, and the lines through which it has come."""
+    return type(error), *((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))

@@ -6,6 +6,7 @@ import hashlib
 import itertools
 import os
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 
@@ -53,7 +54,7 @@ class Journal:
 
     @ddb.command
     def add_set(self, really):
-        self.lines.append({1} if really else None)
+        self.lines.append({1j} if really else None)
 
     @ddb.command
     def remove_sets(self):
@@ -271,7 +272,7 @@ def test_a_snapshot_during_a_load_does_not_lose_calls(db, monkeypatch):
 
 
 def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
-    with pytest.raises(ddb.BadRequest, match=r"was not called.*Journal\.lines\[0\] is of type set"):
+    with pytest.raises(ddb.BadRequest, match=r"was not called.*Journal\.lines\[0\]\[0\] is of type complex"):
         journal(db).call(Journal.add_set, True)
     assert journal(db).read() == Journal()
 
@@ -283,9 +284,9 @@ def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_
     one.call(Journal.add_set, False)
     one.call(Journal.add_set, True)
     for program in (one, journal(db)):
-        with pytest.raises(ddb.BadRequest, match="is of type set"):
+        with pytest.raises(ddb.BadRequest, match="is of type complex"):
             program.call(Journal.add, "a")
-        assert program.read().lines[-1] == {1}
+        assert program.read().lines[-1] == {1j}
     assert stored_calls(db) == FEW
     one.call(Journal.remove_sets)
     add_all(one, range(FEW))
@@ -332,11 +333,54 @@ def test_a_program_with_other_code_notices_even_after_later_calls(db):
 
     other = db.replicated(NAME, Other)
     one = journal(db)
-    one.call(Journal.add, 0)
+    one.call(Journal.add, "0")
     other.read()
     add_all(one, range(2 * FEW + 5))
     with pytest.raises(ddb.Diverged):
         other.read()
+
+
+@dataclass
+class Moody(Journal):
+    """Its copies differ, but no trial can tell."""
+
+    mood = "calm"
+
+    @ddb.command
+    def note(self, what):
+        self.lines.append({"mood": lambda: self.mood, "time": lambda: int(time.time()) // 10**10, "": str}[what]())
+
+
+@pytest.mark.parametrize("calls", [["mood"], ["", "mood", ""], [""] * 30 + ["mood", ""]], ids=len)
+def test_the_next_program_notices_at_once_that_its_copy_differs(db, monkeypatch, calls):
+    first = db.replicated(NAME, Moody)
+    for what in calls:
+        first.call(Moody.note, what)
+    monkeypatch.setattr(Moody, "mood", "cross")
+    second = db.replicated(NAME, Moody)
+    with pytest.raises(ddb.Diverged, match="differed from that of a caller"):
+        second.call(Moody.note, "")
+    assert len(second.read().lines) == len(calls), "nothing was called, and the second use goes on"
+
+
+def test_the_next_program_names_the_line_of_a_branch_that_reads_the_clock(db):
+    first = db.replicated(NAME, Moody)
+    first.call(Moody.note, "")
+    first.call(Moody.note, "time")
+    second = db.replicated(NAME, Moody)
+    with pytest.raises(ddb.Diverged, match=r"reads the clock at .*test_replicated\.py, line"):
+        second.read()
+    assert second.read().lines == ["", 0]
+
+
+def test_a_caller_gets_no_result_from_a_copy_that_differs(db, monkeypatch):
+    monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
+    one, other = db.replicated(NAME, Moody), db.replicated(NAME, Moody)
+    one.call(Moody.add, 0)
+    other.call(Moody.note, "mood")
+    monkeypatch.setattr(Moody, "mood", "cross")
+    with pytest.raises(ddb.ResultLost, match="differed"):
+        one.call(Moody.add, 1)
 
 
 @pytest.mark.parametrize("part", ["/log/", "/state", "/info/head", "/info/count"])
@@ -493,7 +537,7 @@ def test_a_new_command_needs_a_new_version_and_then_no_code(db):
         (ddb.Migration(1), ddb.WrongVersion),
         (ddb.Migration(1, Journal, lambda old: 1 / 0), ZeroDivisionError),
         (ddb.Migration(1, Journal, lambda old: old), ddb.BadRequest),
-        (ddb.Migration(1, Journal, lambda old: Numbered({1: 2})), ddb.BadRequest),
+        (ddb.Migration(1, Journal, lambda old: Numbered({1j: 2})), ddb.BadRequest),
     ],
 )
 def test_a_migration_that_fails_leaves_the_old_version_working(db, migration, error):

@@ -1,8 +1,6 @@
 """The classes, states and calls that can be replicated. No cluster is needed."""
 
 import enum
-import time
-import uuid
 from collections import defaultdict
 from dataclasses import dataclass, field
 
@@ -45,12 +43,12 @@ def test_a_value_survives_a_call_and_a_snapshot(value):
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        ({1}, "Box.value is of type set"),
-        ({'a"': [0, (1, 2)]}, """Box.value['a"'][1] is of type tuple"""),
-        (defaultdict(int), "is of type defaultdict"),
-        ([Colour.RED], "Box.value[0] is of type Colour"),
-        ([Box()], "is of type Box"),
-        ({1: "a"}, "Box.value has the key 1 of type int"),
+        (1j, "Box.value is of type complex, which can't be stored. Use"),
+        ({'a"': [0, (1, bytearray())]}, """Box.value['a"'][1][1] is of type bytearray"""),
+        (defaultdict(int), "is of type defaultdict, to which even a read adds keys"),
+        ([Colour.RED], "Box.value[0] is of type Colour, which no annotation names"),
+        ([Box()], "is of type Box, which no annotation names"),
+        ({1j: "a"}, "Box.value[1j], the key, is of type complex"),
         ([[]] * 2, "Box.value[1] is a list that the state holds twice"),
         (float("nan"), "not JSON"),
         (10**5000, "not JSON"),
@@ -72,7 +70,7 @@ def test_a_state_or_a_call_over_the_limit_is_refused():
 
 @pytest.mark.parametrize(
     ("args", "said"),
-    [([], "missing a required argument"), ([1, 2], "too many"), ([{1}], "not JSON"), ([{1: 2}], "must be strings")],
+    [([], "missing a required argument"), ([1, 2], "too many"), ([[1j]], r"Box.set, value\[0\] is of type complex")],
 )
 def test_wrong_arguments_are_refused(args, said):
     with pytest.raises(ddb.BadRequest, match=said):
@@ -166,16 +164,18 @@ def test_a_class_may_choose_its_stored_form():
     assert kind.decode('["a","b"]').tags == {"a", "b"}
 
 
-@pytest.mark.parametrize("source", [time.perf_counter_ns, lambda: uuid.uuid4().hex])
-def test_a_trial_finds_a_command_that_is_not_deterministic(source):
-    class Stamp(Box):
-        @ddb.command
-        def stamp(self):
-            self.value = source()
+def test_a_class_that_was_defined_again_is_named_as_the_cause():
+    def cell():
+        class Seats(Box):
+            @ddb.command
+            def book(self): ...
 
-    kind = ReplicatedClass(Stamp)
-    with pytest.raises(ddb.BadRequest, match="not deterministic"):
-        kind.try_out(Stamp(), "stamp", kind.encode_call("stamp", [], {}))
+        return Seats
+
+    kind, again = ReplicatedClass(cell()), cell()
+    for use in (lambda: kind.name_of(again.book), lambda: kind.encode(again())):
+        with pytest.raises(ddb.BadRequest, match=r"cell runs again, call `db\.replicated` again"):
+            use()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,181 @@
+"""Reads the annotations and the code of a replicated class. Stored data can become only a class that they name.
+
+Annotations are searched and never evaluated. So a name that exists only for the type checker does no harm.
+"""
+
+from __future__ import annotations
+
+import builtins
+import collections
+import dataclasses
+import dis
+import inspect
+import re
+import sys
+import typing
+from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from enum import Enum
+from types import CodeType
+from typing import Any, Final, NamedTuple
+
+_NAME: Final = re.compile(r"([^\W\d][\w.]*)(\[)?")
+
+
+class Shape:
+    """The `classes` that the annotations of `cls` and of its `commands` name, and where its state may hold sets."""
+
+    def __init__(self, cls: type, commands: Mapping[str, Callable[..., Any]]) -> None:
+        self._attributes = {name: _classes_in(one) for name, one in _of_attributes(cls).items()}
+        self.parameters = {
+            command: {name: _classes_in(one) for name, one in _of_parameters(cls, method).items()}
+            for command, method in commands.items()
+        }
+        self.classes = set[type]().union(*self._attributes.values())
+        for parameters in self.parameters.values():
+            self.classes.update(*parameters.values())
+        self._package = _package(cls)
+        methods = [method for own in (cls, *filter(self.is_own, self.classes)) for method in _methods_of(own)]
+        methods = [method for method in methods if _package(method) not in sys.stdlib_module_names]
+        words = {word for method in methods for word in _words_in(method.__code__)}
+        self.catches_exceptions = "PUSH_EXC_INFO" in words  # the instruction with which each handler begins
+        self.may_have_sets = _has_set(self.classes) or not words.isdisjoint(("set", "frozenset", "BUILD_SET"))
+        self._without_sets = {
+            name for name, classes in self._attributes.items() if object not in classes and not _has_set(classes)
+        }
+
+    def is_own(self, cls: type) -> bool:
+        """Whether objects of `cls` are part of a state that holds them. A logger or a lock is not."""
+        is_foreign = _package(cls) in sys.stdlib_module_names or (
+            cls not in self.classes and _package(cls) != self._package
+        )
+        return not issubclass(cls, Enum | type) and (dataclasses.is_dataclass(cls) or not is_foreign)
+
+    def may_hold_set(self, attribute: str) -> bool:
+        """False if the annotation of `attribute` leaves no room for a set. That saves looking through all of it."""
+        return attribute not in self._without_sets
+
+
+def has_own_form(cls: type) -> bool:
+    """Whether `cls` chooses how it is stored, with a `__setstate__` that `dataclasses` has not written."""
+    method = getattr(cls, "__setstate__", None)
+    return method is not None and getattr(method, "__module__", "") != dataclasses.__name__
+
+
+def _has_set(classes: set[type]) -> bool:
+    return any(issubclass(cls, AbstractSet) for cls in classes)
+
+
+def _package(member: Any) -> str:
+    return str(member.__module__).partition(".")[0]
+
+
+def _words_in(code: CodeType) -> set[str]:
+    """The names and the instructions that `code` uses."""
+    inner = [_words_in(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
+    return {*code.co_names, *(dis.opname[operation] for operation in code.co_code[::2])}.union(*inner)
+
+
+class _Annotation(NamedTuple):
+    """An annotation, or a part of one. If it is a string, `scope` has the names in it."""
+
+    value: object
+    scope: Mapping[str, Any]
+    has_arguments: bool = False  # as `list` has in `list[int]`
+
+
+def _of_attributes(cls: type) -> dict[str, _Annotation]:
+    """The annotations of the attributes of `cls`, including the inherited ones."""
+    found = {}
+    for base in reversed(cls.__mro__):
+        scope = _scope(base)
+        for name, value in _written(base).items():
+            if not re.match(r"(\w+\.)?ClassVar\b", str(value)):
+                found[name] = _Annotation(value, scope)
+    return found
+
+
+def _of_parameters(cls: type, method: Callable[..., Any]) -> dict[str, _Annotation]:
+    """The annotations of a `method` of `cls`."""
+    scope = collections.ChainMap(_scope(cls), getattr(inspect.unwrap(method), "__globals__", {}))
+    return {name: _Annotation(value, scope) for name, value in _written(method).items()}
+
+
+def _classes_in(*annotations: _Annotation) -> set[type]:
+    """The classes that `annotations` name, and those that their attributes' annotations name, and so on. The result
+    has `object` if something may be of any class, as the items of a bare `list` may."""
+    found: set[type] = set()
+    seen: dict[object, _Annotation] = {}  # it keeps each one alive, so that no id is used twice
+    left = list(annotations)
+    while left:
+        one = left.pop()
+        key = (id(one.value), id(one.scope) if isinstance(one.value, str) else one.has_arguments)
+        if seen.setdefault(key, one) is one:
+            if isinstance(one.value, type):
+                found.add(one.value)
+            left += _parts(one)
+    return found
+
+
+def _methods_of(cls: type) -> Iterator[Any]:
+    """The functions that `cls` defines or inherits, including those behind properties and decorators."""
+    for base in cls.__mro__:
+        for member in list(vars(base).values()):
+            for method in (member.fget, member.fset) if isinstance(member, property) else (member,):
+                if inspect.isfunction(method) or isinstance(method, staticmethod | classmethod):
+                    method = inspect.unwrap(typing.cast(Any, method))
+                if inspect.isfunction(method):
+                    yield method
+
+
+def _parts(annotation: _Annotation) -> Iterator[_Annotation]:
+    """The annotations within `annotation`."""
+    value, scope, has_arguments = annotation
+    if isinstance(value, str):
+        for dotted, bracket in _NAME.findall(value):
+            first, *rest = dotted.split(".")
+            named = scope.get(first, object)
+            for name in rest:
+                named = getattr(named, name, object)
+            yield _Annotation(named, scope, bool(bracket))
+    elif (origin := typing.get_origin(value)) is not None:
+        arguments = typing.get_args(value)
+        yield _Annotation(origin, scope, bool(arguments))
+        yield from (_Annotation(argument, scope) for argument in arguments)
+    elif isinstance(value, Enum):  # in a Literal
+        yield _Annotation(type(value), scope)
+    elif isinstance(value, type):
+        attributes = _of_attributes(value)
+        yield from attributes.values()
+        is_bare = issubclass(value, Collection) and not (has_arguments or attributes or issubclass(value, str | bytes))
+        if is_bare or value is typing.cast(type, Any):
+            yield _Annotation(object, scope)
+    elif type(value).__module__ in ("typing", "typing_extensions", "annotationlib"):
+        for inner in ("__forward_arg__", "__supertype__", "__value__", "__bound__"):  # also NewType, `type`, TypeVar
+            with suppress(AttributeError, NameError):
+                yield _Annotation(getattr(value, inner), scope)
+
+
+def _written(owner: Any) -> dict[str, Any]:
+    try:
+        return inspect.get_annotations(owner)
+    except NameError:  # from Python 3.14 on, they are evaluated now
+        import annotationlib  # type: ignore[import-not-found, unused-ignore]
+
+        return dict(annotationlib.get_annotations(owner, format=annotationlib.Format.STRING))
+
+
+def _scope(cls: type) -> collections.ChainMap[str, Any]:
+    """The names that the body of `cls` sees. Of the variables of a function around it, only those are left that its
+    methods use."""
+    inner = {name: member for name, member in vars(cls).items() if isinstance(member, type)}
+    inner[cls.__name__] = cls
+    module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    for method in _methods_of(cls):
+        if method.__module__ == cls.__module__ and cls.__name__ in method.__globals__:
+            module = method.__globals__  # `exec` and notebooks may have a namespace that is no module's
+        for name, cell in zip(method.__code__.co_freevars, method.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable is not set yet
+                inner.setdefault(name, cell.cell_contents)
+    return collections.ChainMap(inner, module, vars(builtins))

@@ -1,0 +1,135 @@
+"""Keeps the world outside of a command from reaching the state of a replicated object.
+
+It has two ways in. A command may read something that differs between programs, such as the clock: `InputSpy` notices
+that. Or a signal's handler may raise an exception in the middle of a command, in one program only.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import dis
+import gc
+import itertools
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from concurrent.futures import Future
+from datetime import date
+from random import Random, getrandbits
+from types import FrameType, ModuleType
+from typing import Any, Final, Self, TypeVar
+
+T = TypeVar("T")
+
+_CLOCKS: Final = ("time", "monotonic", "perf_counter", "process_time", "thread_time", "clock_gettime")
+_INPUTS: Final = {
+    **{("time", name + unit): "the clock" for name in _CLOCKS for unit in ("", "_ns")},
+    **{(system, name): "random numbers" for system in ("posix", "nt") for name in ("urandom", "getrandom")},
+    **{(system, "getpid"): "the process id" for system in ("posix", "nt")},
+    ("_uuid", "generate_time_safe"): "a fresh UUID",
+}
+"""Functions written in C, by their module and name."""
+_DEFAULT_TO_NOW: Final = {"localtime": 0, "gmtime": 0, "ctime": 0, "asctime": 0, "strftime": 1}
+"""Functions of `time` that read the clock if they get only so many arguments."""
+_HARMLESS: Final = frozenset(("logging", "structlog", "loguru", "importlib"))  # they keep what they read to themselves
+
+
+class InputSpy:
+    """Watches the commands that run in its `with` block. `found` then tells the first input that one has read, such as
+    "reads the clock at jobs.py, line 7". It is empty if there was none. A generator with a seed is no input."""
+
+    def __init__(self) -> None:
+        self.found = ""
+        self._unseeded: set[object] = {getrandbits.__self__}  # type: ignore[attr-defined]  # the global one
+
+    def __enter__(self) -> Self:
+        self._profiler: Any = sys.getprofile()
+        self._collects = gc.isenabled()
+        gc.disable()  # a finalizer might read the clock, and that is not the command's fault
+        sys.setprofile(self._look)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        sys.setprofile(self._profiler if callable(self._profiler) else None)
+        if self._collects:
+            gc.enable()
+        if hasattr(self._profiler, "enable"):  # cProfile's is no function
+            self._profiler.enable()
+
+    def _look(self, frame: FrameType, event: str, function: Any) -> None:
+        if event == "call" and frame.f_code in (Random.seed.__code__, Random.setstate.__code__):
+            is_unseeded = frame.f_locals.get("a", "a state") is None
+            (self._unseeded.add if is_unseeded else self._unseeded.discard)(frame.f_locals["self"])
+        elif event == "c_call" and not self.found and (what := self._input_of(function, frame)):
+            self.found = _describe(what, frame)
+
+    def _input_of(self, function: Any, caller: FrameType) -> str | None:
+        owner, name = function.__self__, function.__name__
+        if isinstance(owner, ModuleType):
+            if owner.__name__ == "time" and name in _DEFAULT_TO_NOW:
+                operation, count = caller.f_code.co_code[caller.f_lasti : caller.f_lasti + 2]
+                is_now = dis.opname[operation] in ("CALL", "PRECALL") and count == _DEFAULT_TO_NOW[name]
+                return "the clock" if is_now else None
+            return _INPUTS.get((owner.__name__, name))
+        if isinstance(owner, type) and issubclass(owner, date) and name in ("now", "utcnow", "today"):
+            return "the clock"
+        if isinstance(owner, Random) and owner in self._unseeded and name in ("random", "getrandbits"):
+            return "random numbers"
+        return None
+
+
+def _describe(what: str, reader: FrameType) -> str:
+    """Say that a command reads `what` in the frame `reader`, and where. Returns "" if that is harmless."""
+    frames = [frame for frame, _ in traceback.walk_stack(reader)]
+    frames = list(itertools.takewhile(lambda frame: _package(frame) != "ddb", frames))
+    if any(_package(frame) in _HARMLESS or _is_handler(frame, frame.f_back) for frame in frames):
+        return ""
+    if any(_package(frame) == "uuid" for frame in frames):
+        what = "a fresh UUID"
+    own = [frame for frame in frames if _package(frame) not in sys.stdlib_module_names] or frames
+    places = dict.fromkeys(f"{frame.f_code.co_filename}, line {frame.f_lineno}" for frame in own[:1] + own[-1:])
+    return f"reads {what} at {', called from '.join(places)}" if places else ""
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def raise_if_from_signal(error: BaseException) -> None:
+    """Raise `error` again if a signal's handler has raised it. Call this before you treat it as a command's own."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if any(_is_handler(frame, caller) for caller, frame in itertools.pairwise(frames)):
+        raise error
+
+
+def _is_handler(frame: FrameType, caller: FrameType | None) -> bool:
+    """Python passes a signal's handler the frame that it has interrupted. An ordinary call gets no such argument."""
+    values = list(frame.f_locals.values())
+    values += [inner for value in values if type(value) is tuple for inner in value[:3]]  # as in `*args`
+    return caller is not None and any(value is caller for value in values)
+
+
+def without_signals(work: Callable[[], T]) -> T:
+    """Do `work` where no signal's handler runs, which is any thread but the main one.
+
+    A handler's exception ends the wait, but not the work. So the work must change nothing that the caller keeps then.
+    """
+    if threading.current_thread() is not threading.main_thread() or sys.is_finalizing():
+        return work()
+    done: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            done.set_result(work())
+        except BaseException as error:
+            done.set_exception(error)
+
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(run,), name="ddb-replay", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError as error:  # the program is ending
+        raise_if_from_signal(error)
+        return work()
+    thread.join()
+    return done.result()
