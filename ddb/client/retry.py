@@ -179,6 +179,7 @@ class Call:
         self.local = operation.local or self.request.get("read") == "stale"
         self.tried: set[str] = set()  # in this round
         self.failures: dict[str, DdbError] = {}  # the last one of each server
+        self.refused_at = 0.0  # when a server last answered with an error
         self.registry_failure: DdbError | None = None
         self.doubt: DdbError | None = None  # what first left it open whether a write that is repeated was done
         self.served_by: str | None = None
@@ -387,6 +388,8 @@ class Call:
             return error
         knowledge = self.knowledge
         self.failures[address] = self._clearer(self.failures.get(address), error)
+        if _has_answered(error):
+            self.refused_at = self.now()
         if error.fields.get("resend") and self._allow_more_time():
             return None  # nothing is wrong with the node
         self.tried.add(address)
@@ -409,7 +412,10 @@ class Call:
         if earlier is not None and "resend" in latest.fields:
             return earlier
         cut_short = "late" in latest.fields and self.deadline_s - self.now() < ASIDE_S
-        return earlier if cut_short and earlier is not None and not _has_answered(earlier) else latest
+        if not cut_short or earlier is None:
+            return latest
+        is_outdated = _has_answered(earlier) and self.now() > self.refused_at + 2 * ASIDE_S  # it has hung since
+        return latest if is_outdated else earlier
 
     # ------------------------------------------------- questions of its own
 

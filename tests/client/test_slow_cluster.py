@@ -165,3 +165,14 @@ async def test_a_client_gets_more_sessions_on_a_slow_cluster(sim: Observed) -> N
     write = {"op": "put", "key": "k", "value": 1, "if": [{"key": "k", "exists": False}]}
     await asyncio.gather(*(db.call_once(write) for _ in range(4)))
     assert len(db._pool._windows) > 1
+
+
+@simulated(3)
+async def test_a_pause_during_the_last_attempt_does_not_hide_that_there_is_no_leader(sim: Observed) -> None:
+    left, other = sim.followers
+    sim.kill(sim.leader), sim.kill(other)
+    await asyncio.sleep(5)
+    sim.on_request = lambda request: request.responder.fail(errors.NoLeader("There is no leader."))
+    sim.clock.after(4.3, None, sim.pause, left, 2.0)
+    with pytest.raises(errors.NoLeader):
+        await sim.connect(left, discover=False).get("k")
