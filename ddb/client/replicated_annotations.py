@@ -18,7 +18,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from enum import Enum
 from types import CodeType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 _NAME: Final = re.compile(r"([^\W\d][\w.]*)(\[)?")
 
@@ -32,7 +32,7 @@ class Shape:
             command: {name: _classes_in(one) for name, one in _of_parameters(cls, method).items()}
             for command, method in commands.items()
         }
-        self.classes = set[type]().union(*self._attributes.values())
+        self.classes = _classes_in(*_of_bases(cls)).union(*self._attributes.values())
         for parameters in self.parameters.values():
             self.classes.update(*parameters.values())
         self._package = _package(cls)
@@ -85,15 +85,22 @@ class _Annotation(NamedTuple):
     has_arguments: bool = False  # as `list` has in `list[int]`
 
 
-def _of_attributes(cls: type) -> dict[str, _Annotation]:
-    """The annotations of the attributes of `cls`, including the inherited ones."""
+def _of_attributes(cls: type, outer: Mapping[str, Any] | None = None) -> dict[str, _Annotation]:
+    """The annotations of the attributes of `cls`, including the inherited ones. `outer` is the scope of the annotation
+    that has named `cls`. It has the names that are missing if `cls` was defined in a function or with `exec`."""
     found = {}
     for base in reversed(cls.__mro__):
-        scope = _scope(base)
+        scope = collections.ChainMap(_scope(base), cast(Any, outer or {}))
         for name, value in _written(base).items():
             if not re.match(r"(\w+\.)?ClassVar\b", str(value)):
                 found[name] = _Annotation(value, scope)
     return found
+
+
+def _of_bases(cls: type) -> list[_Annotation]:
+    """The arguments of the generic base classes of `cls`, such as Job in `class Board(Table[Job])`."""
+    bases = [base for one in cls.__mro__ for base in vars(one).get("__orig_bases__", ())]
+    return [_Annotation(argument, _scope(cls)) for base in bases for argument in typing.get_args(base)]
 
 
 def _of_parameters(cls: type, method: Callable[..., Any]) -> dict[str, _Annotation]:
@@ -124,7 +131,7 @@ def _methods_of(cls: type) -> Iterator[Any]:
         for member in list(vars(base).values()):
             for method in (member.fget, member.fset) if isinstance(member, property) else (member,):
                 if inspect.isfunction(method) or isinstance(method, staticmethod | classmethod):
-                    method = inspect.unwrap(typing.cast(Any, method))
+                    method = inspect.unwrap(cast(Any, method))
                 if inspect.isfunction(method):
                     yield method
 
@@ -146,24 +153,26 @@ def _parts(annotation: _Annotation) -> Iterator[_Annotation]:
     elif isinstance(value, Enum):  # in a Literal
         yield _Annotation(type(value), scope)
     elif isinstance(value, type):
-        attributes = _of_attributes(value)
+        attributes = _of_attributes(value, scope)
         yield from attributes.values()
+        yield from _of_bases(value)
         is_bare = issubclass(value, Collection) and not (has_arguments or attributes or issubclass(value, str | bytes))
-        if is_bare or value is typing.cast(type, Any):
+        if is_bare or value is cast(type, Any):
             yield _Annotation(object, scope)
     elif type(value).__module__ in ("typing", "typing_extensions", "annotationlib"):
         for inner in ("__forward_arg__", "__supertype__", "__value__", "__bound__"):  # also NewType, `type`, TypeVar
             with suppress(AttributeError, NameError):
                 yield _Annotation(getattr(value, inner), scope)
+        if isinstance(value, typing.TypeVar):
+            yield _Annotation(object, scope)
 
 
 def _written(owner: Any) -> dict[str, Any]:
     try:
         return inspect.get_annotations(owner)
     except NameError:  # from Python 3.14 on, they are evaluated now
-        import annotationlib  # type: ignore[import-not-found, unused-ignore]
-
-        return dict(annotationlib.get_annotations(owner, format=annotationlib.Format.STRING))
+        as_strings: dict[str, Any] = {"format": 4}
+        return inspect.get_annotations(owner, **as_strings)
 
 
 def _scope(cls: type) -> collections.ChainMap[str, Any]:

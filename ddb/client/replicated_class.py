@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import functools
 import inspect
 import logging
 from collections import Counter, OrderedDict, deque
@@ -17,7 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from ddb.client.attributes import attributes_of, by_name, set_attributes
 from ddb.client.replicated_annotations import Shape, has_own_form
-from ddb.client.replicated_isolation import InputSpy, raise_if_from_signal
+from ddb.client.replicated_isolation import InputSpy, raise_if_from_signal, without_signals
 from ddb.client.replicated_sets import SetSorter
 from ddb.client.replicated_types import (
     DEFINED_AGAIN,
@@ -32,6 +33,7 @@ from ddb.errors import BadRequest, TooLarge
 
 _log = logging.getLogger("ddb.client")
 S = TypeVar("S")
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TEXT_BYTES_MAX: Final = 8_000_000
@@ -101,12 +103,11 @@ class ReplicatedClass(Generic[S]):
         self._shape = Shape(cls, self._commands)
         self._cached = cached_properties(cast(Any, cls))
         self._types = Types(self._shape.classes, may_be_renamed=stored is not None)
-        self._ran_on_5_1 = not is_typed(self.encode(initial))
+        self.runs_on_5_1 = not is_typed(self.encode(initial))
         self._warned: set[tuple[str, str]] = set()  # the commands and parameters whose arguments were converted
         self.attributes = sorted(attributes_of(initial))
         self._stored = self.attributes if stored is None else stored
         self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
-        self.catches_exceptions = self._shape.catches_exceptions
         self.own_errors: set[object] = set()  # where its commands are known to raise exceptions (replicated_copy.py)
 
     # --- states -------------------------------------------------------------------------------------------------
@@ -202,7 +203,7 @@ class ReplicatedClass(Generic[S]):
             f"{shown:.80} is not a command of the class. Pass one of {known}, or mark the method with @ddb.command."
         )
 
-    def encode_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    def encode_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], keeps_tuples: bool = True) -> str:
         """Return a call of the command `name` as JSON. Raises BadRequest or TooLarge."""
         subject = f"The call of {self.name}.{name}"
         try:
@@ -212,22 +213,29 @@ class ReplicatedClass(Generic[S]):
             raise BadRequest(f"The arguments don't fit {self.name}.{name}: {error}.") from None
         with contextlib.suppress(BadRequest):  # the loop below names the argument
             text = self._text_of([name, [*args], {**kwargs}], subject, "", may_share=True)
-            if not (is_typed(text) and self._ran_on_5_1):
+            if not (is_typed(text) and self.runs_on_5_1):
                 return text
         for parameter, value in bound.arguments.items():
-            is_rest = bound.signature.parameters[parameter].kind is inspect.Parameter.VAR_POSITIONAL
-            value = bound.arguments[parameter] = self._as_sent(name, parameter, [*value] if is_rest else value)
+            if bound.signature.parameters[parameter].kind is inspect.Parameter.VAR_POSITIONAL:
+                value = [*value]
+            if self.runs_on_5_1:
+                value = bound.arguments[parameter] = self._as_sent(name, parameter, value, keeps_tuples)
             self._text_of(value, subject, f"In the call of {self.name}.{name}, {parameter}", may_share=True)
         return self._text_of([name, [*bound.args[1:]], bound.kwargs], subject, "", may_share=True)
 
-    def _as_sent(self, name: str, parameter: str, value: Any) -> Any:
+    def for_object_of_5_1(self, text: str) -> str:
+        """The call `text` with lists for its tuples. Such an object has stored lists, and no tuple equals those."""
+        if not (is_typed(text) and self.runs_on_5_1):
+            return text
+        name, args, kwargs = self._types.loads(text)
+        return self.encode_call(name, args, kwargs, keeps_tuples=False)
+
+    def _as_sent(self, name: str, parameter: str, value: Any, keeps_tuples: bool) -> Any:
         """The argument that the command gets for `value`.
 
         5.1.0 turned a tuple into a list, and a StrEnum into a string. A class that ran there may rely on that. So that
         goes on, with a warning, unless an annotation asks for the type.
         """
-        if not self._ran_on_5_1:
-            return value
         try:
             plain = as_plain_json(value)
             tags = self._types.tags_of(value)
@@ -235,16 +243,16 @@ class ReplicatedClass(Generic[S]):
             raise_if_from_signal(error)
             return value
         named = self._shape.parameters[name].get(parameter, ())
-        is_asked_for = any(issubclass(cls, tuple | Counter | OrderedDict) for cls in named)
+        is_asked_for = keeps_tuples and any(issubclass(cls, tuple | Counter | OrderedDict) for cls in named)
         if tags is not None and (is_asked_for or tags <= {"$enum"}):
             return value
         if (name, parameter) not in self._warned:
             self._warned.add((name, parameter))
-            _log.warning(
-                "%s.%s gets %s as plain JSON, %.60r, and not as %.60r. To keep its types, name them in the annotation "
-                "of this parameter.",
-                *(self.name, name, parameter, plain, value),
-            )
+            cure = "name them in the annotation of this parameter"
+            if not keeps_tuples:
+                cure = "migrate this object of ddb 5.1.0 with a function `convert`, which gives the state those types"
+            message = "%s.%s gets %s as plain JSON, %.60r, and not as %.60r. To keep its types, %s."
+            _log.warning(message, self.name, name, parameter, plain, value, cure)
         return plain
 
     def run(self, state: S, text: str) -> Outcome:
@@ -259,6 +267,10 @@ class ReplicatedClass(Generic[S]):
             raise_if_from_signal(error)
             return Outcome(error=error)
 
+    def undisturbed(self, work: Callable[[], T]) -> T:
+        """Do `work`, which runs commands. If those catch exceptions, they would hide one from a signal's handler."""
+        return without_signals(work) if self._shape.catches_exceptions else work()
+
     def try_out(self, state: S, name: str, text: str, times: int = 2) -> str | None:
         """Run the call `text` on copies of `state`, and return the state after it as JSON. Raises BadRequest or
         TooLarge if the command is not deterministic, or if that state can't be stored. But a state that is too large
@@ -266,26 +278,34 @@ class ReplicatedClass(Generic[S]):
         refused = f"{self.name}.{name} was not called, because"
         advice = "Pass it times, random numbers and ids as arguments."
         states = set()
+        errors: list[Exception] = []
         for _ in range(times):
             trial = copy.deepcopy(state)
             self.sort_sets(trial)
-            with InputSpy() as spy:
-                self.run(trial, text)
-            if spy.found:
-                raise BadRequest(f"{refused} it is not deterministic: it {spy.found}. {advice}")
+            found, error = self.undisturbed(functools.partial(self._spy_on, trial, text))
+            errors += [] if error is None else [error]
+            if found:
+                raise BadRequest(f"{refused} it is not deterministic: it {found}. {advice}")
             self.sort_sets(trial, after_command=True)
             try:
                 states.add(self.encode(trial))
-            except (BadRequest, TooLarge) as error:
-                if isinstance(error, TooLarge) and error.fields["bytes"] < self._bytes_if_too_large(state):
+            except (BadRequest, TooLarge) as cause:
+                if isinstance(cause, TooLarge) and cause.fields["bytes"] < self._bytes_if_too_large(state):
                     return None
-                raise type(error)(
-                    f"{refused} the state could not be stored after it. {error} If the state is like that already, "
+                raise type(cause)(
+                    f"{refused} the state could not be stored after it. {cause} If the state is like that already, "
                     "pass a mended copy of `read()` to `reset`."
                 ) from None
+        if 0 < len(errors) < times:  # it has come from outside, because a command's own would come each time
+            raise errors[0]
         if len(states) > 1:
             raise BadRequest(f"{refused} it is not deterministic: two trial runs left different states. {advice}")
         return states.pop()
+
+    def _spy_on(self, state: S, text: str) -> tuple[str, Exception | None]:
+        with InputSpy() as spy:
+            error = self.run(state, text).error
+        return spy.found, error
 
     def _bytes_if_too_large(self, state: S) -> int:
         """The size of `state` if that is why it can't be stored, or else 0."""
@@ -305,7 +325,7 @@ class ReplicatedClass(Generic[S]):
             raise BadRequest(f"{subject} contains itself, or is nested too deeply.") from None
         except ValueError as error:
             raise_if_from_signal(error)
-            raise BadRequest(f"{subject} is not JSON: {error}.") from None
+            raise BadRequest(f"{subject} is not JSON: {error}. For infinity, use None or a Decimal.") from None
         if len(text) > TEXT_BYTES_MAX:
             message = f"{subject} takes {len(text):,} bytes as JSON, and the limit is {TEXT_BYTES_MAX:,}."
             raise TooLarge(message, bytes=len(text))

@@ -14,7 +14,6 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from concurrent.futures import Future
 from datetime import date
 from random import Random, getrandbits
 from types import FrameType, ModuleType
@@ -117,13 +116,14 @@ def without_signals(work: Callable[[], T]) -> T:
     """
     if threading.current_thread() is not threading.main_thread() or sys.is_finalizing():
         return work()
-    done: Future[T] = Future()
+    results: list[T] = []
+    errors: list[BaseException] = []
 
     def run() -> None:
         try:
-            done.set_result(work())
+            results.append(work())
         except BaseException as error:
-            done.set_exception(error)
+            errors.append(error)
 
     thread = threading.Thread(target=contextvars.copy_context().run, args=(run,), name="ddb-replay", daemon=True)
     try:
@@ -132,4 +132,6 @@ def without_signals(work: Callable[[], T]) -> T:
         raise_if_from_signal(error)
         return work()
     thread.join()
-    return done.result()
+    if errors:
+        raise errors.pop()
+    return results[0]

@@ -197,8 +197,9 @@ class _Writer:
         if _can_be_named(kind):
             return (
                 ", which no annotation names. Name it in the body of the class, as in "
-                f"`items: list[{kind.__name__}]`, and define it at the top level of a module. Annotations within "
-                "`__init__` don't count, and a subclass must be named itself."
+                f"`items: list[{kind.__name__}]`. An annotation within `__init__` does not count, nor one in quotes or "
+                "under `from __future__ import annotations` if the class is a function's local one or a generic model. "
+                "A subclass must be named itself."
             )
         if kind is defaultdict:
             return ", to which even a read adds keys. Use a dict with `setdefault`, or a Counter."

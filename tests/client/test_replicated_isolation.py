@@ -194,6 +194,16 @@ def test_no_snapshot_is_stored_from_an_interrupted_replay(client, monkeypatch, c
     assert client[bank.prefix + "state"] == '{"a":994,"b":6}'
 
 
+@pytest.mark.usefixtures("_limited")
+@pytest.mark.parametrize("cls", [Bank, CarefulBank])
+def test_an_interrupted_trial_calls_nothing(client, cls):
+    bank = client.replicated("bank", cls)
+    armed.append(alarm)
+    with pytest.raises(TimeLimit):
+        bank.call(cls.pay, 1)
+    assert bank.read() == cls()
+
+
 def test_a_commands_own_exception_is_confirmed_only_once(client, monkeypatch):
     bank, copies, copy = client.replicated("bank", Bank), [], replicated_copy.Copy
     monkeypatch.setattr(replicated_copy, "Copy", lambda *args: copies.append(1) or copy(*args))

@@ -11,6 +11,7 @@ import pickle
 import random
 import subprocess
 import sys
+import textwrap
 import typing
 from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field
@@ -269,6 +270,27 @@ def test_any_form_of_annotation_names_its_classes(annotation):
             self.pets = state
 
     assert reloaded(Zoo()).pets == [Cat("Tom"), Dog("Tom")]
+
+
+def test_a_generic_base_and_a_cell_of_a_notebook_name_classes_too():
+    cell = {"__name__": "__main__"}
+    source = """
+        from __future__ import annotations
+        import dataclasses, ddb, enum, typing
+        Size, X = enum.Enum("Size", "BIG"), typing.TypeVar("X")
+        @dataclasses.dataclass
+        class Box:
+            size: Size = Size.BIG
+        class Stack(typing.Generic[X]):
+            @ddb.command
+            def push(self, item: X):
+                self.top = item
+        class Boxes(Stack[Box]):
+            @ddb.command
+            def clear(self): ...
+    """
+    exec(textwrap.dedent(source), cell)
+    assert reloaded(applied(cell["Boxes"], ("push", cell["Box"]()))[0].state).top == cell["Box"]()
 
 
 class Zone(tzinfo):

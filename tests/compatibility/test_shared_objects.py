@@ -6,6 +6,7 @@ import textwrap
 
 import pytest
 
+import ddb
 from tests.support import releases
 
 CLASS = """
@@ -64,6 +65,19 @@ def test_the_calls_of_5_1_0_keep_their_results(client, old):
     """)
     assert told == repr(client.replicated("pool", Pool).read().notes)
     assert told.startswith("[8, [False, [1, 2]]"), "today, these calls would give something else"
+
+
+def test_an_object_of_5_1_0_gets_lists_for_tuples_until_it_is_converted(client, old, caplog):
+    def last_pair(version, *migrations):
+        pool = client.replicated("pool", Pool, version=version, migrations=migrations)
+        pool.call(Pool.mark, "done", (1, 2))
+        return pool.read().notes[-1][1]
+
+    old("pool.call(Pool.mark, 'done', (1, 2))")
+    assert last_pair(1) == [1, 2] and "migrate this object of ddb 5.1.0" in caplog.text
+    assert old("print(pool.read().notes)") == "[[False, [1, 2]], [False, [1, 2]]]"
+    assert last_pair(2, ddb.Migration(1)) == [1, 2]
+    assert last_pair(3, ddb.Migration(2, convert=lambda state: state)) == (1, 2)
 
 
 def test_both_share_plain_json_across_snapshots_until_a_new_type_locks_5_1_0_out(client, old):

@@ -90,8 +90,7 @@ class Replicated(Generic[S]):
         while outcome is None:
             attempts.next()
             if prepared := self._in_turn(self._prepare, name, text, since_s):
-                head, view, check = prepared
-                outcome = self._append(head, view, Call(self._log.new_key(head, check), text))
+                outcome = self._append(*prepared)
             since_s = now()
         if outcome.error is not None:
             raise outcome.error
@@ -141,10 +140,14 @@ class Replicated(Generic[S]):
 
     # --- the steps of a call ------------------------------------------------------------------------------------
 
-    def _prepare(self, name: str, text: str, since_s: float) -> tuple[Head, View, Check] | None:
+    def _prepare(self, name: str, text: str, since_s: float) -> tuple[Head, View, Call] | None:
         """Make sure that the object exists, and that the call `text` does it no harm. Returns the object's view and
-        the call's check, or None if the head had to change first."""
+        the call to append, or None if the head had to change first."""
         copy = self._follower.sync(since_s, create=True)
+        view = self._follower.view
+        assert view.head is not None, "it was created"
+        if view.head.is_from_5_1:
+            text = self._kind.for_object_of_5_1(text)
         after = None
         # Without snapshots the log would grow for ever. So a state that can't be stored takes only calls that mend it.
         if name not in self._tried or not copy.is_storable:
@@ -152,9 +155,7 @@ class Replicated(Generic[S]):
         if not self._follower.admit(text):
             return None
         self._tried.add(name)
-        view = self._follower.view
-        assert view.head is not None, "it was created"
-        return view.head, view, self._check(copy, after)
+        return view.head, view, Call(self._log.new_key(view.head, self._check(copy, after)), text)
 
     def _check(self, copy: Copy[S], after: str | None) -> Check:
         """The check for a call on `copy`. `after` is the state that its trial has left, if it had one."""

@@ -22,7 +22,7 @@ from ddb.client.generated.replicated_log import NO_CALL, TYPED, Call, CallLog, E
 from ddb.client.runtime import sleep
 from ddb.client.replicated_class import Migration, Outcome, ReplicatedClass
 from ddb.client.replicated_copy import Copy, Snapshot
-from ddb.client.replicated_isolation import InputSpy, without_signals
+from ddb.client.replicated_isolation import InputSpy
 from ddb.clock import now
 from ddb.errors import Conflict, DdbError, Diverged, Forbidden, Unreachable, WrongVersion
 
@@ -134,10 +134,10 @@ class Follower(Generic[S]):
                     raise self._diverged(view, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
                 compare()
                 self._on_applied(call.key, outcome)
-            copy.sort_sets()
 
-        # A command that catches exceptions would hide one from a signal's handler.
-        without_signals(apply) if calls and self._kind.catches_exceptions else apply()
+        if calls:
+            self._kind.undisturbed(apply)
+        copy.sort_sets()
         self.view = view
         self.last_id = calls[-1].id if calls else last_id
         self._synced_s = asked_s
@@ -146,9 +146,10 @@ class Follower(Generic[S]):
 
     def _differs(self, calls: int, other: str) -> str:
         return (
-            f"After {calls:,} calls, this program's copy of {self._log.name!r} differed from {other}. A command is not "
-            "deterministic, a read has changed the state, or two programs run different code. A command must not "
-            "depend on `hash`, on the environment, or on the order of a set that it has just built."
+            f"After {calls:,} calls, this program's copy of {self._log.name!r} differed from {other}. If a command "
+            "or a nested class has changed, raise `version` and add a ddb.Migration. Else a read has changed the "
+            "state, or a command depends on the clock, `hash`, the environment, or the order of a set that it has "
+            "just built."
         )
 
     def _diverged(self, view: View, reason: str) -> Diverged:
@@ -231,7 +232,8 @@ class Follower(Generic[S]):
                 return
             state = contents.replay(old).state
             state = self._kind.take_over(old, state) if migration.convert is None else migration.convert(state)
-            self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view)
+            is_from_5_1 = head.is_from_5_1 and migration.convert is None
+            self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view, is_from_5_1)
         finally:
             lease.give_back()
 

@@ -67,6 +67,11 @@ class Head(NamedTuple):
         """Whether the object may hold types that 5.1.0 can't read."""
         return TYPED in self.attributes
 
+    @property
+    def is_from_5_1(self) -> bool:
+        """Whether 5.1.0 has begun this state. It drops other fields of a head, so later epochs have longer names."""
+        return len(self.epoch) <= 12
+
     def admitting(self, text: str) -> Head:
         """This head, but typed if the call or snapshot `text` is."""
         return self._replace(attributes=[*self.attributes, TYPED]) if is_typed(text) and not self.is_typed else self
@@ -263,10 +268,14 @@ class CallLog:
             if "lease" not in error.fields:  # else the pause has ended before it began, which loses no call
                 raise
 
-    def begin_epoch(self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None) -> None:
+    def begin_epoch(
+        self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None, is_from_5_1: bool = False
+    ) -> None:
         """Put the state `text` in place of the object. With a `view`, only if the object is still exactly that."""
         snapshot = Snapshot(0, text)
-        head = Head(os.urandom(6).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest)
+        head = Head(
+            os.urandom(6 if is_from_5_1 else 7).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest
+        )
         unchanged: list[Condition] = []
         if view is not None:
             unchanged = [self._has_head(view), {"key": self.count_key, "rev": view.end.call_rev}]
