@@ -113,11 +113,15 @@ class Call(NamedTuple):
         return self.key.rpartition("/")[2][:12]
 
     @property
+    def is_from_5_1(self) -> bool:
+        """Whether a program of 5.1.0 has made it."""
+        return "/" in self.key[-RANDOM_DIGITS - 1 :]
+
+    @property
     def check(self) -> Check | None:
-        """The check in its key. None means that a program of 5.1.0 has made the call."""
+        """The check in its key, if that has a digest."""
         digits = self.key.rpartition("/")[2][RANDOM_DIGITS:]
-        calls, last, before, after = digits[:12], digits[12:24], digits[24:36], digits[36:]
-        return Check(int(calls, 16), last, before, after) if calls else None
+        return Check(int(digits[:12], 16), digits[12:24], digits[24:36], digits[36:]) if digits[24:] else None
 
 
 class Contents(NamedTuple):
@@ -133,7 +137,7 @@ class Contents(NamedTuple):
         def replay() -> Copy[S]:
             copy = Copy(kind, self.snapshot)
             for call in self.calls[:calls_max]:
-                copy.apply(call.text, call.check is None)
+                copy.apply(call.text, call.is_from_5_1)
             copy.sort_sets()
             return copy
 

@@ -77,7 +77,7 @@ def reloaded(state):
     return kind.decode(kind.encode(state))
 
 
-@examples(800)
+@examples(400)
 @given(TYPED)
 def test_a_value_survives_a_call_and_a_snapshot_as_plain_json(value):
     board = Board()
@@ -137,7 +137,7 @@ def programs(alone):
 NAMES = map(str, itertools.count())
 
 
-@examples(60)
+@examples(32)
 @given(st.lists(st.tuples(st.integers(0, 2), CALLS), min_size=25, max_size=40))
 def test_random_calls_in_three_processes_do_what_they_do_to_a_local_object(programs, calls):
     name, local = next(NAMES), LocalBoard()

@@ -50,9 +50,10 @@ P = ParamSpec("P")
 FRESH_S: Final = 1.0
 """An older copy catches up before a call. So the history still has the calls between the copy and the new call."""
 LARGE_BYTES: Final = 1 << 20
-"""A larger state takes long to copy. So a command gets only one trial run, and a program's first calls no checks."""
+"""A larger state takes long to copy. So a command gets only one trial run, and its first call no check."""
+SMALL_BYTES: Final = 100_000
 CHECKED_CALLS: Final = 5
-"""So many first calls of a program carry a check. Later ones do as often as the size of the state allows."""
+"""So many first calls of a program carry a check, if the state is small. Later ones do as often as its size allows."""
 
 
 class Replicated(Generic[S]):
@@ -161,8 +162,9 @@ class Replicated(Generic[S]):
         """The check for a call on `copy`. `after` is the state that its trial has left, if it had one."""
         self._calls += 1
         last = copy.encoded or copy.snapshot
-        is_early = (self._calls <= CHECKED_CALLS or after is not None) and len(last.text) < LARGE_BYTES
-        is_due = (copy.calls - last.calls) >= len(last.text) // STATE_BYTES_PER_CALL
+        size = len(last.text)
+        is_early = (after is not None and size < LARGE_BYTES) or (self._calls <= CHECKED_CALLS and size < SMALL_BYTES)
+        is_due = copy.calls - last.calls >= size // STATE_BYTES_PER_CALL
         before = copy.digest() if is_early or is_due else None
         predicted = Snapshot(copy.calls + 1, after).digest if before and after else ""
         return Check(copy.calls, self._follower.last_id, before or "", predicted)

@@ -13,7 +13,6 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
@@ -118,6 +117,7 @@ class Follower(Generic[S]):
         epoch, reported = self._reported
         reported = reported if view.head is not None and view.head.epoch == epoch else 0
         expected = _expected_digests(calls, copy.calls, last_id, reported)
+        spied_from = max(view.end.calls - spied, reported)
 
         def compare() -> None:
             if copy.calls in expected and not (copy.digest() or "").startswith(expected[copy.calls]):
@@ -126,12 +126,10 @@ class Follower(Generic[S]):
         def apply() -> None:
             compare()
             for call in calls:
-                is_from_5_1 = call.check is None
-                is_spied = copy.calls >= max(view.end.calls - spied, reported) and not is_from_5_1
-                with InputSpy() if is_spied else contextlib.nullcontext() as spy:
-                    outcome = copy.apply(call.text, is_from_5_1)
-                if spy is not None and spy.found:
-                    raise self._diverged(view, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
+                if copy.calls < spied_from or call.is_from_5_1:
+                    outcome = copy.apply(call.text, call.is_from_5_1)
+                else:
+                    outcome = self._apply_spied(copy, call, view)
                 compare()
                 self._on_applied(call.key, outcome)
 
@@ -143,6 +141,13 @@ class Follower(Generic[S]):
         self._synced_s = asked_s
         self.copy = copy
         return copy
+
+    def _apply_spied(self, copy: Copy[S], call: Call, view: View) -> Outcome:
+        with InputSpy() as spy:
+            outcome = copy.apply(call.text)
+        if spy.found:
+            raise self._diverged(view, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
+        return outcome
 
     def _differs(self, calls: int, other: str) -> str:
         return (
@@ -252,7 +257,7 @@ def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reporte
         check = call.check
         own_id = ids.get(check.calls) if check else None
         ids[number] = call.id
-        if check is None or not check.before or own_id is None or number <= reported:
+        if check is None or own_id is None or number <= reported:
             continue
         if check.last == own_id or NO_CALL in (check.last, own_id):  # else the caller's copy is from before a restore
             expected[check.calls] = check.before
