@@ -60,7 +60,7 @@ def _rank(item: Any) -> tuple[str, Any]:
 
 
 class _Sorted:
-    """What both kinds of sorted set have in common. Outside of the state, they look like ordinary sets."""
+    """The base of both kinds of sorted set. Outside of the state, they look like ordinary sets."""
 
     __slots__ = ()
 
