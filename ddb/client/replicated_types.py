@@ -171,7 +171,10 @@ class _Writer:
         if self._classes.get(name) != [kind]:
             raise NotStorable(f"is of type {kind.__name__}{self._way_out(kind)}")
         if isinstance(value, Enum):
-            return "$enum", [name, value.value if isinstance(value, Flag) else value.name]
+            content = value.value if isinstance(value, Flag) else value.name
+            if not _fits(kind, content):
+                raise NotStorable(f"is a {name} that `_missing_` has made up. Make it a member, or store its value.")
+            return "$enum", [name, content]
         return "$object", [name, self.write(_content_of(value))]
 
     def _list(self, items: Collection[Any]) -> Any:

@@ -318,6 +318,13 @@ def test_a_type_that_can_not_be_kept_is_refused_by_name(value, said):
         BOARD.encode(Board(anything=value))
 
 
+def test_an_enum_value_that_is_no_member_is_refused():
+    made_up = int.__new__(Priority, 9)
+    made_up._name_, made_up._value_ = "UNKNOWN", 9
+    with pytest.raises(ddb.BadRequest, match="is a Priority that `_missing_` has made up"):
+        BOARD.encode_call("swap", [made_up], {})
+
+
 @pytest.mark.parametrize(
     "stored",
     ['{"$object":["Popen",{"args":"x"}]}', '{"$enum":["Status","LOST"]}', '{"$object":["Job",{}]}', '{"$new":1}'],
