@@ -306,7 +306,8 @@ class Call:
             raise self.doubt or self.verdict()
         yield Sleep(pause_s)
         self.pause_s = min(2 * self.pause_s, BACKOFF_MAX_S)
-        self.attempt_s *= 2
+        # Quick refusals are no reason for more patience. Else one silent node could later take all the time.
+        self.attempt_s = min(2 * self.attempt_s, max(READ_ATTEMPT_S, 2 * (self.now() - self.began_s)))
         self.tried.clear()
         yield from self._ask_registry()
 

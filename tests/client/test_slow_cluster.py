@@ -176,3 +176,13 @@ async def test_a_pause_during_the_last_attempt_does_not_hide_that_there_is_no_le
     sim.clock.after(4.3, None, sim.pause, left, 2.0)
     with pytest.raises(errors.NoLeader):
         await sim.connect(left, discover=False).get("k")
+
+
+@simulated(3)
+async def test_after_many_refusals_a_silent_node_does_not_take_all_the_time(sim: Observed) -> None:
+    silent, *others = sim.cluster.nodes
+    for node in sim.cluster.nodes:
+        sim.kill(node, restart_s=4)
+    sim.clock.after(3, None, sim.cluster.network.block, [("main", silent)])
+    with sim.takes(4, 20):
+        await sim.connect(silent, *others, timeout_s=60, exactly_once=True).put("k", 1)

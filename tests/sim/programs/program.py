@@ -44,6 +44,7 @@ class Program:
         nodes = run.sim.cluster.nodes if self._discover else run.sim.followers
         self._nodes = rng.sample(nodes, len(nodes))
         self.db = self.connect()
+        self._cancelled_at = -1.0  # of the last call that was cancelled
         self._served: aio.Client | None = None  # the last client that has completed a call
 
     def __repr__(self) -> str:
@@ -128,6 +129,12 @@ class Program:
             had_no_time = needed_s > self.timeout_s or self.was_unserved(needed_s)
             is_excused = had_no_time and took_s >= self.timeout_s - UNUSED_S - 2 * run.conditions.round_trip_s
             is_excused &= not (limited and requests == 1 and size < 1000 and self._had_only_a_failover(began_at))
+            # The next write waits until a cancelled one can't begin any more, and a fault makes that take long.
+            is_excused |= (
+                self._cancelled_at >= began_at - SLACK_S
+                and self.was_unserved(took_s)
+                and took_s > self.timeout_s - UNUSED_S
+            )
             if not retried and not error.definite:
                 is_excused |= any(trouble.over_at > began_at for trouble in self._troubles)
             self.require(is_excused, SUCCEEDS, f"{what} raised {error!r} after {took_s:.2f} s")
@@ -135,6 +142,7 @@ class Program:
             raise
         except asyncio.CancelledError:
             run.note(self.name, f"{what} is cancelled")
+            self._cancelled_at = run.sim.now
             raise
         else:
             run.note(self.name, f"{what} is done")
