@@ -316,6 +316,7 @@ class Call:
         known = self.tried.union(self.knowledge.servers)
         failures = [error for address, error in self.failures.items() if address in known]
         reached = [error for error in failures if _has_answered(error) or "silent" in error.fields]
+        reached.sort(key=lambda error: "resend" in error.fields)  # "it came too late" says nothing about the cluster
         reasons = "; ".join(error.message for error in failures if error not in reached)
         if reached and isinstance(reached[0], NoLeader | Unreachable) and 2 * len(reached) <= len(failures):
             return NoLeader(
@@ -413,7 +414,7 @@ class Call:
         if earlier is not None and "resend" in latest.fields:
             return earlier
         cut_short = "late" in latest.fields and self.deadline_s - self.now() < ASIDE_S
-        if not cut_short or earlier is None:
+        if not cut_short or earlier is None or "resend" in earlier.fields:
             return latest
         is_outdated = _has_answered(earlier) and self.now() > self.refused_at + 2 * ASIDE_S  # it has hung since
         return latest if is_outdated else earlier

@@ -13,7 +13,7 @@ from ddb.client.deadlines import WINDOW_MIN_S, Expiry
 from ddb.client.handshake import PING, READING_FRESH_S, Handshake
 from ddb.client.retry import Exchange, Failed
 from ddb.client.servers import NO_HEARTBEAT_S, Knowledge
-from tests.support.scripted_servers import GET, LOST, PUT, A, B, World, knowing, no, ok
+from tests.support.scripted_servers import GET, LOST, PUT, REFUSED, A, B, World, knowing, no, ok
 
 RESET = Failed("connection reset by peer", sent=True)
 LATE = no("overloaded", resend=True)
@@ -99,6 +99,18 @@ def test_a_last_attempt_that_comes_too_late_does_not_hide_the_cause():
     world = Dated(a=[no("no_leader"), LATE])
     with pytest.raises(errors.NoLeader):
         world.call(knowing(A), numbered(1))
+
+
+def test_a_first_attempt_that_came_too_late_does_not_hide_the_cause():
+    world = Dated(a=[LATE, LOST], b=[REFUSED])
+    with pytest.raises(errors.NoLeader, match="Only 1 of 2 nodes"):
+        world.call(knowing(B, A), {"op": "session_open"}, timeout_s=1.0)
+
+
+def test_a_node_that_says_only_that_the_write_came_late_does_not_hide_another_nodes_reason():
+    world = Dated(a=[LATE], b=[no("no_leader")])
+    with pytest.raises(errors.NoLeader):
+        world.call(knowing(A, B), PUT)
 
 
 def test_the_write_after_an_interrupted_one_waits_for_it_and_a_read_does_not():
