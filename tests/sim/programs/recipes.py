@@ -51,7 +51,7 @@ class Leased(Workload):
 
     aims = (
         FAR_FAILOVER,
-        Scenario(Conditions(fsync_s=2.5), timeouts_s=(30.0,)),
+        Scenario(Conditions(fsync_s=2.4), timeouts_s=(30.0,)),  # a save takes up to 2.9 s; at 3 s the node has failed
         Scenario(kinds=(LATE_BYTES,), cancels=True, closes=True),
         Scenario(Conditions(round_trip_s=0.5, members_round_trip_s=0.5)),
     )
