@@ -22,7 +22,7 @@ from tests.support.processes import REPOSITORY, run
 from tests.support.up import Up
 
 DOCUMENTS = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
-LIKE_OTHERS = ("embedding", "recipes")  # they show programs, as client.md does
+SAMPLES = ("README", "client")  # one shows commands, and the other programs
 LINKED = [
     *sorted(REPOSITORY.glob("*.md")),
     *sorted((REPOSITORY / "docs").rglob("*.md")),
@@ -30,7 +30,7 @@ LINKED = [
 ]
 
 
-@pytest.mark.parametrize("documents", groups(DOCUMENTS, *(one for one in DOCUMENTS if one.stem not in LIKE_OTHERS)))
+@pytest.mark.parametrize("documents", groups(DOCUMENTS, *(one for one in DOCUMENTS if one.stem in SAMPLES)))
 def test_every_example_prints_what_the_document_says(documents: list[Path], tmp_path: Path) -> None:
     in_parallel(lambda document: run_document(document, tmp_path / document.stem), documents)
 

@@ -54,6 +54,7 @@ def test_an_operation_that_is_not_declared_is_never_repeated_nor_allowed() -> No
         Rights({"": "rw"}).check(["of_a_later_version"])
 
 
+@pytest.mark.slow
 def test_an_operation_is_added_as_contributing_says(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "ddb", tmp_path / "ddb")
     guide = (REPOSITORY / "CONTRIBUTING.md").read_text(encoding="utf-8")

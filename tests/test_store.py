@@ -228,6 +228,7 @@ def test_a_scan_reads_no_row_from_the_file_that_was_deleted_or_replaced_since(pa
         assert sound.call_count == 2 * (len(found) - 2)
 
 
+@pytest.mark.slow
 def test_reads_are_right_while_a_worker_writes(path: Path) -> None:
     with Store.open(path, cache_bytes_max=0) as target:
         for rev in range(1, 6):
@@ -818,6 +819,7 @@ def positions(data: bytes, chance: random.Random, count: int) -> list[int]:
     return [*anywhere, *headers, *[chance.randrange(100 * 8) for _ in range(count // 6)]]
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_no_flipped_bit_is_served_by_a_store_that_was_verified(
     path: Path, healthy: tuple[bytes, dict[str, Row]]

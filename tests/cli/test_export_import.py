@@ -117,6 +117,7 @@ def half_way(servers: Sequence[str], command: str, file: Path) -> Iterator[subpr
     assert process.returncode in (0, -signal.SIGKILL), said
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path: Path, record_property: State) -> None:
     file, note = tmp_path / "in", tmp_path / "in.import"

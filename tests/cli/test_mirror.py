@@ -273,6 +273,7 @@ def test_no_step_has_more_values_than_a_request_may_have() -> None:
         wire.decode(wire.encode({"op": "txn", "then": ops}))
 
 
+@pytest.mark.slow
 def test_it_waits_for_a_cluster_that_is_away(pair: tuple[Cluster, Cluster], source: Client, target: Client) -> None:
     source.put("a", 1)
     argv = [*DDB, "--server", source.servers[0], "mirror", target.servers[0]]

@@ -141,6 +141,7 @@ def test_fewer_nodes_than_the_directory_holds_are_refused(up: Callable[..., Up],
     assert refused.said.startswith("ddb: ddb-data holds a cluster of 3 nodes") and refused.said.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[..., Up], tmp_path: Path) -> None:
     running = up()
     first, second, _ = running.addresses
@@ -206,6 +207,7 @@ def test_the_registry_gets_its_port_and_a_second_one_says_where_the_cluster_is(u
     assert second.said == f"ddb: The cluster in ddb-data is already running. To use it: export DDB_SERVER={where}\n"
 
 
+@pytest.mark.slow
 def test_one_that_a_script_started_in_the_background_is_interrupted_all_the_same(tmp_path: Path) -> None:
     """There SIGINT is ignored at first."""
     line = f"{shlex.quote(sys.executable)} -m ddb up --port 0 --nodes 1 & echo $!; wait $!; echo $?"

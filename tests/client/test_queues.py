@@ -63,6 +63,7 @@ def test_a_claim_guards_writes_only_while_it_lasts(client: Client) -> None:
 SEEDS = st.integers(0, 10_000)
 
 
+@pytest.mark.slow
 @given(seed=SEEDS, items=st.integers(1, size(6, 12)), consumers=st.integers(1, 5), loss=st.sampled_from([0, 0.3]))
 @examples(size(40, 320))
 @simulated()

@@ -81,6 +81,7 @@ def test_a_follower_that_was_down_for_ten_thousand_writes_catches_up(cluster: Cl
     assert three.wait_ready().status()["digest"] == down.status()["digest"]
 
 
+@pytest.mark.slow
 def test_a_follower_that_was_down_past_the_logs_compaction_catches_up_by_snapshot(three: Cluster) -> None:
     before = flood(three.leader(), 50, "before/")
     three.wait_equal()
@@ -161,6 +162,7 @@ def tear(node: NodeServer) -> None:
         file.truncate()
 
 
+@pytest.mark.slow
 def test_two_torn_logs_make_a_majority_while_the_third_member_is_away(three: Cluster) -> None:
     revs = flood(three.leader(), 50, "torn/")
     three.wait_equal()

@@ -74,6 +74,7 @@ def test_a_write_whose_reply_the_leader_s_death_took_is_done_once_however_often_
     assert sim.ask(sim.first, op="get", key="n")["value"] == 8
 
 
+@pytest.mark.slow
 def test_sessions_and_leases_survive_the_restart_of_all_nodes_with_and_without_a_snapshot(
     cluster: Callable[..., Cluster],
 ) -> None:

@@ -90,6 +90,7 @@ def test_the_file_with_the_code_may_be_named_in_the_environment(monkeypatch: pyt
     assert node_settings(["--join", "CODE"]).join == "CODE"
 
 
+@pytest.mark.slow
 def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry, file = cluster.nodes, cluster.registry, tmp_path / "join.txt"

@@ -183,6 +183,7 @@ def test_the_cluster_survives_its_leader_and_a_restart_of_everything(cluster: Cl
     assert db.get("kept").value == VALUE and db.get("after").value == 1
 
 
+@pytest.mark.slow
 def test_a_node_with_damaged_data_is_repaired_and_keeps_its_certificate(cluster: Cluster) -> None:
     damaged = cluster.followers()[0]
     id = damaged.status()["id"]

@@ -199,6 +199,7 @@ def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_th
         start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", few([False, True]))
 def test_a_program_brings_up_its_whole_cluster_again_and_again(start: Start, secure: bool) -> None:
     addresses = set()

@@ -29,6 +29,7 @@ ROLLING = releases.since("5.0.0")  # the releases whose nodes work with today's
 TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))]))
 def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None

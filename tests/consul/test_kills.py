@@ -71,6 +71,7 @@ def under_faults(three, fronts, work, progress):
             worker.result()
 
 
+@pytest.mark.slow
 def test_a_cas_counter_stays_exact(three, fronts, record_property):
     """Each increment signs the value, so the history of the key tells which ones were applied."""
     outcomes = {True: [], False: [], None: []}

@@ -231,6 +231,7 @@ def small_front(alone, tmp_path):
         yield front
 
 
+@pytest.mark.slow
 def test_idle_connections_lock_nobody_out(small_front):
     request = head("GET /v1/status/leader")
     with connections(small_front, 1, request) as (regular,):

@@ -61,6 +61,7 @@ def is_accepted(history: list[Operation], stale_reads: bool = False) -> bool:
     return True
 
 
+@pytest.mark.slow
 @examples(4000)
 @given(st.lists(operations(), max_size=5))
 def test_the_judge_agrees_with_a_search_of_all_orders(history: list[Operation]) -> None:

@@ -12,7 +12,7 @@ from tests.support.proving import times
 
 @pytest.mark.proof
 @pytest.mark.parametrize("_", times(5))
-@pytest.mark.parametrize("versions", groups(["3.2", "3.1", "2.2", "2.1", "2.0"], "3.3", "3.0", "1.0"))
+@pytest.mark.parametrize("versions", groups(["3.3", "3.2", "3.1", "3.0", "2.2", "2.0"], "2.1", "1.0"))
 def test_each_version_passes(versions: list[str], _: int) -> None:
     def passes(version: str) -> None:
         assert check.main([version, str(program(version))]) == 0

@@ -36,6 +36,7 @@ def test_python_3_6_understands_each_file_that_it_reads_first() -> None:
         assert "from __future__" not in text  # 3.6 does not know `annotations`
 
 
+@pytest.mark.slow
 def test_a_python_that_claims_to_be_3_10_gets_a_sentence() -> None:
     disguise = "import runpy, sys; sys.version_info, sys.version = (3, 10, 9), '3.10.9 (main)'"
     for start in ["import course", *(f"runpy.run_path({str(path)!r}, run_name='__main__')" for path in PROGRAMS)]:

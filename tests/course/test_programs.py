@@ -55,6 +55,7 @@ def test_a_killed_server_has_lost_everything_and_names_no_other(tmp_path: Path) 
         processes.expect("n1", get("city"), {"found": False})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("versions", groups(LINES, "1.0", "2.2", "3.3"))
 def test_each_version_lacks_its_extension_and_breaks_as_told(versions: list[str]) -> None:
     def try_out(version: str) -> None:

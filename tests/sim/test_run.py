@@ -130,6 +130,7 @@ def trace(seed: int, hash_seed: str) -> str:
     ).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", size([19], [6, 19, 33]))
 def test_the_same_seed_gives_the_same_trace_in_every_process(seed: int) -> None:
@@ -159,6 +160,7 @@ def test_a_seed_uses_some_kinds_of_faults_and_only_chosen_ones() -> None:
     assert draw_faults(random.Random(1), 30.0, ()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "election"), few([(3, "bully"), (5, "raft"), (7, "bully")]))
 def test_a_cluster_without_faults_works(nodes: int, election: str) -> None:
     result = run(Options(1, nodes=nodes, election=election, faults=(), steps=size(8000, None)))

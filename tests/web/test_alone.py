@@ -62,6 +62,7 @@ def keys(page: Page) -> Page:
     return page
 
 
+@pytest.mark.slow
 def test_a_page_whose_user_may_not_see_the_trace_stays_at_its_node(keys: Page) -> None:
     asked = keys.wait("fake.traced.length > 3 && fake.traced")
     assert len(set(asked)) == 1

@@ -138,6 +138,7 @@ def test_every_odd_key_is_reached_through_its_folders_and_back_leads_out_again(d
     assert not page.run("!!document.querySelector('#keys img, #list b')")
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_a_huge_folder_is_not_read_to_list_its_siblings(db: Client, page: Page) -> None:
     many = size(5000, 100_000)
@@ -158,6 +159,7 @@ def test_a_huge_folder_is_not_read_to_list_its_siblings(db: Client, page: Page) 
     assert page.run("location.hash") == "#keys/many/00499"
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_folders_appear_and_vanish_while_others_write(db: Client, page: Page) -> None:
     put(db, ["a/1", "a/2", "b/1", "c/1", "c", "d/1"])
@@ -181,6 +183,7 @@ def test_folders_appear_and_vanish_while_others_write(db: Client, page: Page) ->
         lists(page, expected(keys, ""))
 
 
+@pytest.mark.slow
 def test_a_late_reply_does_not_undo_a_newer_change(db: Client, page: Page) -> None:
     put(db, ["a/1", "z"])
     lists(page, ["a/", "z"])
@@ -192,6 +195,7 @@ def test_a_late_reply_does_not_undo_a_newer_change(db: Client, page: Page) -> No
     lists(page, ["a/", "b", "z"])
 
 
+@pytest.mark.slow
 def test_the_list_survives_failed_reads_and_the_death_of_its_node(cluster: Cluster, db: Client, page: Page) -> None:
     put(db, ["a/1", "b/1"])
     lists(page, ["a/", "b/"])
@@ -300,6 +304,7 @@ def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page:
     assert not db.get(HOSTILE)
 
 
+@pytest.mark.slow
 def test_the_editor_shows_what_was_stored_and_guards_an_unsaved_edit(db: Client, page: Page) -> None:
     asks_before_leaving = "!dispatchEvent(new Event('beforeunload', { cancelable: true }))"
     db.put("a", 1)

@@ -71,6 +71,7 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
     assert f"write {rev}" in page.text("#diagram")
 
 
+@pytest.mark.slow
 def test_the_forms_example_replaces_no_other_value(cluster: Cluster, page: Page) -> None:
     db = cluster.client()
     for _ in range(2):
@@ -188,6 +189,7 @@ def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
             thread.join()
 
 
+@pytest.mark.slow
 def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Page) -> None:
     page.click("#guide")
     for step in (1, 4, 5, 7, 8, 9, 10, 11, 12, 14, 15):  # the others continue a step that was skipped

@@ -52,6 +52,7 @@ def test_no_row_has_overlapping_labels_or_a_headline_of_another_moment(recorded:
     page.resize(*LAPTOP)
 
 
+@pytest.mark.slow
 def test_the_logs_belong_to_the_row_also_in_a_saved_recording(browser: Browser, recorded: SimulatedPage) -> None:
     seen = history(recorded.page)
     for name in seen[0]:

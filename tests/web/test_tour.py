@@ -65,6 +65,7 @@ def assert_times_ascend(page: Page) -> None:
         assert times == sorted(times)
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", range(1, size(2, 7)))
 def test_the_picture_of_each_step_shows_what_its_text_says(browser: Browser, tmp_path: Path, seed: int) -> None:
@@ -112,6 +113,7 @@ def test_the_tour_writes_its_own_key_and_tells_of_a_failure(browser: Browser, tm
         page.wait_text("#tour", "The disk is full.")
 
 
+@pytest.mark.slow
 def test_a_double_click_counts_once_and_a_preparation_is_announced(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
         page = simulated.page
