@@ -6,7 +6,7 @@ from pathlib import Path
 from setuptools import find_packages, setup
 
 HERE = Path(__file__).parent
-VERSION = re.search(r'^__version__ = "([^"]+)"$', (HERE / "ddb/version.py").read_text(), re.MULTILINE)[1]
+VERSION = re.search(r'^__version__ = "([^"]+)"$', (HERE / "ddb/util/version.py").read_text(), re.MULTILINE)[1]
 
 setup(
     name="ddb",

@@ -20,7 +20,7 @@ from bench.cluster import aimed
 from bench.databases.ddb import Cluster as DdbCluster
 from bench.load import Workload
 from bench.servers import Cluster, Server
-from ddb.operations import cluster_status
+from ddb.tools.admin import cluster_status
 
 LOOK_EVERY_S = 0.05
 GIVE_UP_S = 600.0

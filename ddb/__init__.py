@@ -5,11 +5,11 @@
     with ddb.connect("127.0.0.1:8050") as db:
         db.put("city", "Oslo")
 
-To read how the database works, begin with election.py, raft.py, replication.py, reads.py and replica.py. The whole
-order is in docs/architecture.md.
+To read how the database works, begin with election.py, raft.py, replication.py, replica/reads.py and
+replica/replica.py. The whole order is in docs/architecture.md.
 
-embedded.py has `start_node` and `start_registry`, and client/generated/api.py lists what else is in `ddb`. Both are
-loaded on first use, because every server and tool imports this package.
+tools/local/embedded.py has `start_node` and `start_registry`, and client/generated/api.py lists what else is in `ddb`.
+Both are loaded on first use, because every server and tool imports this package.
 """
 
 import sys
@@ -20,20 +20,22 @@ if sys.version_info < (3, 11):  # this file is read first, however ddb is starte
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from ddb.version import __version__ as __version__
+from ddb.util.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from ddb import aio as aio
     from ddb import errors as errors
     from ddb import testing as testing
     from ddb.client.generated.api import *  # noqa: F403
-    from ddb.embedded import NodeProcess as NodeProcess
-    from ddb.embedded import RegistryProcess as RegistryProcess
-    from ddb.embedded import start_node as start_node
-    from ddb.embedded import start_registry as start_registry
     from ddb.errors import StartupError as StartupError
+    from ddb.tools.local.embedded import NodeProcess as NodeProcess
+    from ddb.tools.local.embedded import RegistryProcess as RegistryProcess
+    from ddb.tools.local.embedded import start_node as start_node
+    from ddb.tools.local.embedded import start_registry as start_registry
 else:
-    _OF_NODES = dict.fromkeys(("start_node", "NodeProcess", "start_registry", "RegistryProcess"), "ddb.embedded")
+    _OF_NODES = dict.fromkeys(
+        ("start_node", "NodeProcess", "start_registry", "RegistryProcess"), "ddb.tools.local.embedded"
+    )
     _OF_NODES["StartupError"] = "ddb.errors"
 
     def __getattr__(name: str) -> Any:

@@ -17,9 +17,9 @@ def main() -> int:
             import ddb.registry
 
             return ddb.registry.main(sys.argv[2:])
-        import ddb.cli.main
+        import ddb.tools.cli.main
 
-        return ddb.cli.main.main()
+        return ddb.tools.cli.main.main()
     except KeyboardInterrupt:
         return 130
 

@@ -10,10 +10,10 @@
 
     asyncio.run(main())
 
-It is written by hand in client/aio_*.py. tools/blocking_client.py generates the blocking client from it.
+It is written by hand in client/aio/. bin/blocking_client.py generates the blocking client from it.
 """
 
-from ddb.client.aio_api import *  # noqa: F403
-from ddb.client.aio_client import TIMEOUT_S as TIMEOUT_S
-from ddb.client.aio_runtime import Opening as Opening
-from ddb.client.servers import State as State
+from ddb.client.aio.api import *  # noqa: F403
+from ddb.client.aio.client import TIMEOUT_S as TIMEOUT_S
+from ddb.client.runtime.aio import Opening as Opening
+from ddb.client.transport.servers import State as State

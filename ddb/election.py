@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from ddb.messages import VoteRequest
+from ddb.protocol.messages import VoteRequest
 
 
 class Vote(enum.Enum):

@@ -20,26 +20,26 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, Final
 
-import ddb.unix_only  # noqa: F401
-from ddb import parent, web, wire
+import ddb.process.unix_only  # noqa: F401
+from ddb import web, wire
 from ddb.cluster.cluster import Application, Cluster
 from ddb.cluster.identity import NodeIdentity, default_address, default_name, load_certificate
 from ddb.cluster.readiness import Readiness
 from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.engine.engine import Engine
+from ddb.engine.migration import migrate
 from ddb.errors import CorruptLog, CorruptStore, DdbError, Fatal, InvariantError, Removed, StartupError, Superseded
-from ddb.messages import Call, CallReply, Configuration, Message
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.server import SOCKET, Server
-from ddb.operating_system import OperatingSystem
+from ddb.process import parent, standard_error
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.security.joining import CERTIFICATE, is_exposed, unsecured
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
-from ddb.storage.migration import migrate
-from ddb.tracing import standard_error
 
 log = logging.getLogger("ddb.node")
 

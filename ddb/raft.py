@@ -12,7 +12,7 @@ Invariants:
 - A leader has every committed entry, because voters refuse a candidate that may lack one (§5.4).
 - A vote, a term and an acknowledgement are on disk before they are sent.
 
-One thing goes beyond the paper: entries are appended, sent and committed in whole batches (`messages.py`).
+One thing goes beyond the paper: entries are appended, sent and committed in whole batches (`protocol/messages.py`).
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from ddb import codec
 from ddb.config import Bounds, Timing
 from ddb.election import Answer, Election, Move, View, Vote, decide_vote
 from ddb.errors import BadRequest, Fatal, NoLeader, Overloaded, Superseded, invariant
-from ddb.messages import (
+from ddb.protocol import codec
+from ddb.protocol.messages import (
     NOOP,
     Append,
     AppendReply,
@@ -656,7 +656,7 @@ class Raft(RaftState):
         if self._leadership is not None:
             self._leadership.snapshot_sent(peer, index)
 
-    # --- reads (diss. §6.4), see reads.py -----------------------------------------------------------------------
+    # --- reads (diss. §6.4), see replica/reads.py ---------------------------------------------------------------------
 
     def read(self, request_id: int) -> bool:
         """Ask for a read index. `Ready.reads` will have the answer under `request_id`. False if no leader is known."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ddb.config import Bounds, Timing
-from ddb.messages import Batch, Configuration, Digest, HardState, InstallSnapshot, RaftMessage, SnapshotReply
+from ddb.protocol.messages import Batch, Configuration, Digest, HardState, InstallSnapshot, RaftMessage, SnapshotReply
 from ddb.raftlog import RaftLog
 
 
@@ -50,7 +50,7 @@ class RaftState:
         self.log = log
         self.commit = max(applied, log.base_index)  # commitIndex
         self.durable = log.last_index  # up to here, the log is on disk
-        self.digest: Digest | None = None  # for heartbeats and the answers to them (digests.py)
+        self.digest: Digest | None = None  # for heartbeats and the answers to them (replica/digests.py)
         self._saved = hard_state  # the term and vote that are on disk
         self._configs = [(log.base_index, config)]  # where each begins; a new leader may undo those after `commit`
         self._configs += [(b.first, b.config) for b in log.batches() if b.config]

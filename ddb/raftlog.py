@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final
 
 from ddb.errors import invariant
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 
 HELD_BYTES_MAX: Final = 32 << 20
 _TERM: Final = attrgetter("term")

@@ -1,7 +1,8 @@
 """The registry: the one address that a node needs to find the others. `python -m ddb.registry`.
 
 Nodes register, again and again, and get a list of all registered nodes. A node that is silent for the ttl is forgotten
-here, and stays what it is in its cluster. The registry also says which node may found the cluster (bootstrap.py).
+here, and stays what it is in its cluster. The registry also says which node may found the cluster
+(discovery/founder_grant.py).
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
-import ddb.unix_only  # noqa: F401
-from ddb import parent, web, wire
-from ddb.bootstrap import Bootstrap, GrantFile
+import ddb.process.unix_only  # noqa: F401
+from ddb import web, wire
 from ddb.config import end_on_signals, registry_settings
+from ddb.discovery.founder_grant import Bootstrap, GrantFile
+from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, DdbError, Overloaded, StartupError, WrongCluster
-from ddb.messages import Contact
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.client_connection import Responder
@@ -28,10 +29,11 @@ from ddb.net.http_api import Routes, registry_routes
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
+from ddb.process import parent, standard_error
+from ddb.protocol.messages import Contact
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
-from ddb.security.secured_registry import SecuredRegistry
-from ddb.tracing import prometheus, standard_error
-from ddb.version import __version__
+from ddb.tracing import prometheus
+from ddb.util.version import __version__
 
 log = logging.getLogger("ddb.registry")
 

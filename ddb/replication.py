@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ddb.errors import BadRequest
-from ddb.messages import Append, AppendReply, Batch, ReadReply, TimeoutNow
+from ddb.protocol.messages import Append, AppendReply, Batch, ReadReply, TimeoutNow
 from ddb.raft_state import RaftState
 
 LARGE_BYTES: Final = 1 << 20
@@ -74,7 +74,7 @@ class Progress:
 
 
 class ReadIndex:
-    """The requests for a read index at the leader: step 2 of a linearizable read (reads.py, dissertation §6.4).
+    """The requests for a read index at the leader: step 2 of a linearizable read (replica/reads.py, dissertation §6.4).
 
     Each append carries the number of the latest round of confirmations, and each reply repeats it. So a reply shows
     that its sender still followed this leader after the round began. One round is under way at a time. A read that

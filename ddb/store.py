@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.errors import CorruptStore, ReadOnly, invariant
-from ddb.messages import Configuration
+from ddb.protocol.messages import Configuration
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
 from ddb.state.table import Row, Rows

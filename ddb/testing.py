@@ -9,7 +9,7 @@
 Invariants:
 - A node has at most one fault, and that lasts until it is healed.
 - A cluster ignores the DDB_… variables, and changes neither the environment nor the signal handlers.
-- No server outlives this program (operations/child.py).
+- No server outlives this program (tools/local/child.py).
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ if not IS_UNIX:  # before another import fails
 
 from ddb.client.generated.client import Client, connect
 from ddb.errors import BadRequest, DdbError, NoLeader
-from ddb.operations import local_cluster
-from ddb.operations.child import Child
-from ddb.operations.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
-from ddb.operations.node_options import Tuning, flags_of
+from ddb.tools.admin.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
+from ddb.tools.local import local_cluster
+from ddb.tools.local.child import Child
+from ddb.tools.local.node_options import Tuning, flags_of
 
 __all__ = ["Cluster", "Node"]
 

@@ -22,41 +22,38 @@ KNOWN = frozenset(FILES)
 SHIPPED = [*FILES, *sorted((REPOSITORY / "bench").rglob("*.py")), *sorted((REPOSITORY / "bin").glob("ddb*"))]
 
 LAYERS = (
-    "version unix_only errors plural clock text histogram wire foreign_fields messages codec config protocol waiter",
-    "election raftlog raft_state replication raft membership digests replica_state",
-    "net web",
-    "state",
-    "storage store",
-    "bootstrap operating_system parent security",
-    "client aio",
-    "cluster",
-    "reads writes replica",
-    "engine",
-    "tracing",
+    "errors util",
+    "wire",
+    "config protocol",
+    "election net raftlog state",
+    "raft_state storage web",
+    "process raft_losses replication security store",
+    "client discovery raft",
+    "aio replica",
+    "cluster tracing",
+    "engine registry",
     "service",
-    "node registry",
-    "operations",
-    "embedded testing verify consul",
-    "sim",
-    "cli",
-    "__init__ __main__",
+    "node",
+    "tools",
+    "testing __main__",
+    "__init__",
 )
-"""The files and packages at the top of ddb/. Each may import from its own line, and from those before it."""
+"""The files and packages at the top of ddb/. Each may import only from the lines before its own."""
 
 PURE = (
     "election",
     "raft",
     "raftlog",
     "raft_state",
-    "replica_state",
-    "protocol",
+    "replica/replica_state",
+    "protocol/operations",
     "replication",
-    "reads",
-    "writes",
-    "membership",
-    "digests",
-    "messages",
-    "codec",
+    "replica/reads",
+    "replica/writes",
+    "replica/digests",
+    "cluster/voters",
+    "protocol/messages",
+    "protocol/codec",
     "wire",
     "state/kv",
 )
@@ -158,14 +155,49 @@ def name_of(path: Path) -> str:
     return path.relative_to(REPOSITORY).as_posix()
 
 
+def between_entries(folder: Path, graph: dict[Path, set[Path]]) -> dict[Path, set[Path]]:
+    """The imports between the files and packages of `folder`. A package counts as one entry."""
+    entry = {path: folder / path.relative_to(folder).parts[0] for path in graph if path.is_relative_to(folder)}
+    found: dict[Path, set[Path]] = {one: set() for one in entry.values()}
+    for path, one in entry.items():
+        found[one] |= {entry[imported] for imported in graph[path] if imported in entry} - {one}
+    return found
+
+
+def reached_from(paths: set[Path]) -> set[Path]:
+    """These files, and all that they import, directly or through others."""
+    reached = set(paths)
+    while more := set().union(*(import_graph()[path] for path in reached)) - reached:
+        reached |= more
+    return reached
+
+
 def test_packages_import_in_one_direction() -> None:
     for path, files in import_graph().items():
         for imported in files:
-            assert layer(imported) <= layer(path), f"{name_of(path)} imports {name_of(imported)}"
+            is_below = layer(imported) < layer(path) or top_of(imported) == top_of(path)
+            assert is_below, f"{name_of(path)} imports {name_of(imported)}"
 
 
-def test_there_is_no_import_cycle() -> None:
-    assert cycle_in(import_graph()) == []
+def test_no_folder_has_an_import_cycle_among_its_entries() -> None:
+    for folder in {path.parent for path in FILES}:
+        assert cycle_in(between_entries(folder, import_graph())) == []
+
+
+def test_a_cycle_between_packages_is_found_though_no_files_form_one() -> None:
+    graph = {**import_graph(), PACKAGE / "storage/ballast.py": {PACKAGE / "store.py"}}
+    assert cycle_in(graph) == []
+    assert set(cycle_in(between_entries(PACKAGE, graph))) == {"ddb/storage", "ddb/store.py"}
+
+
+def test_no_server_imports_the_client_or_a_tool() -> None:
+    reached = {top_of(path) for path in reached_from({PACKAGE / "node.py", PACKAGE / "registry.py"})}
+    assert "raft" in reached and not reached & {"client", "aio", "tools", "testing"}
+
+
+def test_each_package_says_where_to_begin() -> None:
+    for path in PACKAGE.rglob("__init__.py"):
+        assert re.search(r"\w\.(py|js)\b", ast.get_docstring(parsed(path)) or ""), name_of(path)
 
 
 @pytest.mark.parametrize(
@@ -185,19 +217,19 @@ def test_a_cycle_is_found_wherever_its_import_hides(planted: str) -> None:
 
 def test_the_cluster_knows_no_keys() -> None:
     """Not even through what it imports. tests/cluster/test_without_keys.py runs it so."""
-    reached = {path for path in FILES if top_of(path) == "cluster"}
-    while more := set().union(*(import_graph()[path] for path in reached)) - reached:
-        reached |= more
-    assert not {top_of(path) for path in reached} & {"state", "store", "reads", "writes", "replica", "client"}
+    reached = reached_from(set(PACKAGE.glob("cluster/*.py")))
+    assert not {top_of(path) for path in reached} & {"state", "store", "client"}
+    assert {path.name for path in reached if top_of(path) == "replica"} == {"replica_state.py"}
+    assert imports(PACKAGE / "replica/__init__.py") == []
 
 
 def test_the_consul_front_stands_on_the_public_client_and_only_its_command_knows_it() -> None:
-    inside = {path for path in FILES if top_of(path) == "consul"}
+    inside = set(PACKAGE.glob("tools/consul/*.py"))
     used = {name_of(path) for path in set().union(*(import_graph()[path] for path in inside)) - inside}
     of_http = {"ddb/net/http.py", "ddb/net/http_api.py", "ddb/net/addresses.py"}
     assert used == {"ddb/aio.py", "ddb/errors.py", "ddb/wire.py", *of_http}
     users = [name_of(path) for path in FILES if path not in inside and import_graph()[path] & inside]
-    assert users == ["ddb/cli/consul.py"]
+    assert users == ["ddb/tools/cli/consul.py"]
 
 
 def test_no_module_of_the_tests_imports_a_test_module() -> None:
@@ -239,6 +271,14 @@ def test_the_files_that_the_documentation_names_exist() -> None:
     for document in [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *(REPOSITORY / "docs").glob("*.md")]:
         for name in re.findall(r"`([\w./*-]+\.py)`", document.read_text(encoding="utf-8")):
             assert [*REPOSITORY.glob(name), *PACKAGE.glob(name)], f"{document.name} names {name}"
+
+
+def test_the_files_that_comments_name_exist() -> None:
+    """A name is relative to the file's own folder, or to one above it."""
+    not_ours = {"json/decoder.py", "handle.py", "jobs.py"}
+    for path in FILES:
+        for name in {*re.findall(r"(?<![\w./*-])[a-z_][\w/]*\.py\b", path.read_text(encoding="utf-8"))} - not_ours:
+            assert any((folder / name).exists() for folder in path.parents), f"{name_of(path)} names {name}"
 
 
 def test_the_version_is_the_changelogs() -> None:

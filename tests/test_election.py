@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ddb.election import STRATEGIES, Answer, Bully, Election, Move, View, Vote, decide_vote
-from ddb.messages import ElectionReply, ElectionRequest, RaftMessage, Role, VoteRequest
+from ddb.protocol.messages import ElectionReply, ElectionRequest, RaftMessage, Role, VoteRequest
 from tests.support.proving import few, size
 from tests.support.raft_net import Net, with_log
 

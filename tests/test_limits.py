@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from ddb import config, registry, wire
-from ddb.consul import api, layout, queries, server, verbs
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
 from ddb.service import handlers
 from ddb.state import commands, history, kv, leases, sessions, users
 from ddb.storage import log_writer, sqlite_snapshot
+from ddb.tools.consul import api, layout, queries, server, verbs
 from tests.support.processes import REPOSITORY
 
 UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "days": 24 * 3600}

@@ -30,7 +30,9 @@ FOUND = recorded()
 SIMULATED = [bug for bug in CATALOGUE if bug.name in FOUND]
 SIMULATED = size([bug for number, bug in enumerate(SIMULATED) if not bug.claim or number % 5 == 0], SIMULATED)
 RUNS = sorted({(FOUND[bug.name].aim, FOUND[bug.name].seed) for bug in SIMULATED})
-RUNS = size([run for run in RUNS if run[0] != "all faults"], RUNS)  # tests/sim/test_run.py has some with all faults
+RUNS = size(
+    [run for run in RUNS if run[0] != "all faults"], RUNS
+)  # tests/tools/sim/test_run.py has some with all faults
 for _claim in CLAIMS:
     module_of(_claim)  # once, here, rather than in each forked process
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from ddb.config import CheckpointPolicy
-from ddb.sim import cluster
-from ddb.sim.invariants import Violation
 from ddb.storage.log_record import lines
+from ddb.tools.sim import cluster
+from ddb.tools.sim.invariants import Violation
 from ddb.tracing.observer import Observer
 from tests.support.proving import few
 from tests.support.simulated import Simulated

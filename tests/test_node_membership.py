@@ -12,15 +12,15 @@ import pytest
 
 from ddb import raft
 from ddb.cluster.incarnations import Incarnations
+from ddb.cluster.voters import failures_survived
 from ddb.config import NodeSettings, Timing
 from ddb.engine import engine
 from ddb.errors import Forbidden, NoLeader, Overloaded, ShuttingDown
-from ddb.membership import failures_survived
-from ddb.messages import DiskFull, HardState, Leaving, Member
 from ddb.node import Node
-from ddb.operating_system import OperatingSystem
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import DiskFull, HardState, Leaving, Member
 from ddb.replication import Sending
-from ddb.sim import cluster
+from ddb.tools.sim import cluster
 from tests.support.proving import few
 from tests.support.simulated import Simulated
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from ddb.errors import BadRequest, NoLeader, Overloaded
-from ddb.messages import (
+from ddb.protocol.messages import (
     Append,
     AppendReply,
     Configuration,
@@ -569,7 +569,7 @@ def test_an_asker_ahead_in_terms_hears_the_answers_it_gets(election: str) -> Non
 
 
 def test_a_new_leader_knows_whom_it_has_not_heard_yet(election: str) -> None:
-    """Beside a voter that may be dead nobody is promoted (membership.py), and at first the leader can't tell."""
+    """Beside a voter that may be dead nobody is promoted (cluster/voters.py), and at first the leader can't tell."""
     net = Net(3, election=election)
     net.crash("n3")
     net.elect("n1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ddb.errors import BadRequest, Fatal, Superseded
-from ddb.messages import Append, RaftMessage, VoteRequest
+from ddb.protocol.messages import Append, RaftMessage, VoteRequest
 from ddb.replication import Sending
 from tests.support.raft_net import Net
 

@@ -10,15 +10,7 @@ from __future__ import annotations
 import pytest
 
 from ddb.errors import BadRequest, Superseded
-from ddb.messages import (
-    Append,
-    AppendReply,
-    HardState,
-    RaftMessage,
-    Role,
-    VoteReply,
-    VoteRequest,
-)
+from ddb.protocol.messages import Append, AppendReply, HardState, RaftMessage, Role, VoteReply, VoteRequest
 from tests.support.raft_net import Net, append, appends, entry, led_by, take, terms, with_log
 
 pytestmark = pytest.mark.parametrize("election", ["bully", "raft"])

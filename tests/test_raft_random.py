@@ -17,7 +17,7 @@ import pytest
 
 from ddb.config import Timing
 from ddb.errors import BadRequest, NoLeader, Overloaded
-from ddb.messages import Member, Role, SnapshotRequest
+from ddb.protocol.messages import Member, Role, SnapshotRequest
 from tests.support.proving import few, size
 from tests.support.raft_net import Net, RaftPeer
 

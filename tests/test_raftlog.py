@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from ddb.errors import InvariantError
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.raftlog import RaftLog
 from tests.support.proving import size
 

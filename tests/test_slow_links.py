@@ -9,10 +9,10 @@ from unittest import mock
 import pytest
 
 from ddb.config import Bounds, CheckpointPolicy
-from ddb.messages import InstallSnapshot
 from ddb.net.peers import IDLE_S, Peers
-from ddb.sim.host import SimWriter
-from ddb.sim.network import Connection
+from ddb.protocol.messages import InstallSnapshot
+from ddb.tools.sim.host import SimWriter
+from ddb.tools.sim.network import Connection
 from ddb.tracing.observer import hook
 from tests.support.proving import few
 from tests.support.secured import Talk

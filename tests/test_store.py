@@ -25,8 +25,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from ddb.errors import CorruptStore, InvariantError, ReadOnly, StartupError
-from ddb.sim.disk import SimDisk, sqlite_error
-from ddb.sim.memory_table import MemoryTable
 from ddb.state.kv import StateMachine
 from ddb.state.table import Row
 from ddb.storage import checkpoint_writer, memtable, sqlite_snapshot
@@ -36,6 +34,8 @@ from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk
 from ddb.storage.sqlite_snapshot import Meta, verify
 from ddb.store import Store
+from ddb.tools.sim.disk import SimDisk, sqlite_error
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.processes import environment
 from tests.support.proving import few, size
 from tests.support.random_requests import REQUESTS, cut

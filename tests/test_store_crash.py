@@ -12,11 +12,11 @@ import pytest
 
 from ddb.engine.snapshot_transfer import IncomingFile
 from ddb.errors import CorruptStore, ReadOnly
-from ddb.messages import InstallSnapshot
-from ddb.sim.disk import Crash, SimDisk, sqlite_error
+from ddb.protocol.messages import InstallSnapshot
 from ddb.storage import sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.store import Store
+from ddb.tools.sim.disk import Crash, SimDisk, sqlite_error
 from tests.support.state_machines import digest_of
 from tests.support.stores import checkpoint, fill, put, remove
 

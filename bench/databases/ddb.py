@@ -21,8 +21,8 @@ from bench import servers
 from bench.servers import READY_TIMEOUT_S, REPOSITORY, Server, free_ports
 from ddb import wire
 from ddb.net.server import SOCKET
-from ddb.operations import cluster_status
 from ddb.security.credentials import ADMIN, Credentials, hash_token, new_token
+from ddb.tools.admin import cluster_status
 
 BATCH_KEYS_MAX = 1000
 BATCH_BYTES_MAX = 1 << 20

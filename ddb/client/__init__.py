@@ -1,22 +1,17 @@
 """The Python client.
 
-Every file in this folder is written by hand. `aio_*.py` is the client for asyncio. `tools/blocking_client.py` turns it
-into the blocking client in generated/: aio_leases.py becomes generated/leases.py. Never edit that folder.
+- aio/: the client for asyncio, written by hand. Begin there.
+- generated/: the blocking client, which is the same files without `await`. Never edit them.
+- transport/: failover and connections.
+- runtime/: threads for one client, and tasks for the other.
+- replicated/: a program's own class as a state machine.
 
-A client is built in four layers, and each class extends the one before it:
+Both clients share the files in this folder. For example, `db.lock("printer").acquire()` takes this path:
 
-- aio_operations.py: `Operations` builds requests and reads replies.
-- aio_leases.py: `LeaseOwner` adds leases.
-- aio_core.py: `Core` adds sessions (aio_sessions.py, aio_session_pool.py) and watches.
-- aio_client.py: `Client` adds pipelines, transactions and recipes, which use only the layers below.
-
-Connections and threads can't be generated, so connections.py and runtime.py are written by hand beside their aio_
-twins. Both clients share the other files. For example, `db.lock("printer").acquire()` takes this path:
-
-- aio_recipes.py: `Semaphore._join` puts a key with a lease, and waits until it is the first one.
-- aio_core.py: `Core.call` sends each request, with a sequence number if it is a write in a session.
-- retry.py: `Call.run` chooses the node, and asks another one if needed.
-- aio_connections.py: `Connections._exchange` sends the bytes, after the handshake of a new connection (handshake.py).
+- aio/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the first one.
+- aio/core.py: `Core.call` sends each request, with a sequence number if it is a write in a session.
+- transport/failover.py: `Call.run` chooses the node, and asks another one if needed.
+- transport/aio_connections.py: `Connections._exchange` sends the bytes.
 
 Programs may import from this package what `ddb` offers, and the names in `__all__`. Each is loaded on first use, so
 that a tool that needs one module of the client does not pay for all.
@@ -56,14 +51,14 @@ if TYPE_CHECKING:
     from ddb.client.generated.api import *  # noqa: F403
     from ddb.client.generated.client import TIMEOUT_S
     from ddb.client.requests import Conditions, Consistency, next_page
-    from ddb.client.servers import State
+    from ddb.client.transport.servers import State
 else:
     _MODULES = {
         "TIMEOUT_S": "generated.client",
         "Conditions": "requests",
         "Consistency": "requests",
         "next_page": "requests",
-        "State": "servers",
+        "State": "transport.servers",
     }
     """The modules of the names that generated/api.py lacks."""
 
@@ -76,13 +71,13 @@ else:
             "leases",
             "operations",
             "queues",
-            "recipes",
             "sessions",
             "transactions",
             "watch",
         )
     }
     """Programs import these modules without `generated`, because earlier releases had them in this folder."""
+    _ALIASES["ddb.client.recipes"] = "ddb.client.generated.locks"
 
     class _AliasImporter:
         """Makes each of `_ALIASES` a second name of the same module, so that no class exists twice."""

@@ -16,13 +16,12 @@ import os
 import sys
 import weakref
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
-from ddb.client.connections import Connections
-from ddb.client.generated.cleanup import finish_undos, send_last
-from ddb.client.servers import Knowledge
-from ddb.client.undo import Request, pending
+from ddb.client.transport.connections import Connections
+from ddb.client.transport.servers import Knowledge
+from ddb.client.undo import Request, Undo, pending
 
 FORGOTTEN_MAX: Final = 100  # clients that a program did not close; the sessions of earlier ones expire
 
@@ -32,6 +31,22 @@ class Pool(Protocol):
 
     def _forget(self) -> None:
         """Pass the sessions to `close_later`."""
+
+
+class Cleanup(Protocol):
+    """The module generated/cleanup.py, which sends the requests."""
+
+    def finish_undos(self, connections: Connections, undos: Sequence[Undo]) -> None:
+        """Give the `undos` a last try."""
+
+    def send_last(self, connections: Connections, requests: Sequence[Request]) -> object:
+        """Send the `requests`, unless no node answers."""
+
+
+def clean_up_with(cleanup: Cleanup) -> None:
+    """Name the module that sends the requests. This file can't import it, because the clients import this file."""
+    global _cleanup
+    _cleanup = cleanup
 
 
 def close_at_exit(pool: Pool) -> None:
@@ -45,6 +60,7 @@ def close_later(known: Knowledge, timeout_s: float, requests: Iterable[Request])
     _forgotten.append((os.getpid(), known, timeout_s, list(requests)))
 
 
+_cleanup: Cleanup
 _pools: Final[weakref.WeakSet[Pool]] = weakref.WeakSet()
 _forgotten: Final[deque[tuple[int, Knowledge, float, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
 _registered: Final[set[int]] = set()  # the processes in which `multiprocessing` knows of `_at_exit`
@@ -71,7 +87,7 @@ def _at_exit() -> None:
     """Finish the undos, and close the sessions of the clients that the program has not closed."""
     while undos := pending():
         with _connect(undos[0].known, undos[0].timeout_s) as connections:
-            finish_undos(connections, pending(undos[0].known))
+            _cleanup.finish_undos(connections, pending(undos[0].known))
     for pool in list(_pools):
         pool._forget()
     _close_forgotten()
@@ -87,7 +103,7 @@ def _close_forgotten() -> None:
             groups.setdefault(user, (known, timeout_s, []))[2].extend(requests)
     for known, timeout_s, requests in groups.values():
         with _connect(known, timeout_s) as connections:
-            send_last(connections, requests)
+            _cleanup.send_last(connections, requests)
         if connections.known.state != "connected":
             break
 

@@ -20,14 +20,14 @@ from typing import Any, Final
 
 from ddb.client.results import Item
 from ddb.errors import BadRequest, TooLarge
-from ddb.plural import plural
 from ddb.state.commands import KEY_BYTES_MAX
+from ddb.util.plural import plural
 
 ROOT: Final = "ddb/"
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # the longest that stands behind one
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
-_HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see consul/layout.py
+_HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
 _CALL: Final = re.compile(f"{ROOT}object/[^/]+/log/[0-9a-f]+/[0-9a-f]+")
 _HEAD: Final = re.compile(f"({ROOT}object/[^/]+/)info/head")
 

@@ -1,5 +1,5 @@
 """A call that fails may have done a write that must not stay, such as taking an item from a queue. An `Undo` holds the
-requests that take it back. Nothing here does I/O: aio_cleanup.py sends them.
+requests that take it back. Nothing here does I/O: aio/cleanup.py sends them.
 
 Invariants:
 - An undo ends with its last reply, or with a logged warning.
@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from ddb.client.servers import Knowledge
+from ddb.client.transport.servers import Knowledge
 from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
 
 _log = logging.getLogger("ddb.client")

@@ -20,9 +20,9 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.removals import REMOVED, Removals
 from ddb.errors import BadRequest, DdbError, Forbidden, ShuttingDown, Unauthorized, WrongCluster
-from ddb.messages import Contact
 from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
+from ddb.protocol.messages import Contact
 from ddb.raft import Raft
 from ddb.security.tls import machine_of
 

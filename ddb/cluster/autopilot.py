@@ -1,6 +1,6 @@
 """The autopilot: the leader watches the health of the members, and keeps the configuration as it should be.
 
-membership.py decides which change comes next. This file gathers what that needs, proposes the change, and chooses a
+voters.py decides which change comes next. This file gathers what that needs, proposes the change, and chooses a
 successor when the leader has to go.
 """
 
@@ -10,11 +10,11 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
+from ddb.cluster.voters import MemberHealth, Timeouts, failures_survived, next_change
 from ddb.config import NodeSettings
 from ddb.errors import BadRequest, NoLeader, Overloaded
-from ddb.membership import MemberHealth, Timeouts, failures_survived, next_change
-from ddb.messages import Contact, Leaving, Member, Message
-from ddb.replica_state import ReplicaState
+from ddb.protocol.messages import Contact, Leaving, Member, Message
+from ddb.replica.replica_state import ReplicaState
 from ddb.replication import Sending
 
 log = logging.getLogger("ddb.node")

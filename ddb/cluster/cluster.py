@@ -8,7 +8,7 @@
 | autopilot.py | How are the members, and who should vote or lead? |
 | incarnations.py | Does a member still have the data that it acknowledged? |
 | admission.py | May a node that introduces itself be heard? |
-| founder.py | Should this node found a cluster? |
+| founding.py | Should this node found a cluster? |
 | departure.py | How does it leave? |
 
 They know `Raft` and `ReplicaState`, and reach the rest of the node through `Application`. None of these has keys.
@@ -27,17 +27,17 @@ from ddb.cluster.admission import Admission
 from ddb.cluster.autopilot import Autopilot, timeouts_for
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.departure import Departure
-from ddb.cluster.founder import Founder
+from ddb.cluster.founding import Founder
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.removals import Removals
 from ddb.config import NodeSettings
 from ddb.errors import Timeout
-from ddb.messages import Configuration, Contact, Leaving, Message, Newcomer
 from ddb.net.addresses import Encrypt
 from ddb.net.peers import Peers
-from ddb.operating_system import OperatingSystem
-from ddb.replica_state import ReplicaState
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Configuration, Contact, Leaving, Message, Newcomer
+from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import NO_TLS, machine_of
 
 log = logging.getLogger("ddb.node")

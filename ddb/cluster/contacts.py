@@ -14,12 +14,12 @@ from typing import Any, Final, NoReturn
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
+from ddb.discovery.registration import Discovery
 from ddb.errors import Removed
-from ddb.messages import Contact, Newcomer
-from ddb.net.discovery import Discovery
 from ddb.net.loop import Loop
 from ddb.net.peers import Peers
-from ddb.replica_state import ReplicaState
+from ddb.protocol.messages import Contact, Newcomer
+from ddb.replica.replica_state import ReplicaState
 from ddb.security.joining import REGISTRY
 
 NEWCOMER_S: Final = 1.0  # a follower repeats ten times a second that a newcomer is there

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from ddb.cluster.autopilot import Autopilot
-from ddb.messages import Leaving, Message
 from ddb.net.loop import Loop
-from ddb.replica_state import ReplicaState
+from ddb.protocol.messages import Leaving, Message
+from ddb.replica.replica_state import ReplicaState
 
 APPLY_S: Final = 5.0  # at most, a leader that leaves waits until another member has applied the log
 STAY_S: Final = 2.0  # at most, until the others can do without this node

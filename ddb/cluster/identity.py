@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from ddb import wire
 from ddb.config import NodeSettings
-from ddb.messages import Configuration, Member
 from ddb.net.addresses import ALL_ADDRESSES, addresses_at
+from ddb.protocol.messages import Configuration, Member
 from ddb.security.joining import CERTIFICATE, check_certificate, own_certificate
 from ddb.security.tls import Certificate
 from ddb.storage.data_directory import DataDirectory

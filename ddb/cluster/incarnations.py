@@ -34,7 +34,7 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import REFUSED_TIMEOUT_S, Removals
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
 from ddb.net.peers import Peers
-from ddb.replica_state import ReplicaState
+from ddb.replica.replica_state import ReplicaState
 from ddb.storage.data_directory import is_start, lacks
 
 log = logging.getLogger(__name__)

@@ -11,11 +11,11 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from ddb import parent
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.net.loop import Loop
-from ddb.replica_state import ReplicaState
+from ddb.process import parent
+from ddb.replica.replica_state import ReplicaState
 
 log = logging.getLogger("ddb.node")
 

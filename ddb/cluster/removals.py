@@ -13,7 +13,7 @@ from ddb.errors import Forbidden, Removed
 from ddb.net.connection import PEER_TIMEOUT_S
 from ddb.net.loop import Loop
 from ddb.net.peers import Peers
-from ddb.replica_state import ReplicaState
+from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import machine_of
 
 REMOVED: Final = "The node was removed from the cluster."

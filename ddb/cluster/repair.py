@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import DdbError, StartupError
-from ddb.operating_system import OperatingSystem
+from ddb.process.operating_system import OperatingSystem
 from ddb.security import joining
 from ddb.security.joining import CERTIFICATE
 from ddb.security.tls import Certificate

@@ -18,8 +18,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from ddb.errors import BadRequest
-from ddb.messages import Configuration
-from ddb.version import __version__
+from ddb.protocol.messages import Configuration
+from ddb.util.version import __version__
 
 LEVELS: Final = (1, 3)
 """The first and the last level that this version knows. A new cluster begins with the last one.

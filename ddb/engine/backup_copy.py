@@ -23,12 +23,12 @@ from typing import Any, Final
 from ddb import wire
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.errors import BadRequest, Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
-from ddb.replica import Replica
+from ddb.protocol.waiter import Continuation, Waiter
+from ddb.replica.replica import Replica
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import read_file, remove_database, remove_if_there, replace_durably
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
-from ddb.waiter import Continuation, Waiter
 
 log = logging.getLogger(__name__)
 

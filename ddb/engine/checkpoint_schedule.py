@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from ddb.config import CheckpointPolicy
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.raft_state import RaftState
 from ddb.store import Store
 

@@ -20,20 +20,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ddb.codec import begins_cluster
 from ddb.config import CheckpointPolicy
 from ddb.engine.checkpoint_schedule import CheckpointSchedule
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
-from ddb.messages import Batch
-from ddb.replica import Replica
+from ddb.protocol.codec import begins_cluster
+from ddb.protocol.messages import Batch
+from ddb.protocol.waiter import Waiter
+from ddb.replica.replica import Replica
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
-from ddb.waiter import Waiter
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Final
 
 from ddb.engine.checkpoints import Background, Checkpoints
-from ddb.messages import FreeSpace
-from ddb.replica import Replica
+from ddb.protocol.messages import FreeSpace
+from ddb.replica.replica import Replica
 from ddb.storage.ballast import Ballast
 from ddb.storage.log import Log
 

@@ -18,19 +18,19 @@ from ddb.engine.disk_space import DiskSpace
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
-from ddb.messages import Configuration, Message
-from ddb.operating_system import OperatingSystem
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Configuration, Message
+from ddb.protocol.waiter import Continuation
 from ddb.raft import LOST, UNSAVED_BATCHES_MAX, Raft
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
-from ddb.replica import Callbacks, Replica
-from ddb.replica_state import ReplicaState
+from ddb.replica.replica import Callbacks, Replica
+from ddb.replica.replica_state import ReplicaState
 from ddb.state.commands import prepare
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
 from ddb.store import Store
-from ddb.waiter import Continuation
 
 log = logging.getLogger("ddb.node")
 

@@ -35,11 +35,11 @@ from typing import Any, Final
 
 from ddb.cluster.upgrades import LEASE_TIME_LEVEL
 from ddb.errors import BadRequest, Forbidden, NoLeader
-from ddb.messages import Command, FreeSpace
-from ddb.replica import Replica
+from ddb.protocol.messages import Command, FreeSpace
+from ddb.protocol.waiter import Waiter
+from ddb.replica.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
-from ddb.waiter import Waiter
 from ddb.wire import encode, splice
 
 log = logging.getLogger(__name__)

@@ -24,9 +24,9 @@ from ddb.config import Bounds
 from ddb.engine.checkpoints import RETRY_S, Background, Checkpoints
 from ddb.engine.log_retention import WHOLE_LOG
 from ddb.errors import CorruptStore
-from ddb.messages import InstallSnapshot, SnapshotReply, SnapshotRequest
+from ddb.protocol.messages import InstallSnapshot, SnapshotReply, SnapshotRequest
 from ddb.raft_state import Ready
-from ddb.replica import Replica
+from ddb.replica.replica import Replica
 from ddb.replication import Sending
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, read_file, remove_if_there, write_all

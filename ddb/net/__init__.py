@@ -1,1 +1,5 @@
-"""The event loop, the server with its dialects, and the connections between members."""
+"""Sockets: the event loop, the server for clients, and the connections between members.
+
+Begin with loop.py, then server.py. client_connection.py reads requests as frames, lines or HTTP (http.py, http_api.py).
+peers.py connects the members to each other.
+"""

@@ -7,8 +7,8 @@ from typing import Any
 
 from ddb import wire
 from ddb.errors import Timeout
-from ddb.messages import Call, CallReply, Message
-from ddb.waiter import Waiter
+from ddb.protocol.messages import Call, CallReply, Message
+from ddb.protocol.waiter import Waiter
 
 
 class Calls:

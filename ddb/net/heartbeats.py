@@ -13,7 +13,7 @@ from typing import Final
 
 from ddb.net.client_connection import ClientConnection, LineResponder, Responder
 from ddb.net.streams import Event
-from ddb.protocol import HEARTBEAT
+from ddb.protocol.operations import HEARTBEAT
 
 HEARTBEAT_S: Final = 0.25
 EXTENSION_S: Final = 0.6  # a heartbeat moves a deadline so far ahead, which outlasts the next one

@@ -26,8 +26,8 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from ddb.errors import BadRequest, DdbError, Forbidden
-from ddb.foreign_fields import ddb_word
 from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpError, NotFound, Request, Response
+from ddb.protocol.foreign_fields import ddb_word
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')

@@ -1,6 +1,6 @@
 """The event loop: one thread that does all the work of a process, except for disk I/O and long checks.
 
-The simulator replaces it with a loop that runs on virtual time (sim/host.py).
+The simulator replaces it with a loop that runs on virtual time (tools/sim/host.py).
 
 A *turn* handles the input from the sockets, then posted calls and due timers, then `on_turn`. Finally, it flushes each
 connection that has output. So all work of one turn shares one fsync, one message and one system call. A busy turn
@@ -28,10 +28,10 @@ from functools import partial
 from selectors import EVENT_READ
 from typing import Any, Final
 
-from ddb.clock import now
 from ddb.errors import Fatal, InvariantError
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
+from ddb.util.clock import now
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25

@@ -6,7 +6,7 @@ repeats what matters.
 
 The first frame introduces the member that connects: who it is, whom it expects, of which cluster, and its own address.
 So members that have moved find each other even if the registry is down. If the other side refuses, it replies with the
-reason and closes. After that, each frame is a message of codec.py.
+reason and closes. After that, each frame is a message of protocol/codec.py.
 
 On a slow link, a message waits behind all data that was sent before it, in buffers that the sender can't see. A
 heartbeat that waits there causes an election. So a member that was welcomed opens a second, *urgent* connection, for
@@ -20,12 +20,23 @@ import logging
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from ddb import codec, wire
+from ddb import wire
 from ddb.errors import BadRequest, DdbError, IdentityInUse
-from ddb.messages import Append, Call, CallReply, Contact, Forward, ForwardReply, InstallSnapshot, Message, TimeoutNow
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
+from ddb.protocol import codec
+from ddb.protocol.messages import (
+    Append,
+    Call,
+    CallReply,
+    Contact,
+    Forward,
+    ForwardReply,
+    InstallSnapshot,
+    Message,
+    TimeoutNow,
+)
 
 log = logging.getLogger(__name__)
 

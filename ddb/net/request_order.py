@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from ddb.net.client_connection import ClientConnection, Responder, attempt
-from ddb.protocol import Ordering
+from ddb.protocol.operations import Ordering
 
 Begin = Callable[..., None]
 """Begins a request. Takes it and its responder, and some also take the `user` who asks."""

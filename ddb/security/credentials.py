@@ -19,8 +19,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from ddb import text
 from ddb.errors import BadRequest
+from ddb.util import text
 from ddb.wire import encode
 
 if TYPE_CHECKING:

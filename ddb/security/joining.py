@@ -34,12 +34,13 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import text, wire
+from ddb import wire
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.net.addresses import ALL_ADDRESSES, dial, why
 from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
 from ddb.security.tls import BEGIN, Certificate, machine_of, name_in, reason_of
 from ddb.storage.disk import Disk, replace_durably
+from ddb.util import text
 
 log = logging.getLogger(__name__)
 

@@ -21,10 +21,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import clock, text
 from ddb.errors import StartupError
 from ddb.security.certificates import key_in
 from ddb.security.credentials import CURVE
+from ddb.util import clock, text
 
 RECORD_BYTES: Final = 1 << 14  # the largest (RFC 8446 §5.1)
 RECORD_HEAD_BYTES: Final = 5  # the last two of them are the length

@@ -16,15 +16,15 @@ from ddb import wire
 from ddb.cluster import upgrades
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.voters import failures_survived
 from ddb.errors import BadRequest, DdbError, NoLeader, Timeout
-from ddb.membership import failures_survived
-from ddb.messages import Configuration, Member
 from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
 from ddb.net.request_order import Begin
-from ddb.replica import Replica
+from ddb.protocol.messages import Configuration, Member
+from ddb.protocol.waiter import Continuation
+from ddb.replica.replica import Replica
 from ddb.security.tls import machine_of
-from ddb.waiter import Continuation
 
 NODE_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(\+[0-9a-f]{8})?")
 NOT_SECURED: Final = "Node {} has no certificate. To secure the cluster, start each node with --join CODE first."

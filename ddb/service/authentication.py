@@ -3,8 +3,8 @@
 Rights are checked against the state from which a request is answered, or to which it is applied:
 
 - A write goes through the log with its user, and is checked when it is applied (state/users.py).
-- A read is checked when it is answered (reads.py). A node that lags may not know yet that a right was taken away, but
-  then its data is from before that, too. A watch is checked again whenever the rights of any user change.
+- A read is checked when it is answered (replica/reads.py). A node that lags may not know yet that a right was taken
+  away, but then its data is from before that, too. A watch is checked again whenever the rights of any user change.
 - What only administrators may do is checked once this node has everything that was acknowledged before.
 
 A node that has restarted applies its log only when there is a leader. Until then it can't vouch for users that the log
@@ -23,11 +23,11 @@ from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.errors import BadRequest, NoLeader, Unauthorized
-from ddb.messages import Command
 from ddb.net.client_connection import PLAIN_REFUSED, HttpResponder, Responder, attempt
 from ddb.net.request_order import Begin, RequestOrder
-from ddb.protocol import OPERATIONS, Action, Operation, Who
-from ddb.replica import Replica
+from ddb.protocol.messages import Command
+from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
+from ddb.replica.replica import Replica
 from ddb.security.credentials import hash_token
 from ddb.state.users import User
 
@@ -200,8 +200,8 @@ class Authentication:
 
     @property
     def _awaits_administrator(self) -> bool:
-        """Whether the founder has yet to add the first user (cluster/founder.py). Other nodes only see that the log has
-        nothing but the entry with which each term begins."""
+        """Whether the founder has yet to add the first user (cluster/founding.py). Other nodes only see that the log
+        has nothing but the entry with which each term begins."""
         replica = self._replica
         founding = self._identity.data.identity.founding or {}
         return founding.get("admin") is not None or replica.machine.applied <= replica.raft.term

@@ -1,6 +1,6 @@
 """Requests that only the leader can answer: a follower passes them on, unless they say `"forward":false`.
 
-Writes take another way to the leader, in batches (writes.py at the top of ddb/).
+Writes take another way to the leader, in batches (replica/writes.py at the top of ddb/).
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ddb.errors import NoLeader, NotLeader, Overloaded
-from ddb.messages import Member
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
 from ddb.net.request_order import Begin
-from ddb.protocol import Retry, properties
-from ddb.replica_state import ReplicaState
+from ddb.protocol.messages import Member
+from ddb.protocol.operations import Retry, properties
+from ddb.replica.replica_state import ReplicaState
 
 PASSED_ON: Final = frozenset(
     {"op", "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to", "lease", "name"}

@@ -1,6 +1,6 @@
 """The service: it takes each request of a client or a member, and begins the handler of its operation.
 
-protocol.py declares the operations and their properties. This file gives each one its handler.
+protocol/operations.py declares the operations and their properties. This file gives each one its handler.
 
 Invariants:
 - A request is checked completely before it waits for anything, so a wrong one fails at once.
@@ -18,21 +18,22 @@ from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
 from ddb.errors import BadRequest, DdbError, NoLeader, NotLeader, Overloaded, ShuttingDown
-from ddb.messages import Call, CallReply
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder, Tally
 from ddb.net.heartbeats import Heartbeats
 from ddb.net.http_api import node_routes
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.net.server import Server
-from ddb.operating_system import OperatingSystem
-from ddb.protocol import OPERATIONS, Action, Ordering
-from ddb.reads import NOTHING
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Call, CallReply
+from ddb.protocol.operations import OPERATIONS, Action, Ordering
+from ddb.protocol.waiter import Continuation
+from ddb.replica.reads import NOTHING
 from ddb.service.administration import Administration
 from ddb.service.authentication import Authentication
 from ddb.service.deadlines import DeadlineClock
 from ddb.service.forwarding import Forwarding
-from ddb.service.lessons import Lessons
+from ddb.service.live_page import Lessons
 from ddb.service.metrics import Metrics
 from ddb.service.reading import Reading
 from ddb.service.status import Status
@@ -42,7 +43,6 @@ from ddb.tracing.faults import Faults
 from ddb.tracing.health import Health
 from ddb.tracing.recorder import Recorder
 from ddb.tracing.traces import Traces
-from ddb.waiter import Continuation
 
 TIMEOUT_S: Final = 5.0
 TIMEOUT_MAX_S: Final = 3600.0

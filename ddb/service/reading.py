@@ -10,14 +10,14 @@ from ddb import wire
 from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
-from ddb.messages import Command
 from ddb.net.client_connection import Responder
-from ddb.reads import Then
-from ddb.replica import Replica
+from ddb.protocol.messages import Command
+from ddb.protocol.waiter import Waiter
+from ddb.replica.reads import Then
+from ddb.replica.replica import Replica
 from ddb.service.forwarding import Forwarding
 from ddb.state.commands import prepare_read, whole
 from ddb.state.history import prepare_history
-from ddb.waiter import Waiter
 
 COUNTED_AT_ONCE: Final = 200_000  # keys: some 10 ms
 ALL_KEYS: Final[dict[str, Any]] = {"start": "", "end": None}  # their number is known

@@ -9,15 +9,15 @@ from ddb import wire
 from ddb.cluster import upgrades
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.voters import MemberHealth, failures_survived, is_spare
 from ddb.engine.engine import Engine
-from ddb.membership import MemberHealth, failures_survived, is_spare
-from ddb.messages import Member
 from ddb.net.loop import Loop
+from ddb.protocol.messages import Member
 from ddb.security.joining import is_exposed
 from ddb.service.watchers import Watchers
 from ddb.state.commands import whole
 from ddb.tracing.health import Health
-from ddb.version import __version__
+from ddb.util.version import __version__
 
 SLOW_MS: Final = 500.0  # for an fsync, on the average of ten seconds
 LOG_LIMIT: Final = 100

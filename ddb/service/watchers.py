@@ -22,10 +22,10 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, DdbError, NoLeader, ShuttingDown
-from ddb.messages import Command
 from ddb.net.client_connection import Responder
 from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
-from ddb.replica import Replica
+from ddb.protocol.messages import Command
+from ddb.replica.replica import Replica
 from ddb.state.commands import prefix_end
 from ddb.state.history import History, Page, event, first_revision, key_range
 

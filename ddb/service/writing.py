@@ -8,16 +8,16 @@ from typing import Any
 
 from ddb import wire
 from ddb.errors import BY_CODE, DdbError, Forbidden, Internal
-from ddb.messages import Command
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
+from ddb.protocol.messages import Command
+from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
-from ddb.reads import Reads, Then
+from ddb.replica.reads import Reads, Then
+from ddb.replica.writes import Writes
 from ddb.service.forwarding import Forwarding
 from ddb.state.commands import prepare
-from ddb.waiter import Waiter
-from ddb.writes import Writes
 
 Request = dict[str, Any]
 

@@ -26,7 +26,7 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
 Invariants:
 - A request is checked as a whole before anything is proposed. Whether a command succeeds depends on the data alone.
 - `client`, `seq` and `lease` are refused where they have no effect, so that nobody relies on them there. So is a field
-  that means a condition or a branch (foreign_fields.py).
+  that means a condition or a branch (protocol/foreign_fields.py).
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb.errors import BadRequest, TooLarge
-from ddb.foreign_fields import refuse_foreign
-from ddb.protocol import OPERATIONS
+from ddb.protocol.foreign_fields import refuse_foreign
+from ddb.protocol.operations import OPERATIONS
 from ddb.wire import check_own, encode, encode_string, optional
 
 if TYPE_CHECKING:
-    from ddb.messages import Command  # clients use this file, and do without what members say to each other
+    from ddb.protocol.messages import Command  # clients use this file, and do without what members say to each other
 
 KEY_BYTES_MAX: Final = 4096
 KEY_SURELY_FITS: Final = KEY_BYTES_MAX // 4  # characters

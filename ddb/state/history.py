@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
-from ddb.messages import Batch, Command
+from ddb.protocol.messages import Batch, Command
 from ddb.state.commands import prepare_read, whole
 from ddb.state.kv import SCAN_BYTES_MAX, Change, answer, get_reply
 from ddb.state.table import Row, Rows, Table

@@ -18,9 +18,9 @@ from operator import eq, gt, lt, ne
 from typing import Any, Final
 from zlib import crc32
 
-from ddb.codec import begins_cluster, decode_batch
 from ddb.errors import BadRequest, Forbidden, Overloaded, SessionExpired, TooLarge, Unauthorized, invariant
-from ddb.messages import Batch, Command
+from ddb.protocol.codec import begins_cluster, decode_batch
+from ddb.protocol.messages import Batch, Command
 from ddb.state.commands import LIMITS_LEVEL, READS, SCAN_LIMIT_MAX, WRAPPERS, may_reply_much, with_parts
 from ddb.state.leases import Leases, seconds
 from ddb.state.rights import Rights

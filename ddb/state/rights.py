@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import Forbidden
-from ddb.messages import Command
-from ddb.protocol import OPERATIONS, Who
+from ddb.protocol.messages import Command
+from ddb.protocol.operations import OPERATIONS, Who
 from ddb.state.commands import prefix_end
 
 READ: Final = "r"

@@ -3,7 +3,7 @@
 A table maps each key to a *row*. The row holds the value as compact JSON, the revision of its last change, the revision
 that created it, its version (how often it was written since), and a checksum over all of these and the key.
 
-A node's table is its `Store` (store.py). Simulations and tests also use a `MemoryTable` (sim/memory_table.py).
+A node's table is its `Store` (store.py). Simulations and tests also use a `MemoryTable` (tools/sim/memory_table.py).
 """
 
 from __future__ import annotations

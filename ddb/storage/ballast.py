@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from ddb.messages import FreeSpace
+from ddb.protocol.messages import FreeSpace
 from ddb.storage.disk import Disk
 
 BALLAST_BYTES: Final = 32 << 20  # more than the largest write and those beside it that may be on their way

@@ -5,12 +5,12 @@
     state.db        the snapshot (sqlite_snapshot.py)
     certificate.pem proves which machine this is, in a secured cluster (security/joining.py)
     ddb.sock        takes the connections of local programs
-    ddb.log         the output of a node that a program has started (embedded.py)
+    ddb.log         the output of a node that a program has started (tools/local/embedded.py)
     ddb.address     where such a node last listened
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the cluster does without, and why.txt
-    migration-…/    new files for the data of an old version, until they replace it (migration.py)
+    migration-…/    new files for the data of an old version, until they replace it (engine/migration.py)
     lock            locked while a process uses the directory
 
 The node's id is made with the directory. So a node whose disk was wiped is a new member, and has no right to the old

@@ -1,7 +1,7 @@
 """Files, as ddb uses them.
 
 The log, the snapshot, the data directory and the registry touch files only through a `Disk`. The simulator puts one in
-its place that tears, forgets and fills up (sim/disk.py). Nothing here retries: every method may raise OSError.
+its place that tears, forgets and fills up (tools/sim/disk.py). Nothing here retries: every method may raise OSError.
 
 What was written is durable only after an fdatasync of its file, and a *name* only after an fsync of its directory.
 Before that, a crash may leave any subset of the written sectors, and any subset of the names (Pillai et al., "All File

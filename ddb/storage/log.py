@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ddb.errors import Compacted, StartupError, invariant
-from ddb.messages import Batch, HardState
+from ddb.protocol.messages import Batch, HardState
 from ddb.storage import log_segment
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory
 from ddb.storage.log_record import Cut, Header, Record, encode, encode_group

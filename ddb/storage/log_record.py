@@ -32,7 +32,7 @@ from typing import Final
 from zlib import crc32
 
 from ddb import wire
-from ddb.messages import Batch, Configuration, HardState
+from ddb.protocol.messages import Batch, Configuration, HardState
 
 FORMAT: Final = 2
 FILL: Final = b"\n"  # what reserved space is filled with: a blank line is no record, and the file stays text

@@ -19,9 +19,9 @@ from queue import Empty, SimpleQueue
 from typing import Final
 
 from ddb.errors import DdbError, ReadOnly
-from ddb.histogram import Histogram
-from ddb.messages import Batch, HardState
+from ddb.protocol.messages import Batch, HardState
 from ddb.storage.log import Log
+from ddb.util.histogram import Histogram
 
 QUICK_SYNC_S: Final = 0.005  # if the disk takes longer, the thread waits for it
 SLOW_SYNCS: Final = 20  # the disk counts as quick again this many syncs after a slow one

@@ -29,7 +29,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from ddb.errors import CorruptStore, ReadOnly, StartupError
-from ddb.messages import Configuration
+from ddb.protocol.messages import Configuration
 from ddb.state.system_records import record_checksum
 from ddb.state.table import DIGEST_MASK, Row, checksum
 from ddb.storage import sqlite_history

@@ -1,8 +1,8 @@
 """Faults for lessons: on the live page of a cluster that `ddb up` runs, visitors may break nodes, and see what happens.
 
 A node can't start itself again. So it writes the request into a file, where `ddb up` reads it
-(operations/fault_injection.py). A node only isolates itself. Then it neither sends nor hears messages of other members,
-and its connections stay open, as when a network loses everything. Only traces and faults still reach it.
+(tools/local/fault_injection.py). A node only isolates itself. Then it neither sends nor hears messages of other
+members, and its connections stay open, as when a network loses everything. Only traces and faults still reach it.
 
 All faults heal by themselves. The tour prolongs them again and again, so they outlive a closed page by HEAL_S at most.
 

@@ -6,14 +6,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from ddb.histogram import Histogram
 from ddb.net.calls import Calls
 from ddb.net.loop import Loop
-from ddb.replica import Replica
+from ddb.protocol.waiter import Continuation
+from ddb.replica.replica import Replica
 from ddb.storage.log_writer import LogWriter
 from ddb.store import Store
 from ddb.tracing.prometheus import memory_bytes
-from ddb.waiter import Continuation
+from ddb.util.histogram import Histogram
 
 EVERY_S: Final = 10.0
 KEPT: Final = 360

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ddb.messages import Batch
-from ddb.replica import Replica
+from ddb.protocol.messages import Batch
+from ddb.replica.replica import Replica
 
 ENTRIES: Final = 8
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.raft_state import Ready
-from ddb.replica import Replica
+from ddb.replica.replica import Replica
 from ddb.state.kv import StateMachine
 from ddb.storage.log_writer import LogWriter
 

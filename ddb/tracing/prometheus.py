@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from ddb.histogram import BOUNDS_S, Histogram
-from ddb.tracing.standard_error import dropped_lines
-from ddb.version import __version__
+from ddb.process.standard_error import dropped_lines
+from ddb.util.histogram import BOUNDS_S, Histogram
+from ddb.util.version import __version__
 
 STARTED_S: Final = time.time()
 

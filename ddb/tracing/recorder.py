@@ -18,7 +18,8 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from ddb.election import Vote, decide_vote
-from ddb.messages import (
+from ddb.net.peers import Peers
+from ddb.protocol.messages import (
     Append,
     AppendReply,
     Batch,
@@ -33,9 +34,8 @@ from ddb.messages import (
     VoteReply,
     VoteRequest,
 )
-from ddb.net.peers import Peers
 from ddb.raft_state import Ready
-from ddb.replica import Replica
+from ddb.replica.replica import Replica
 from ddb.state.kv import StateMachine
 from ddb.storage.log_writer import LogWriter
 from ddb.tracing.log_tail import LogTail, kind_of

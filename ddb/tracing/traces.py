@@ -17,11 +17,11 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
-from ddb.messages import Command
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
 from ddb.net.streams import Event, Stream
-from ddb.replica_state import ReplicaState
+from ddb.protocol.messages import Command
+from ddb.replica.replica_state import ReplicaState
 from ddb.tracing import faults
 from ddb.tracing.recorder import Recorder
 

@@ -1,4 +1,4 @@
-"""The live page: its files, and how a node serves them.
+"""The live page: its files, and how a node serves them. Begin with index.html and main.js.
 
 The page loads nothing from elsewhere, and may speak only to the members of the cluster, so that it can go on at another
 one if this node dies. A policy can't change while its page is open. So when the members change, the page loads one of

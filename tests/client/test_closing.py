@@ -115,7 +115,7 @@ def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
 def test_a_lasting_barrier_does_not_stay_after_a_hold_that_failed(
     do: Program, relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.05)
+    monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
     db = do.connect(relay.address, discover=False)
 
     def answer(request: Message) -> Message:
@@ -225,13 +225,13 @@ def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cl
 def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.05)
+    monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
     server.answer = lambda request: {"ok": True, "lease": len(server.requests), "ttl": 60}
     db = ddb.connect(server.address, discover=False, timeout_s=HOUR_S)
     leases = [db.lease(HOUR_S).keep() for _ in range(20)]
     server.silent = True
     for name in ("READ_ATTEMPT_S", "ASIDE_S"):
-        monkeypatch.setattr(f"ddb.client.retry.{name}", 0.05)
+        monkeypatch.setattr(f"ddb.client.transport.failover.{name}", 0.05)
     db.close()
     assert all(lease.lost for lease in leases) and not {name for name in threads() if "lease" in name}
 
@@ -284,13 +284,13 @@ def test_closing_the_client_ends_its_watches(server: FakeServer) -> None:
 def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.05)
-    monkeypatch.setattr("ddb.client.runtime.STOP_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
+    monkeypatch.setattr("ddb.client.runtime.threads.STOP_S", HOUR_S)
     FakeLeases(server)
     db = client_of(server, timeout_s=HOUR_S)
     lease = db.lease(HOUR_S)
     for name in ("READ_ATTEMPT_S", "ASIDE_S"):
-        monkeypatch.setattr(f"ddb.client.retry.{name}", 0.05)
+        monkeypatch.setattr(f"ddb.client.transport.failover.{name}", 0.05)
     server.silent = True
     lease._due_s = 0
     lease.keep()

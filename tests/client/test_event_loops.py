@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from ddb import aio, errors
-from ddb.client.aio_connections import Link
-from ddb.client.aio_runtime import tell
+from ddb.client.runtime.aio import tell
+from ddb.client.transport.aio_connections import Link
 from tests.support.harness import Cluster
 
 

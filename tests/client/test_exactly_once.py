@@ -13,7 +13,8 @@ import pytest
 
 import ddb
 from ddb import errors
-from ddb.client import aio_numbering, aio_session_pool
+from ddb.client.aio import numbering as aio_numbering
+from ddb.client.aio import session_pool as aio_session_pool
 from ddb.client.generated import numbering, session_pool
 from ddb.client.generated.client import Client
 from ddb.security.credentials import Credentials, hash_token
@@ -253,7 +254,7 @@ def test_writes_wait_in_order_if_the_cluster_gives_no_more_sessions(do: Program,
 def test_a_long_pipeline_keeps_its_order_in_few_rounds(
     do: Program, alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.retry.READ_ATTEMPT_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.transport.failover.READ_ATTEMPT_S", HOUR_S)
     db = do.connect(alone.addresses)
     rounds = []
     call_many = db._connections.call_many

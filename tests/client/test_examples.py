@@ -1,6 +1,6 @@
 """The example in each public docstring of the client runs, against a real node, and answers what it says.
 
-`db` is a client of that node, `servers` its address. Each docstring begins with an empty database. In client/aio_*.py
+`db` is a client of that node, `servers` its address. Each docstring begins with an empty database. In client/aio/
 `db` is an asyncio client, and the examples may `await`.
 """
 
@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb.client import aio_client
+from ddb.client.aio import client as aio_client
 from tests.support.harness import Cluster
 from tests.support.processes import REPOSITORY
 
@@ -34,7 +34,7 @@ MODULES = [path.stem for path in sorted((REPOSITORY / "ddb/client/generated").gl
 BLOCKING = [f"generated.{name}" for name in MODULES]
 
 
-ASYNCIO = [f"aio_{name}" for name in MODULES]
+ASYNCIO = [f"aio.{name}" for name in MODULES]
 
 
 OPTIONS = doctest.ELLIPSIS | doctest.IGNORE_EXCEPTION_DETAIL

@@ -10,7 +10,7 @@ import pytest
 
 import ddb
 from ddb import aio, errors, wire
-from ddb.client import spares
+from ddb.client import prefetched_leases
 from ddb.client.generated.client import Client
 from tests.support.fake_server import FakeServer
 from tests.support.forks import Child, in_child
@@ -92,10 +92,10 @@ def test_a_child_leaves_the_spare_lease_to_its_parent(client: Client, monkeypatc
             return lock.lease.id
 
     monkeypatch.setattr(
-        "ddb.client.deadlines.WINDOW_MIN_S", HANG_S
+        "ddb.client.transport.deadlines.WINDOW_MIN_S", HANG_S
     )  # a spare that comes too late is not asked for again
-    monkeypatch.setattr(spares, "YOUNG_MAX_S", 600)
-    for _ in range(spares.SERIES_MIN + 1):
+    monkeypatch.setattr(prefetched_leases, "YOUNG_MAX_S", 600)
+    for _ in range(prefetched_leases.SERIES_MIN + 1):
         lease_of_a_lock()
     spare = client.call({"op": "lease_list"})["leases"][-1]["lease"]
     assert in_child(lease_of_a_lock) > spare

@@ -1,4 +1,4 @@
-"""The blocking client is what tools/blocking_client.py makes of the asyncio client."""
+"""The blocking client is what bin/blocking_client.py makes of the asyncio client."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import ddb
 from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import few
 
-_spec = importlib.util.spec_from_file_location("blocking_client", REPOSITORY / "tools/blocking_client.py")
+_spec = importlib.util.spec_from_file_location("blocking_client", REPOSITORY / "bin/blocking_client.py")
 
 
 assert _spec is not None and _spec.loader is not None
@@ -37,7 +37,7 @@ def generated() -> dict[Path, str]:
 
 def test_the_generated_files_are_up_to_date() -> None:
     stale = [path.name for path, text in generated().items() if path.read_text(encoding="utf-8") != text]
-    assert not stale, "run `python3 tools/blocking_client.py`, and change only the aio_ file"
+    assert not stale, "run `python3 bin/blocking_client.py`, and change only the file in aio/"
 
 
 def test_the_folder_of_generated_files_has_all_of_them_and_nothing_else() -> None:
@@ -59,16 +59,17 @@ ALIASES = "api barriers client leases operations queues recipes sessions transac
             "import ddb.client.{name} as module",
             "from ddb.client import {name} as module",
             "import ddb.client; module = ddb.client.{name}",
-            "import ddb.client.generated.{name}; module = importlib.import_module('ddb.client.{name}')",
+            "import {today}; module = importlib.import_module('ddb.client.{name}')",
         ]
     ),
 )
 def test_the_earlier_path_of_a_generated_module_gives_the_same_module(statement: str) -> None:
     lines = ["import importlib, sys"]
     for name in ALIASES.split():
-        lines.append(statement.format(name=name))
-        lines.append(f"assert module is sys.modules['ddb.client.generated.{name}'] is sys.modules['ddb.client.{name}']")
-        lines.append(f"assert module.__name__ == module.__spec__.name == 'ddb.client.generated.{name}'")
+        today = f"ddb.client.generated.{'locks' if name == 'recipes' else name}"
+        lines.append(statement.format(name=name, today=today))
+        lines.append(f"assert module is sys.modules['{today}'] is sys.modules['ddb.client.{name}']")
+        lines.append(f"assert module.__name__ == module.__spec__.name == '{today}'")
     command = [sys.executable, "-W", "error", "-c", "\n".join(lines)]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
@@ -101,11 +102,11 @@ def test_ddb_itself_uses_no_earlier_path() -> None:
         ("(await a + await b).c", "(a + b).c"),
         ("    @opening\n    async def watch(self) -> Watch:", "    def watch(self) -> Watch:"),
         ("f: Callable[..., Awaitable[dict[str, T]]]", "f: Callable[..., dict[str, T]]"),
-        ("from ddb.client.aio_watch import Watch", "from ddb.client.generated.watch import Watch"),
-        ("from ddb.client.aio_runtime import Monitor, opening", "from ddb.client.runtime import Monitor"),
-        ("from ddb.client.aio_runtime import opening\nx = 1", "x = 1"),
+        ("from ddb.client.aio.watch import Watch", "from ddb.client.generated.watch import Watch"),
+        ("from ddb.client.runtime.aio import Monitor, opening", "from ddb.client.runtime.threads import Monitor"),
+        ("from ddb.client.runtime.aio import opening\nx = 1", "x = 1"),
         ('"""The task ends."""\ntask = 1  # the task', '"""The thread ends."""\ntask = 1  # the thread'),
     ],
 )
 def test_what_becomes_of_await(asynchronous: str, plain: str) -> None:
-    assert blocking_client.blocking(asynchronous, "aio_x.py").endswith("\n" + plain)
+    assert blocking_client.blocking(asynchronous, "aio/x.py").endswith("\n" + plain)

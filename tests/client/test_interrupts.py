@@ -19,11 +19,11 @@ import pytest
 import ddb
 from ddb import errors
 from ddb.client import undo
-from ddb.client.connections import Stream
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
-from ddb.client.runtime import surely
-from ddb.client.servers import Knowledge
+from ddb.client.runtime.threads import surely
+from ddb.client.transport.connections import Stream
+from ddb.client.transport.servers import Knowledge
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, frames, put_event, watch_stream
 from tests.support.harness import Cluster, wait

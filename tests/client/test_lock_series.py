@@ -12,9 +12,10 @@ from unittest import mock
 import pytest
 
 import ddb
-from ddb.client import runtime, spares
-from ddb.client.generated import leases, recipes
+from ddb.client import prefetched_leases
+from ddb.client.generated import leases, locks
 from ddb.client.generated.client import Client
+from ddb.client.runtime import threads as runtime
 from tests.support import releases
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster, wait
@@ -25,8 +26,8 @@ from tests.support.timeouts import HANG_S, HOUR_S
 @pytest.fixture(autouse=True)
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """No pause of the machine ends a series, and no waiter looks again by itself."""
-    monkeypatch.setattr(spares, "YOUNG_MAX_S", HOUR_S)
-    monkeypatch.setattr(recipes, "LOOK_AGAIN_S", HOUR_S)
+    monkeypatch.setattr(prefetched_leases, "YOUNG_MAX_S", HOUR_S)
+    monkeypatch.setattr(locks, "LOOK_AGAIN_S", HOUR_S)
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def db(alone: Cluster, client: Client) -> Iterator[Client]:
         yield db
 
 
-def series(db: Client, count: int = spares.SERIES_MIN) -> None:
+def series(db: Client, count: int = prefetched_leases.SERIES_MIN) -> None:
     for _ in range(count):
         with db.lock("series", HOUR_S):
             pass
@@ -56,10 +57,12 @@ def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime, "LOOK_S", HANG_S)
-    monkeypatch.setattr("ddb.client.deadlines.WINDOW_MIN_S", HANG_S)  # so no pause of the machine makes a write late
+    monkeypatch.setattr(
+        "ddb.client.transport.deadlines.WINDOW_MIN_S", HANG_S
+    )  # so no pause of the machine makes a write late
     leases_before, threads_before = all_leases(client), threads()
     with ddb.connect(alone.addresses, timeout_s=HOUR_S, exactly_once=exactly_once) as db:
-        series(db, spares.SERIES_MIN + 1)
+        series(db, prefetched_leases.SERIES_MIN + 1)
         with (
             mock.patch.object(db._connections, "_exchange", wraps=db._connections._exchange) as exchange,
             mock.patch.object(threading.Thread, "start") as start,
@@ -140,7 +143,7 @@ def test_a_release_does_not_wait_for_a_spare_that_is_refused(server: FakeServer,
 @pytest.mark.parametrize("exactly_once", [False, True])
 def test_locks_change_hands_at_a_node_of_5_0_0(cluster: Callable[..., Cluster], exactly_once: bool) -> None:
     def count(db: Client, lock: Any) -> None:
-        for _ in range(2 * spares.SERIES_MIN):
+        for _ in range(2 * prefetched_leases.SERIES_MIN):
             with lock:
                 assert db.put("n", db.get("n", 0) + 1, if_=lock.guard)
 
@@ -151,7 +154,7 @@ def test_locks_change_hands_at_a_node_of_5_0_0(cluster: Callable[..., Cluster], 
         for lock in (db.lock("l", HOUR_S, value=large), db.semaphore("s", 1, HOUR_S, value=large)):
             with ThreadPoolExecutor() as pool:
                 list(pool.map(count, [db] * 3, [lock] * 3))
-        assert db["n"] == 12 * spares.SERIES_MIN
+        assert db["n"] == 12 * prefetched_leases.SERIES_MIN
 
 
 def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client, client: Client) -> None:

@@ -16,10 +16,11 @@ from hypothesis import strategies as st
 
 import ddb
 from ddb import aio, errors
-from ddb.client import aio_recipes, spares
-from ddb.client.aio_client import Client
+from ddb.client import prefetched_leases
+from ddb.client.aio import locks as aio_recipes
+from ddb.client.aio.client import Client
 from ddb.client.recipe_keys import is_held
-from ddb.verify.hostile_values import STRINGS
+from ddb.tools.verify.hostile_values import STRINGS
 from tests.support.either_client import client_of
 from tests.support.fake_server import WATCH_HEAD, FakeServer, failure, frames
 from tests.support.harness import wait
@@ -114,7 +115,7 @@ async def test_a_single_lock_takes_three_requests_and_leaves_no_lease(sim: Obser
 
 async def series(db: Client, ttl_s: float = 10.0) -> None:
     """Take so many locks that the client has a spare lease."""
-    for _ in range(spares.SERIES_MIN):
+    for _ in range(prefetched_leases.SERIES_MIN):
         async with db.lock("series", ttl_s):
             pass
 
@@ -150,7 +151,7 @@ async def test_a_spare_is_used_only_while_it_is_young_and_counts_from_before_it_
     async with db.lock("l") as lock:
         assert lock.lease.until_s < released_s + 10
     (spare,) = sim.leases
-    await asyncio.sleep(spares.YOUNG_MAX_S)
+    await asyncio.sleep(prefetched_leases.YOUNG_MAX_S)
     async with db.lock("l") as lock:
         assert lock.lease.id > spare
     assert not sim.leases, "the series is over, and its spare was revoked"
@@ -171,11 +172,11 @@ async def test_a_free_lock_is_got_at_once_though_the_spare_was_revoked(sim: Obse
 async def test_a_client_that_releases_many_locks_keeps_few_spares(sim: Observed) -> None:
     db = sim.connect()
     await series(db)
-    locks = [db.lock(f"l{n}") for n in range(2 * spares.SPARES_MAX)]
+    locks = [db.lock(f"l{n}") for n in range(2 * prefetched_leases.SPARES_MAX)]
     assert all(await asyncio.gather(*(lock.acquire() for lock in locks)))
     for lock in locks:
         await lock.release()
-    assert len(sim.leases) == spares.SPARES_MAX
+    assert len(sim.leases) == prefetched_leases.SPARES_MAX
 
 
 @pytest.mark.parametrize("loss", [0, 0.7])
@@ -590,7 +591,7 @@ def test_a_waiting_thread_goes_on_if_the_leader_does_not_serve_its_watch(
         return {"ok": True, "lease": 5, "results": [{}, page], **page}
 
     monkeypatch.setattr("ddb.client.generated.watch.HEAD_FIRST_S", 0.05)
-    monkeypatch.setattr("ddb.client.clock.BRIEF_S", 0.05)
+    monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
     server.answer = answer
     with client_of(server) as db:
         assert db.lock("l", HOUR_S).acquire()

@@ -11,7 +11,7 @@ import pytest
 from ddb import connect, errors
 from ddb.client.generated.client import Client, next_page
 from ddb.client.results import Item
-from ddb.verify.hostile_values import SCALARS, STRINGS
+from ddb.tools.verify.hostile_values import SCALARS, STRINGS
 from tests.support.harness import Cluster
 
 

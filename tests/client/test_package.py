@@ -10,7 +10,7 @@ import pytest
 
 import ddb
 from ddb import aio, errors
-from ddb.cli import console
+from ddb.tools.cli import console
 from tests.support.processes import environment
 
 
@@ -32,7 +32,11 @@ def test_what_the_docs_name_can_be_imported() -> None:
 
 
 @pytest.mark.parametrize(
-    ("package", "loaded"), [("ddb", ["ddb", "ddb.version"]), ("ddb.client", ["ddb", "ddb.client", "ddb.version"])]
+    ("package", "loaded"),
+    [
+        ("ddb", ["ddb", "ddb.util", "ddb.util.version"]),
+        ("ddb.client", ["ddb", "ddb.client", "ddb.util", "ddb.util.version"]),
+    ],
 )
 def test_importing_the_package_loads_nothing(package: str, loaded: list[str]) -> None:
     code = f"import sys, {package}; print(sorted(m for m in sys.modules if m.startswith('ddb') or m == 'socket'))"

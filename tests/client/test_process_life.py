@@ -17,9 +17,10 @@ import pytest
 
 import ddb
 from ddb import aio
-from ddb.client import runtime, spares
+from ddb.client import prefetched_leases
 from ddb.client.generated import leases
 from ddb.client.generated.client import Client
+from ddb.client.runtime import threads
 from tests.support.forks import in_child
 from tests.support.harness import Cluster, wait
 from tests.support.lost_replies import Relay, refuse_after
@@ -52,7 +53,7 @@ def sessions(cluster: Cluster) -> int:
 # A client that the program has dropped
 
 
-@pytest.mark.parametrize("earlier", [0, spares.SERIES_MIN], ids=["a new lease", "a spare lease"])
+@pytest.mark.parametrize("earlier", [0, prefetched_leases.SERIES_MIN], ids=["a new lease", "a spare lease"])
 def test_a_lock_is_kept_though_the_program_drops_its_client(
     relay: Relay, monkeypatch: pytest.MonkeyPatch, earlier: int
 ) -> None:
@@ -69,7 +70,7 @@ def test_a_lock_is_kept_though_the_program_drops_its_client(
         return sum(one["op"] == "lease_keepalive" and one["lease"] == lease for one in relay.requests)
 
     monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 20 * HOUR_S)
-    monkeypatch.setattr(runtime, "LOOK_S", 0.02)
+    monkeypatch.setattr(threads, "LOOK_S", 0.02)
     lease = take_and_return()
     gc.collect()
     before = keepalives()
@@ -89,7 +90,7 @@ def test_a_lock_is_kept_though_a_task_drops_its_client(relay: Relay, monkeypatch
         (db,) = (one for one in gc.get_objects() if type(one) is aio.Client and one.given == (relay.address,))
         await db.close()
 
-    monkeypatch.setattr("ddb.client.aio_leases.KEEPALIVES_PER_TTL", 10 * HOUR_S)
+    monkeypatch.setattr("ddb.client.aio.leases.KEEPALIVES_PER_TTL", 10 * HOUR_S)
     asyncio.run(work())
 
 
@@ -117,7 +118,7 @@ def test_a_program_ends_while_a_generator_is_in_a_block(
     alone: Cluster, client: Client, tmp_path: Path, block: str
 ) -> None:
     program = f"""
-        import sys, ddb.client.runtime
+        import sys, ddb.client.runtime.threads
 
         def work(db):
             queue = db.queue("q")
@@ -126,7 +127,7 @@ def test_a_program_ends_while_a_generator_is_in_a_block(
                 db._connections._forget(list(db._connections.idle))  # so that the name is looked up again
                 yield
 
-        ddb.client.runtime.STOP_S = 3600
+        ddb.client.runtime.threads.STOP_S = 3600
         generator = work(ddb.connect(sys.argv[1], timeout_s=60, discover=False))
         next(generator)
     """
@@ -244,7 +245,7 @@ async def main():
 
 asyncio.run(main())
 db = ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60)
-ddb.client.clock.BRIEF_S = 60
+ddb.client.transport.timeouts.BRIEF_S = 60
 db.incr("n")
 ddb.connect(sys.argv[1], exactly_once=True, timeout_s=60).incr("n")  # this one is collected before the end
 """

@@ -15,7 +15,7 @@ from ddb import errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.state import kv
-from ddb.verify.hostile_values import STRINGS
+from ddb.tools.verify.hostile_values import STRINGS
 from tests.support.proving import examples, size
 from tests.support.simulated_tests import Observed, simulated
 

@@ -10,7 +10,8 @@ import pytest
 
 import ddb
 from ddb import errors
-from ddb.client import aio_client, recipe_keys
+from ddb.client import recipe_keys
+from ddb.client.aio import client as aio_client
 from ddb.client.generated.client import Client
 from ddb.state.commands import KEY_BYTES_MAX
 

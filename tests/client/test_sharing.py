@@ -13,7 +13,7 @@ import pytest
 
 from ddb import aio, errors
 from ddb.client.generated.client import Client
-from ddb.client.generated.recipes import Hold
+from ddb.client.generated.locks import Hold
 from tests.support.harness import Cluster
 from tests.support.timeouts import HANG_S
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from ddb import errors
-from ddb.client.aio_client import Client
-from ddb.protocol import OPERATIONS
+from ddb.client.aio.client import Client
+from ddb.protocol.operations import OPERATIONS
 from tests.support.proving import few
 from tests.support.simulated_tests import Asked, Observed, simulated
 

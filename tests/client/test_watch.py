@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from ddb import aio, errors
-from ddb.client.connections import Stream
 from ddb.client.generated.client import Client
 from ddb.client.results import Event
+from ddb.client.transport.connections import Stream
 from tests.support.either_client import client_of
 from tests.support.fake_server import WATCH_HEAD, FakeServer, failure, frames, put_event, watch_stream
 from tests.support.harness import Cluster, wait
@@ -176,7 +176,7 @@ def test_a_callback_gets_each_change_until_its_watch_is_closed(client: Client) -
 async def test_a_watch_stops_reading_while_its_buffer_is_full_and_misses_nothing(
     sim: Observed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.aio_watch.BUFFER_BYTES_MAX", 200)
+    monkeypatch.setattr("ddb.client.aio.watch.BUFFER_BYTES_MAX", 200)
     async with sim.connect() as db, db.watch("k") as watch:
         revs = [(await db.put("k", "x" * 100)).rev for _ in range(10)]
         await asyncio.sleep(1)

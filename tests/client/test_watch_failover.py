@@ -14,12 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb import errors
-from ddb.client import aio_watch
-from ddb.client.aio_connections import Connections
-from ddb.client.aio_watch import Feed, Watch
+from ddb.client.aio import watch as aio_watch
+from ddb.client.aio.watch import Feed, Watch
 from ddb.client.results import Event
-from ddb.client.retry import Failed
-from ddb.client.servers import Knowledge
+from ddb.client.transport.aio_connections import Connections
+from ddb.client.transport.failover import Failed
+from ddb.client.transport.servers import Knowledge
 from tests.support.proving import examples, size
 from tests.support.simulated_tests import play_alone
 

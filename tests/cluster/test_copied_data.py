@@ -16,11 +16,11 @@ from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import GIVE_IN_S, Incarnations
 from ddb.cluster.removals import REFUSED_TIMEOUT_S
+from ddb.cluster.voters import MemberHealth, Timeouts
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
-from ddb.membership import MemberHealth, Timeouts
-from ddb.messages import Configuration, Contact, Member
-from ddb.sim.disk import Crash, SimDisk
+from ddb.protocol.messages import Configuration, Contact, Member
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
+from ddb.tools.sim.disk import Crash, SimDisk
 from tests.support.copies import TRANSIENT, bring_back
 from tests.support.harness import Cluster, wait
 

@@ -1,5 +1,5 @@
 """A write that was given up never comes back, and a pipeline keeps its order, though the network holds bytes and
-delivers them later. tests/client/test_deadlines.py has the client's decisions step by step."""
+delivers them later. tests/client/transport/test_deadlines.py has the client's decisions step by step."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import ddb
 from ddb import aio, errors
-from ddb.client.retry import Call, together
+from ddb.client.transport.failover import Call, together
 from ddb.service.deadlines import AHEAD_MS_MAX
 from tests.support.either_client import Program
 from tests.support.proving import few

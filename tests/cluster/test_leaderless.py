@@ -45,7 +45,7 @@ def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path)
         restart_alone()
 
         def shown() -> CompletedProcess[bytes] | None:  # `status` gives each node only a second
-            done = processes.run("ddb.cli.main", "--credentials", file, "--server", node.address, "status")
+            done = processes.run("ddb.tools.cli.main", "--credentials", file, "--server", node.address, "status")
             return done if b"no leader" in done.stdout else None
 
         done = wait(shown, 30, "status shows the node")

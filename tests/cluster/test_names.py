@@ -38,7 +38,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def invite(registry: RegistryServer, *flags: object) -> str:
-    done = processes.run("ddb.cli.main", "invite", "--data-dir", registry.directory, *flags)
+    done = processes.run("ddb.tools.cli.main", "invite", "--data-dir", registry.directory, *flags)
     assert done.returncode == 0, done.stderr
     return done.stdout.decode()
 

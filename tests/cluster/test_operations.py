@@ -20,13 +20,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from ddb.cli import main
 from ddb.client.generated.client import connect
 from ddb.client.results import IncrResult
 from ddb.errors import DdbError
-from ddb.protocol import OPERATIONS
+from ddb.protocol.operations import OPERATIONS
 from ddb.registry import Registry
 from ddb.state.commands import REMOVALS, WRITES
+from ddb.tools.cli import main
 from tests.support.harness import Cluster, NodeServer, Server
 from tests.support.operations import Given, Place, Reply, Row, table
 from tests.support.proving import few, size

@@ -1,6 +1,6 @@
 """Pipelined requests take effect in their order, and nothing is done after its time.
 
-Whole nodes run on virtual time (sim/cluster.py), with raw connections that send several requests at once.
+Whole nodes run on virtual time (tools/sim/cluster.py), with raw connections that send several requests at once.
 """
 
 from __future__ import annotations

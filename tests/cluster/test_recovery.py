@@ -78,7 +78,7 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
             assert len(opened.execute(next_command()[1]).fetchall()) == len(HOSTILE)
         told = db.put("a", "a mistake").rev
 
-        assert run("ddb.cli.main", *next_command(), cwd=tmp_path).returncode == 0
+        assert run("ddb.tools.cli.main", *next_command(), cwd=tmp_path).returncode == 0
         trial = NodeServer("trial", tmp_path / "trial")
         assert next_command()[:3] == ["node", "--data-dir", "trial"]
         trial.start()
@@ -89,7 +89,7 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         shutil.rmtree(n1.directory)
         n1.directory.mkdir()
         owner = give_away(n1.directory)
-        restored = run("ddb.cli.main", *next_command(n1))
+        restored = run("ddb.tools.cli.main", *next_command(n1))
         assert restored.returncode == 0, restored.stderr
         assert {path.stat().st_uid for path in n1.directory.rglob("*")} == {owner}
         assert "--join" in n1.arguments()  # its certificate is gone, too
@@ -104,20 +104,20 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         cluster.wait_equal()
 
         n1.kill()
-        needless = run("ddb.cli.main", "recover", "--yes", "--data-dir", str(n1.directory))
+        needless = run("ddb.tools.cli.main", "recover", "--yes", "--data-dir", str(n1.directory))
         assert needless.returncode == 1 and b"The cluster has a majority" in needless.stderr
         n1.start()
         end(n1, n2)
         command = next_command(n3)
-        in_use = run("ddb.cli.main", *command)
+        in_use = run("ddb.tools.cli.main", *command)
         assert in_use.returncode == 1 and b"in use" in in_use.stderr
         end(n3)
         owner = give_away(n3.directory)
-        refused = run("ddb.cli.main", *command, stdin=b"n\n")
+        refused = run("ddb.tools.cli.main", *command, stdin=b"n\n")
         assert (n3.directory / "identity.json").stat().st_uid == owner
         assert refused.returncode == 1 and b"The voters were n1, n2, n3." in refused.stdout
         assert refused.stdout.endswith(b"Nothing was changed.\n")
-        assert run("ddb.cli.main", *command, stdin=b"y\n").returncode == 0
+        assert run("ddb.tools.cli.main", *command, stdin=b"y\n").returncode == 0
         assert "--join" not in n3.arguments()
         n3.start()
         wait(lambda: n3.ask(op="count")["ok"], what="the recovered node serves")

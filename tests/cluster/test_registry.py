@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from ddb.bootstrap import LISTEN_S, Grant, GrantFile
 from ddb.config import registry_settings
+from ddb.discovery.founder_grant import LISTEN_S, Grant, GrantFile
 from ddb.errors import BadRequest, Forbidden, Overloaded, ReadOnly, StartupError, WrongCluster
 from ddb.registry import NODES_MAX, RegisteredNode, Registry
 from ddb.storage.disk import Disk

@@ -1,6 +1,6 @@
 """Four processes call one replicated object while leaders and callers are killed and frozen.
 
-tests/client/test_failover.py has the same on simulated time.
+tests/client/transport/test_failover.py has the same on simulated time.
 """
 
 import itertools

@@ -94,7 +94,7 @@ def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(
 
 def test_the_only_administrator_stays(cluster: Cluster) -> None:
     for words in (["remove", "admin"], ["allow", "admin", "--allow", "a/:r"]):
-        done = processes.run("ddb.cli.main", "--server", cluster.nodes[0].socket, "user", *words)
+        done = processes.run("ddb.tools.cli.main", "--server", cluster.nodes[0].socket, "user", *words)
         assert done.returncode == 2 and b"admin is the only administrator. Add another first" in done.stderr
 
 
@@ -103,14 +103,14 @@ def test_status_and_doctor_at_a_unix_socket_tell_what_that_node_knows(cluster: C
     for node in (leader, others[0]):
         closed = ", ".join(sorted(other.name for other in cluster.nodes if other is not node))
         hint = f"Without credentials, {closed} can't be asked. This status comes from {node.name}."
-        status = processes.run("ddb.cli.main", "--server", node.socket, "status")
+        status = processes.run("ddb.tools.cli.main", "--server", node.socket, "status")
         assert status.returncode == 0 and hint in status.stderr.decode()
         rows = [line.split()[:2] for line in status.stdout.decode().splitlines()[1:4]]
         assert [name for name, _ in rows] == ["n1", "n2", "n3"] and [leader.name, "leader"] in rows
         assert b"unreachable" not in status.stdout
-        shown = json.loads(processes.run("ddb.cli.main", "--server", node.socket, "status", "--json").stdout)
+        shown = json.loads(processes.run("ddb.tools.cli.main", "--server", node.socket, "status", "--json").stdout)
         assert shown["ok"] and len(shown["members"]) == 3
-        found = processes.run("ddb.cli.main", "--server", node.socket, "doctor").stdout.decode()
+        found = processes.run("ddb.tools.cli.main", "--server", node.socket, "doctor").stdout.decode()
         assert hint in found and "quorum" not in found
 
 
@@ -159,7 +159,7 @@ def test_a_node_without_a_code_ends_and_one_that_can_not_listen_keeps_its_code(
     registry, taken = cluster.registry.address, parse_address(cluster.nodes[0].address)[1]
     ended = processes.run("ddb.node", "-ra", registry, "--port", 0, "--data-dir", tmp_path / "a")
     assert ended.returncode == 1 and b"start this node with --join" in ended.stderr
-    invited = processes.run("ddb.cli.main", "invite", "--data-dir", cluster.registry.directory)
+    invited = processes.run("ddb.tools.cli.main", "invite", "--data-dir", cluster.registry.directory)
     code = invited.stdout.split()[-1].decode()
     ended = processes.run(
         "ddb.node", "-ra", registry, "--port", taken, "--data-dir", tmp_path / "b", "--join", code
@@ -375,7 +375,7 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
             found = r"ddb (invite --data-dir \S+ --cluster-of \S+)"
             shown = wait(lambda: re.search(found, " ".join(node.status()["warnings"])), what="the node shows it")
             assert shown
-            done = processes.run("ddb.cli.main", *shown[1].split())
+            done = processes.run("ddb.tools.cli.main", *shown[1].split())
             assert done.returncode == 0, done.stderr
             wait(lambda: registry.ask(op="status")["cluster"] == node.status()["cluster"], what="the registry agrees")
 
@@ -384,7 +384,7 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
         stolen.start()
         wait(lambda: len(node.status()["members"]) == 2, what="it joins")
         backup = tmp_path / "1.db"
-        made = processes.run("ddb.cli.main", "--server", node.socket, "backup", str(backup))
+        made = processes.run("ddb.tools.cli.main", "--server", node.socket, "backup", str(backup))
         assert made.returncode == 0, made.stderr
         removed, certificate = stolen.status()["id"], certificate_of(stolen)
         wait(lambda: node.ask(op="member_remove", name=removed)["ok"], what="it is removed after the backup")
@@ -394,7 +394,7 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
         id = node.status()["id"]
         node.kill()
         node.wipe()
-        restored = processes.run("ddb.cli.main", "restore", str(backup), "--data-dir", str(node.directory))
+        restored = processes.run("ddb.tools.cli.main", "restore", str(backup), "--data-dir", str(node.directory))
         assert restored.returncode == 0, restored.stderr
         node.start()
 

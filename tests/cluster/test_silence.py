@@ -19,7 +19,7 @@ import pytest
 
 import ddb
 from ddb import aio, errors, wire
-from ddb.client.connections import Link
+from ddb.client.transport.connections import Link
 from ddb.net.loop import PAUSE_S
 from tests.support.either_client import Program
 from tests.support.harness import Cluster, NodeServer, wait
@@ -76,7 +76,7 @@ class Lines(contextlib.closing["Lines"]):
 def test_secured_calls_and_watches_leave_a_frozen_leader(
     cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("generated.watch", "aio_watch"):
+    for module in ("generated.watch", "aio.watch"):
         monkeypatch.setattr(f"ddb.client.{module}.SILENCE_S", HOUR_S)
     with contextlib.ExitStack() as stack:
         three = cluster(3, secure=True)

@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb import embedded
 from ddb.config import node_parser
-from ddb.operations.child import Child
-from ddb.operations.node_options import Tuning
+from ddb.tools.local import embedded
+from ddb.tools.local.child import Child
+from ddb.tools.local.node_options import Tuning
 from tests.support.harness import Cluster, ask, hold_port, wait
 from tests.support.processes import BYTECODE, environment
 from tests.support.proving import few

@@ -218,7 +218,7 @@ def test_a_secured_cluster_works_in_a_deep_directory(tmp_path: Path) -> None:
                 return await db.get(KEY)
 
         assert asyncio.run(read()).value == VALUE
-        assert b"--join" in run("ddb.cli.main", "invite", "--data-dir", deep / "registry").stdout
+        assert b"--join" in run("ddb.tools.cli.main", "invite", "--data-dir", deep / "registry").stdout
 
 
 PROGRAM = """

@@ -69,7 +69,7 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         old = cluster.new_node("old")
         shutil.move(folder, old.directory)
         assert warning not in a.status()["warnings"]
-        assert run("ddb.cli.main", "recover", "--data-dir", old.directory, "--yes").returncode == 0
+        assert run("ddb.tools.cli.main", "recover", "--data-dir", old.directory, "--yes").returncode == 0
         old.registry = None
         old.start()
         assert json.loads(ddb(old.socket, "get", 'lost "2" 😀').stdout) == 2

@@ -14,19 +14,19 @@ from unittest import mock
 
 import pytest
 
-from ddb.codec import decode_batch, encode_batch, encode_message
 from ddb.errors import BadRequest, TooLarge
-from ddb.messages import ElectionRequest, Forward, ForwardReply, Role
 from ddb.net.client_connection import Responder
 from ddb.net.connection import PEER_FRAME_BYTES_MAX
 from ddb.net.limits import Limits
-from ddb.sim.memory_table import MemoryTable
+from ddb.protocol.codec import decode_batch, encode_batch, encode_message
+from ddb.protocol.messages import ElectionRequest, Forward, ForwardReply, Role
+from ddb.replica.writes import _ForwardedGroup
 from ddb.state import kv
 from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
-from ddb.verify import hostile_values
+from ddb.tools.sim.memory_table import MemoryTable
+from ddb.tools.verify import hostile_values
 from ddb.wire import VALUES_MAX, decode, encode
-from ddb.writes import _ForwardedGroup
 from tests.support.harness import Cluster, wait
 from tests.support.raft_net import led_by, take
 from tests.support.replica_cluster import ReplicaCluster

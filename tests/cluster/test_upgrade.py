@@ -15,7 +15,7 @@ import pytest
 
 from ddb import __version__
 from ddb.cluster.upgrades import LEVELS
-from ddb.verify.hostile_values import marked
+from ddb.tools.verify.hostile_values import marked
 from tests.support import releases
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.load import Load

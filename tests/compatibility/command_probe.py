@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import importlib
+import importlib.util
 import io
 import json
 import re
@@ -21,6 +21,7 @@ from unittest import mock
 import ddb
 
 IS_4 = ddb.__version__.startswith("4.")
+CLI = "ddb.tools.cli" if importlib.util.find_spec("ddb.tools") else "ddb.cli"
 DATA = {"value", "old", "new", "command", "errors", "events", "met", "asked", "allow", "latency_ms"}
 """The names within these fields depend on the data."""
 
@@ -68,9 +69,9 @@ def of_argparse(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
 
 def of_commands() -> Iterator[str]:
     if IS_4:
-        yield from of_argparse("ddb", importlib.import_module("ddb.cli").parser())
+        yield from of_argparse("ddb", importlib.import_module(CLI).parser())
         return
-    arguments = importlib.import_module("ddb.cli.arguments")
+    arguments = importlib.import_module(f"{CLI}.arguments")
     yield "ddb"
     for name in arguments.COMMANDS:
         command = arguments.find(name)
@@ -93,7 +94,7 @@ def run_here(*argv: str, stdin: str = "") -> tuple[int, str, str]:
     """The exit code of a command line, its output, and its messages."""
     out, err = (io.TextIOWrapper(io.BytesIO()) for _ in range(2))
     with mock.patch.multiple(sys, stdin=io.StringIO(stdin), stdout=out, stderr=err):
-        code = importlib.import_module("ddb.cli" if IS_4 else "ddb.cli.main").main(argv)
+        code = importlib.import_module(CLI if IS_4 else f"{CLI}.main").main(argv)
     out.seek(0)
     err.seek(0)
     return code, out.read(), err.read()

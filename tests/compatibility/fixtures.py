@@ -23,7 +23,7 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
-from ddb.verify.hostile_values import DEEP, KEYS, SCALARS, STRINGS
+from ddb.tools.verify.hostile_values import DEEP, KEYS, SCALARS, STRINGS
 from tests.compatibility import recipe_data
 from tests.support import releases
 from tests.support.consul import Front

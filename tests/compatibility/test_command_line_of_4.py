@@ -38,7 +38,7 @@ def old(client: Client, *argv: object, stdin: bytes = b"") -> subprocess.Complet
 
 
 def new(client: Client, *argv: object, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    return processes.run("ddb.cli.main", "--server", client.servers[0], *argv, stdin=stdin)
+    return processes.run("ddb.tools.cli.main", "--server", client.servers[0], *argv, stdin=stdin)
 
 
 def rows(client: Client) -> dict[str, object]:

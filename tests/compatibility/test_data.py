@@ -99,7 +99,7 @@ def test_the_entries_of_level_2_lead_to_the_same_digest_as_then(release: str, tm
 @pytest.mark.parametrize("release", few(RELEASES))
 def test_the_data_of_one_node_recover_a_cluster(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
-    done = processes.run("ddb.cli.main", "recover", "--data-dir", tmp_path / "n1", "--yes")
+    done = processes.run("ddb.tools.cli.main", "recover", "--data-dir", tmp_path / "n1", "--yes")
     assert done.returncode == 0, done.stderr
     cluster = Cluster(tmp_path, 1, registry=False)
     cluster.nodes[0].is_secured = release in WITH_CREDENTIALS
@@ -132,7 +132,7 @@ def test_a_backup_is_restored(release: str, tmp_path: Path) -> None:
     (tmp_path / "restored").mkdir()
     cluster = Cluster(tmp_path / "restored", 1, registry=False)
     (node,) = cluster.nodes
-    done = processes.run("ddb.cli.main", "restore", tmp_path / "backup.db", "--data-dir", node.directory)
+    done = processes.run("ddb.tools.cli.main", "restore", tmp_path / "backup.db", "--data-dir", node.directory)
     assert done.returncode == 0, done.stderr
     with cluster:
         for op in ("scan", "lease_list"):

@@ -19,17 +19,17 @@ from typing import Any
 
 import pytest
 
-from ddb.codec import decode_batch
+from ddb.engine.migration import OLD, WORK, migrate
 from ddb.errors import StartupError
-from ddb.messages import HardState
+from ddb.protocol.codec import decode_batch
+from ddb.protocol.messages import HardState
 from ddb.state.kv import StateMachine
 from ddb.storage import log_record
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
-from ddb.storage.migration import OLD, WORK, migrate
 from ddb.store import Store
-from ddb.verify.hostile_values import STRINGS
+from ddb.tools.verify.hostile_values import STRINGS
 from tests.compatibility.fixtures import answer, unpack
 from tests.support import releases
 from tests.support.harness import Cluster, NodeServer, wait

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb.client import aio_operations, aio_runtime, recipes
+from ddb.client import recipes
+from ddb.client.aio import operations
+from ddb.client.runtime import aio as aio_runtime
 from tests.compatibility import python_surface
 from tests.compatibility.recorded import assert_kept, assert_recorded
 from tests.support import processes, releases
@@ -46,8 +48,8 @@ def swapped(self: Any, limit: int | None = None, from_: int | None = None, *, at
 BREAKS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "from ddb.aio import Lease": lambda patch: patch.delattr(ddb.aio, "Lease"),
     "from ddb.client import * gives connect": lambda patch: patch.setattr(ddb.client, "__all__", ["Client"]),
-    "aio.Client.snapshot()": lambda patch: patch.delattr(aio_operations.Operations, "snapshot"),
-    "aio.Client.log(from_, limit)": lambda patch: patch.setattr(aio_operations.Operations, "log", swapped),
+    "aio.Client.snapshot()": lambda patch: patch.delattr(operations.Operations, "snapshot"),
+    "aio.Client.log(from_, limit)": lambda patch: patch.setattr(operations.Operations, "log", swapped),
     "aio.Client.__aiter__": lambda patch: patch.delattr(aio_runtime.Dictionary, "__aiter__"),
     "Client.lock(wait_s=)": lambda patch: patch.setattr(recipes.Options, "__annotations__", {"value": Any}),
     "Client.lock(ttl_s=10.0)": lambda patch: patch.setattr(ddb.Client.lock, "__defaults__", (5.0,)),

@@ -8,7 +8,7 @@ import pytest
 
 from ddb.config import MIB, CheckpointPolicy, node_settings
 from ddb.engine.checkpoint_schedule import CheckpointSchedule
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.storage.memtable import Memtable
 
 VOTERS = ("a", "b", "c")

@@ -11,16 +11,16 @@ from unittest import mock
 
 import pytest
 
-from ddb.codec import encode_batch, encode_config
 from ddb.config import CheckpointPolicy
 from ddb.engine import checkpoint_schedule, checkpoints
 from ddb.engine.checkpoints import HOLD_PERIOD_S
 from ddb.engine.disk_space import DiskSpace
 from ddb.errors import Overloaded, ReadOnly
-from ddb.messages import Configuration, FreeSpace
+from ddb.protocol.codec import encode_batch, encode_config
+from ddb.protocol.messages import Configuration, FreeSpace
 from ddb.service.watchers import Watchers
-from ddb.sim.disk import SimDisk, sqlite_error
 from ddb.storage import sqlite_snapshot
+from ddb.tools.sim.disk import SimDisk, sqlite_error
 from tests.support.storing_member import HOME, StoringMember, at_once
 from tests.support.watching import FakeResponder
 

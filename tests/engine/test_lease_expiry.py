@@ -6,7 +6,7 @@ import pytest
 
 from ddb.engine import lease_expiry
 from ddb.errors import BadRequest, DdbError, NoLeader
-from ddb.messages import FreeSpace
+from ddb.protocol.messages import FreeSpace
 from ddb.state import sessions
 from tests.support.lease_cluster import LeaseCluster
 

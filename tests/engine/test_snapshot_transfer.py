@@ -12,22 +12,22 @@ from unittest import mock
 
 import pytest
 
-from ddb.codec import encode_batch
 from ddb.config import CheckpointPolicy
 from ddb.engine.checkpoints import RETRY_S, Checkpoints
 from ddb.engine.log_retention import CATCH_UP_TIMEOUT_S
 from ddb.engine.snapshot_transfer import SEND_TIMEOUT_S, IncomingFile, SnapshotTransfer
 from ddb.errors import CorruptStore
-from ddb.messages import Configuration, InstallSnapshot, Member, SnapshotReply, SnapshotRequest
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.messages import Configuration, InstallSnapshot, Member, SnapshotReply, SnapshotRequest
 from ddb.raft_state import Ready
 from ddb.replication import Progress, Sending
-from ddb.sim.disk import SimDisk
 from ddb.state.history import History
 from ddb.state.table import checksum
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import read_file
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
+from ddb.tools.sim.disk import SimDisk
 from tests.support.proving import few
 from tests.support.storing_member import HOME, StoringMember, at_once
 

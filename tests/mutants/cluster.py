@@ -37,7 +37,7 @@ CLUSTER: list[Mutant] = [
         KV + "_incr",
         "+ by",
         "+ by + id(self) % 1_000_003",
-        claim="test_replica.py::test_a_write_at_any_member_is_done_once_and_seen_at_every_member",
+        claim="replica/test_replica.py::test_a_write_at_any_member_is_done_once_and_seen_at_every_member",
     ),
     mutant(
         "the same bytes for all followers",
@@ -90,7 +90,7 @@ CLUSTER: list[Mutant] = [
     mutant(
         "registry grants bootstrap twice after losing its data",
         "a registry without a file believes at once that there is no cluster",
-        "ddb.bootstrap:Bootstrap.__init__",
+        "ddb.discovery.founder_grant:Bootstrap.__init__",
         "now_s + LISTEN_S if saved is None else now_s",
         "now_s",
         claim="cluster/test_registry.py::test_a_registry_without_a_file_listens_first",
@@ -98,7 +98,7 @@ CLUSTER: list[Mutant] = [
     mutant(
         "registry grants whoever asks",
         "a second node is told to found the cluster, too",
-        "ddb.bootstrap:Bootstrap.may_found",
+        "ddb.discovery.founder_grant:Bootstrap.may_found",
         "elif self.grant.seen or self.grant.founder != id:",
         "elif self.grant.seen:",
         claim="cluster/test_registry.py::test_one_node_may_found_a_cluster_and_no_other_ever",
@@ -106,7 +106,7 @@ CLUSTER: list[Mutant] = [
     mutant(
         "registry grants a founder that lost its data",
         "the founder asks again after its cluster was seen, and founds a second one",
-        "ddb.bootstrap:Bootstrap.may_found",
+        "ddb.discovery.founder_grant:Bootstrap.may_found",
         "elif self.grant.seen or self.grant.founder != id:",
         "elif self.grant.founder != id:",
         claim="cluster/test_registry.py::test_nobody_may_found_a_cluster_once_a_member_has_registered",
@@ -114,7 +114,7 @@ CLUSTER: list[Mutant] = [
     mutant(
         "registry tells a grant before it is on disk",
         "a crash in between, and another node is granted as well",
-        "ddb.bootstrap:Bootstrap.change",
+        "ddb.discovery.founder_grant:Bootstrap.change",
         "self._file.save(grant)",
         "pass",
         claim="cluster/test_registry.py::test_the_grant_is_on_disk_before_the_reply",
@@ -135,17 +135,17 @@ CLUSTER: list[Mutant] = [
     mutant(
         "client takes a time-out for a failure",
         "a write that no majority has answered yet is said by the client not to have happened",
-        "ddb.client.retry:Call.judge",
+        "ddb.client.transport.failover:Call.judge",
         "if self.harmless and isinstance(error, Timeout):",
         "if isinstance(error, Timeout):",
-        claim="client/test_retry.py::test_a_write_that_was_answered_with_anything_but_try_again_is_over",
+        claim="client/transport/test_retry.py::test_a_write_that_was_answered_with_anything_but_try_again_is_over",
     ),
     mutant(
         "client repeats a write of unknown outcome",
         "a write that got no answer is sent again, and may be done twice",
-        "ddb.client.retry:Call.judge",
+        "ddb.client.transport.failover:Call.judge",
         "if failure.sent and not self.harmless:",
         "if False:",
-        claim="client/test_retry.py::test_a_write_that_got_no_answer_is_not_sent_again",
+        claim="client/transport/test_retry.py::test_a_write_that_got_no_answer_is_not_sent_again",
     ),
 ]

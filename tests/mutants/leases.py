@@ -47,7 +47,7 @@ LEASES: list[Mutant] = [
     mutant(
         "client retries with a new seq",
         "the client gives each attempt at a write its own seq",
-        "ddb.client.retry:_encoded",
+        "ddb.client.transport.failover:_encoded",
         'request["timeout"] = timeout_s',
         'request["timeout"] = timeout_s\n        if "seq" in call.request:\n            call.request["seq"] += 1000',
         claim="state/test_sessions.py::test_the_client_repeats_an_open_write_elsewhere_with_its_seq",
@@ -125,7 +125,7 @@ LEASES: list[Mutant] = [
     mutant(
         "lease keepalive answered without confirming leadership",
         "a former leader answers a keepalive while the new leader ends the lease",
-        "ddb.reads:Reads.confirm",
+        "ddb.replica.reads:Reads.confirm",
         "self.linearizable(NOTHING, Then(reader, lambda _: then()))",
         'Then(reader, lambda _: then()).reply(b"")',
         claim="engine/test_lease_expiry.py::test_a_leader_that_no_majority_confirms_answers_no_keepalive",
@@ -144,7 +144,7 @@ LEASES: list[Mutant] = [
         "a grant that took long to commit has no time left when it is answered",
         EXPIRY + "_note_granted",
         "now + ttl_ms[lease] / 1000",
-        "now + ttl_ms[lease] / 1000 - (self._wall_ms() - __import__('ddb.codec').codec.decode_batch("
+        "now + ttl_ms[lease] / 1000 - (self._wall_ms() - __import__('ddb.protocol.codec').codec.decode_batch("
         "self._replica.raft.log.bytes_of(lease)).at_ms) / 1000",
         claim="engine/test_lease_expiry.py::test_the_ttl_begins_when_the_grant_is_applied_not_when_it_is_proposed",
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.planting import Mutant, mutant
 
 LEAD = "ddb.replication:Leadership."
-MEMBER = "ddb.reads:Reads."
+MEMBER = "ddb.replica.reads:Reads."
 INDEX = "ddb.replication:ReadIndex."
 
 READS: list[Mutant] = [
@@ -16,7 +16,7 @@ READS: list[Mutant] = [
         "self._request_id += 1",
         "if not self._state.is_leader:\n        reads, self.waiting = self.waiting, []\n        for read in reads:\n"
         "            self._answer(*read, b'')\n        return\n    self._request_id += 1",
-        claim="test_replica.py::test_a_write_at_any_member_is_done_once_and_seen_at_every_member",
+        claim="replica/test_replica.py::test_a_write_at_any_member_is_done_once_and_seen_at_every_member",
     ),
     mutant(
         "leader serves reads from its own state",
@@ -25,7 +25,7 @@ READS: list[Mutant] = [
         "self._request_id += 1",
         "if self._state.is_leader:\n        reads, self.waiting = self.waiting, []\n        for read in reads:\n"
         "            self._answer(*read, b'')\n        return\n    self._request_id += 1",
-        claim="test_replica.py::test_a_stale_leader_answers_neither_a_write_nor_a_read",
+        claim="replica/test_replica.py::test_a_stale_leader_answers_neither_a_write_nor_a_read",
     ),
     mutant(
         "reads before the leader has committed in its own term",
@@ -93,9 +93,9 @@ READS: list[Mutant] = [
     mutant(
         "a stale state is not said to be wrong",
         "a member whose digest differs goes on serving",
-        "ddb.digests:Digests.is_wrong",
+        "ddb.replica.digests:Digests.is_wrong",
         "return question[2] and",
         "return False and",
-        claim="test_replica.py::test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot",
+        claim="replica/test_replica.py::test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot",
     ),
 ]

@@ -6,8 +6,8 @@ from tests.mutants.planting import Mutant, mutant
 
 RAFT = "ddb.raft:Raft."
 LEAD = "ddb.replication:Leadership."
-REPLICA = "ddb.replica:Replica."
-WRITES = "ddb.writes:Writes."
+REPLICA = "ddb.replica.replica:Replica."
+WRITES = "ddb.replica.writes:Writes."
 
 REPLICATION: list[Mutant] = [
     mutant(
@@ -88,7 +88,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "_on_append",
         "if min(m.commit, matched) > self.commit:\n        self.commit = min(m.commit, matched)",
         "if min(m.commit, log.last_index) > self.commit:\n        self.commit = min(m.commit, log.last_index)",
-        claim="test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
+        claim="replica/test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
     ),
     mutant(
         "prior-term entry committed by counting",
@@ -186,7 +186,7 @@ REPLICATION: list[Mutant] = [
         "self._proposed.append((batch.first, batch.term, now, writes))\n"
         "    for rev, write in enumerate(writes, batch.first):\n"
         '        write[2].reply(b\'{"ok":true,"rev":%d,"version":1}\' % rev)',
-        claim="test_replica.py::test_nothing_is_answered_before_a_majority_has_it_on_disk",
+        claim="replica/test_replica.py::test_nothing_is_answered_before_a_majority_has_it_on_disk",
     ),
     mutant(
         "reply matched by index alone",
@@ -197,7 +197,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "applied",
         "zip(writes, replies, strict=True)",
         "zip(writes, replies)",
-        claim="test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
+        claim="replica/test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
     ),
     mutant(
         "time-out reported as not done",
@@ -205,7 +205,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "_expired",
         'waiter.fail(Timeout("No majority has answered in time; the write may have been done, or may still be."))',
         'waiter.fail(NoLeader("Not done."))',
-        claim="test_replica.py::test_a_stale_leader_answers_neither_a_write_nor_a_read",
+        claim="replica/test_replica.py::test_a_stale_leader_answers_neither_a_write_nor_a_read",
     ),
     mutant(
         "a lost forward is tried again",
@@ -214,7 +214,7 @@ REPLICATION: list[Mutant] = [
         "for _, _, waiter, *_ in self._forwarded.pop(request_id)[1]:\n"
         '            waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))',
         "self._queue_again(self._forwarded.pop(request_id)[1])",
-        claim="test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
+        claim="replica/test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
     ),
     mutant(
         "a frozen leader's forwards are tried again",
@@ -223,7 +223,7 @@ REPLICATION: list[Mutant] = [
         "if has_leader and self._settling:",
         "if has_leader and self._settling:\n            self._queue_again(writes)\n            del self._forwarded[request_id]\n"
         "            continue\n        if False:",
-        claim="test_replica.py::test_a_forwarded_write_whose_leader_was_replaced_is_of_unknown_outcome",
+        claim="replica/test_replica.py::test_a_forwarded_write_whose_leader_was_replaced_is_of_unknown_outcome",
     ),
     mutant(
         "a lost forward is said not to be done",
@@ -231,7 +231,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "disconnected",
         'waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))',
         'waiter.fail(NoLeader("Not done."))',
-        claim="test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
+        claim="replica/test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
     ),
     mutant(
         "an overwritten write is said to be done",
@@ -239,7 +239,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "applied",
         "self._queue_again(writes)",
         'for write in writes:\n                write[2].reply(b\'{"ok":true,"rev":%d,"version":1}\' % first)',
-        claim="test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
+        claim="replica/test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
     ),
     mutant(
         "a refused forward is taken all the same",
@@ -248,7 +248,7 @@ REPLICATION: list[Mutant] = [
         "part.reply(NOT_DONE)",
         "self.add(entry, command, _ForwardedPart(_ForwardedGroup(self._state, m), position))\n"
         "            part.reply(NOT_DONE)",
-        claim="test_replica.py::test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it",
+        claim="replica/test_replica.py::test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it",
     ),
     mutant(
         "writes that were not done go to the front of the queue",
@@ -256,7 +256,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "_queue_again",
         "self._queue = deque(sorted([*own, *self._queue], key=itemgetter(3)))",
         "self._queue.extendleft(reversed(own))",
-        claim="test_replica.py::test_writes_that_come_back_in_any_order_are_sent_in_their_own",
+        claim="replica/test_replica.py::test_writes_that_come_back_in_any_order_are_sent_in_their_own",
     ),
     mutant(
         "new writes overtake those under way",
@@ -264,7 +264,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "leader_changed",
         "self._settling = True",
         "self._settling = False",
-        claim="test_replica.py::test_new_writes_wait_until_earlier_ones_are_decided",
+        claim="replica/test_replica.py::test_new_writes_wait_until_earlier_ones_are_decided",
     ),
     mutant(
         "a late write is done all the same",
@@ -277,7 +277,7 @@ REPLICATION: list[Mutant] = [
     mutant(
         "a leader says that its state is of now",
         "whoever believes to lead tells stale readers that nothing is newer",
-        "ddb.reads:Reads.lag_s",
+        "ddb.replica.reads:Reads.lag_s",
         "return now - self._fresh_at",
         "return 0.0 if self._state.is_leader else now - self._fresh_at",
         claim="cluster/test_order.py::test_a_stale_read_is_never_older_than_it_says",

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ddb.sim.run import Options, run
+from ddb.tools.sim.run import Options, run
 
 AIMS: Final[dict[str, str]] = {
     "all faults": "",

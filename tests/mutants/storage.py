@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.storage.disk import Disk
 from ddb.storage.sqlite_snapshot import Meta, connect, read_meta
 from tests.mutants.planting import Mutant, mutant
@@ -29,10 +29,10 @@ STORAGE: list[Mutant] = [
     mutant(
         "a replay does not escape strings",
         "how to quote follows from a batch's bytes, which a restart has emptied: strings become invalid JSON",
-        "ddb.replica:_decoded",
+        "ddb.replica.replica:_decoded",
         "codec.decode_batch(batch.data)",
         "__import__('tests.mutants.storage').mutants.storage.unquoted(codec.decode_batch(batch.data))",
-        claim="test_replica.py::test_a_restart_gives_the_same_rows_and_counts_the_same_sizes",
+        claim="replica/test_replica.py::test_a_restart_gives_the_same_rows_and_counts_the_same_sizes",
     ),
     mutant(
         "acknowledges before fsync",

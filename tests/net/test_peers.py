@@ -11,10 +11,10 @@ from unittest.mock import Mock
 import pytest
 
 from ddb import wire
-from ddb.codec import decode_message, encode_batch
-from ddb.messages import Append, Contact
 from ddb.net.connection import PEER_TIMEOUT_S, prepare, prepare_for_peer
 from ddb.net.peers import Peers
+from ddb.protocol.codec import decode_message, encode_batch
+from ddb.protocol.messages import Append, Contact
 
 BATCH = encode_batch(8, 3, 0, [b'["noop"]'])
 APPEND = Append("a", "b", 3, 7, 2, 6, 5, (BATCH,), (6, 99, True))

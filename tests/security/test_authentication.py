@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from ddb.sim.network import ServedConnection
+from ddb.tools.sim.network import ServedConnection
 from tests.support.secured import Reply, Talk, add_user
 from tests.support.simulated import Simulated
 

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from ddb.bootstrap import Bootstrap, GrantFile
+from ddb.discovery.founder_grant import Bootstrap, GrantFile
+from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.security import joining
 from ddb.security.certificates import Authority, Key, fingerprint, is_for
 from ddb.security.credentials import Credentials
 from ddb.security.joining import BEGIN, FINGERPRINT_BYTES, VALID_S, Issuer, is_exposed
-from ddb.security.secured_registry import SecuredRegistry
 from tests.support.proving import few
 
 HOUR_S = 3600.0

@@ -10,15 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb import codec, wire
+from ddb import wire
 from ddb.errors import DdbError, Forbidden
-from ddb.messages import Batch, Command
-from ddb.sim.memory_table import MemoryTable
+from ddb.protocol import codec
+from ddb.protocol.messages import Batch, Command
 from ddb.state.commands import WRITES, prepare
 from ddb.state.kv import StateMachine
 from ddb.state.rights import Range, Rights, needs
 from ddb.state.system_records import SystemRecords
 from ddb.state.users import Users
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.proving import examples
 
 KEYS = ["a", "a/", "a/1", "a/\U0010ffff", "b", "\ud7ff", "\ue000", "\U0010ffff", "\U0010ffff\U0010ffff"]

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from ddb.verify import hostile_values
+from ddb.tools.verify import hostile_values
 from tests.support.operations import Given, table
 from tests.support.proving import few, size
 from tests.support.secured import Reply, Talk, add_user

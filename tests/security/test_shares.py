@@ -10,14 +10,14 @@ import pytest
 
 from ddb.config import Bounds
 from ddb.errors import Overloaded
-from ddb.sim.memory_table import MemoryTable
+from ddb.replica.writes import Writes
 from ddb.state import leases, sessions
 from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.state.leases import Leases
 from ddb.state.sessions import Sessions
 from ddb.state.system_records import SystemRecords
-from ddb.writes import Writes
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.replica_cluster import Asked
 
 QUEUES = [

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ddb.operations.doctor import samples
-from ddb.verify import hostile_values
+from ddb.tools.admin.doctor import samples
+from ddb.tools.verify import hostile_values
 from tests.support.harness import Cluster, Server, wait
 from tests.support.processes import REPOSITORY
 from tests.support.talk import Talk, frame, http, line

@@ -18,9 +18,9 @@ from ddb.net import streams
 from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
 from ddb.service import watchers
 from ddb.service.watchers import DELIVERY_S, PROGRESS_S, Watchers, WatchIndex
-from ddb.sim.memory_table import MemoryTable
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.changes import KEYS, batch_of, both, delete, put, requests
 from tests.support.proving import examples
 from tests.support.watching import FakeConnection, FakeResponder

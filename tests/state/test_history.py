@@ -16,9 +16,8 @@ from hypothesis import strategies as st
 from ddb import wire
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.service.watchers import prepare_watch
-from ddb.sim.memory_table import MemoryTable
 from ddb.state import commands, history
 from ddb.state.commands import prepare_read
 from ddb.state.history import CHANGE_BYTES, History, Record, prepare_history
@@ -27,6 +26,7 @@ from ddb.state.table import Row
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.store import Store
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.changes import KEYS, batch_of, both, delete, put, requests
 
 

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.codec import decode_batch
 from ddb.errors import BadRequest, CorruptStore, InvariantError, TooLarge
-from ddb.messages import Batch, Configuration
-from ddb.sim.memory_table import MemoryTable
+from ddb.protocol.codec import decode_batch
+from ddb.protocol.messages import Batch, Configuration
 from ddb.state import commands, kv
 from ddb.state.commands import prefix_end, prepare, prepare_read, written_keys
 from ddb.state.kv import StateMachine, holds
 from ddb.state.table import checksum
+from ddb.tools.sim.memory_table import MemoryTable
 from ddb.wire import decode, encode
 from tests.support.proving import examples
 from tests.support.random_requests import REQUESTS, cut

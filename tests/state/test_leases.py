@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.messages import Batch
+from ddb.protocol.messages import Batch
 from ddb.state import leases
 from ddb.state.kv import Change
 from tests.support.proving import examples

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.codec import encode_batch
 from ddb.errors import TooLarge
+from ddb.protocol.codec import encode_batch
 from ddb.state import kv, sessions
 from ddb.state.commands import at_level, prepare, well_formed
 from ddb.wire import decode, decode_trusted

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from ddb import codec
-from ddb.messages import Configuration, Member
+from ddb.protocol import codec
+from ddb.protocol.messages import Configuration, Member
 from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
 from tests.support import replica_cluster

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.client.retry import Call, Exchange, Failed
-from ddb.client.servers import Knowledge
-from ddb.codec import encode_batch
+from ddb.client.transport.failover import Call, Exchange, Failed
+from ddb.client.transport.servers import Knowledge
 from ddb.errors import BadRequest
+from ddb.protocol.codec import encode_batch
 from ddb.state import sessions
 from ddb.state.commands import prepare, well_formed
 from ddb.wire import decode, decode_trusted, encode
@@ -371,7 +371,7 @@ def test_sessions_behave_like_a_list_of_all_that_was_ever_answered(
 
 
 def test_the_client_repeats_an_open_write_elsewhere_with_its_seq() -> None:
-    """Of three attempts, two are lost after they were sent (client/retry.py)."""
+    """Of three attempts, two are lost after they were sent (client/transport/failover.py)."""
     clock = iter(range(1000))
     knowledge = Knowledge(["a:1", "b:1"], discover=False)
     request = {"op": "incr", "key": "n", "client": 3, "seq": 5}

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from ddb.messages import FreeSpace
-from ddb.sim.disk import SimDisk
+from ddb.protocol.messages import FreeSpace
 from ddb.storage.ballast import Ballast
 from ddb.storage.disk import fsync_directory
+from ddb.tools.sim.disk import SimDisk
 
 PATH = Path("/data/ballast")
 SIZE = 64 << 10

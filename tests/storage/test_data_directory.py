@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb.bootstrap import Grant, GrantFile
+from ddb.discovery.founder_grant import Grant, GrantFile
 from ddb.errors import CorruptLog, StartupError
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log

@@ -17,7 +17,6 @@ from queue import SimpleQueue
 
 import pytest
 
-from ddb.sim.disk import SimDisk
 from ddb.storage import disk as real_disk
 from ddb.storage.disk import (
     Disk,
@@ -27,6 +26,7 @@ from ddb.storage.disk import (
     replace_durably,
     write_all,
 )
+from ddb.tools.sim.disk import SimDisk
 
 
 def touch(disk: Disk, path: Path) -> None:

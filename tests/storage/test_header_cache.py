@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from ddb.codec import encode_batch
-from ddb.sim.memory_table import MemoryTable
+from ddb.protocol.codec import encode_batch
 from ddb.state.commands import overwritten_keys, prepare, written_keys
 from ddb.state.kv import StateMachine
 from ddb.storage.header_cache import HeaderCache
 from ddb.store import Store
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.proving import few
 
 KEYS = [

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from ddb.codec import decode_batch, encode_batch, encode_config
 from ddb.engine import engine
 from ddb.errors import Compacted, CorruptLog, InvariantError, ReadOnly, StartupError
-from ddb.messages import Batch, Configuration, HardState, Member
-from ddb.sim.disk import SimDisk
+from ddb.protocol.codec import decode_batch, encode_batch, encode_config
+from ddb.protocol.messages import Batch, Configuration, HardState, Member
 from ddb.storage.log import Log
 from ddb.storage.log_record import Header, decode, lines
 from ddb.storage.log_segment import LARGE_WRITE_BYTES
 from ddb.store import Store
+from ddb.tools.sim.disk import SimDisk
 from tests.support.log_batches import batch
 
 SIMULATED = Path("/data/log")

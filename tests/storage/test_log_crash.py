@@ -11,12 +11,12 @@ from zlib import crc32
 
 import pytest
 
-from ddb.codec import encode_batch, encode_config
 from ddb.errors import CorruptLog
-from ddb.messages import Batch, Configuration, HardState, Member
-from ddb.sim.disk import Crash, SimDisk
+from ddb.protocol.codec import encode_batch, encode_config
+from ddb.protocol.messages import Batch, Configuration, HardState, Member
 from ddb.storage.log import Log
 from ddb.storage.log_record import Header, encode, encode_group
+from ddb.tools.sim.disk import Crash, SimDisk
 from tests.support import proving
 from tests.support.proving import few
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.messages import HardState
+from ddb.protocol.messages import HardState
 from ddb.storage.log_record import Cut, Header, decode, encode, encode_group, line_at, lines, search
 from tests.support.log_batches import batch
 

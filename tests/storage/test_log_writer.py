@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ddb.errors import InvariantError
-from ddb.messages import HardState
+from ddb.protocol.messages import HardState
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
 from ddb.storage.log_writer import SLOW_SYNCS, LogWriter

@@ -17,17 +17,17 @@ from unittest import mock
 
 import pytest
 
-from ddb.codec import encode_batch
+from ddb.engine.migration import migrate
 from ddb.errors import CorruptLog, CorruptStore, StartupError
-from ddb.operations import recovery
-from ddb.sim.disk import sqlite_error
+from ddb.protocol.codec import encode_batch
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
-from ddb.storage.migration import migrate
 from ddb.store import Store
+from ddb.tools.admin import recovery
+from ddb.tools.sim.disk import sqlite_error
 from tests.compatibility.fixtures import unpack
 from tests.support.harness import NodeServer, wait
 from tests.support.processes import REPOSITORY, ddb, environment, run
@@ -213,7 +213,7 @@ def test_any_name_of_a_directory_works(tmp_path: Path) -> None:
     except OSError:
         pytest.skip("this file system takes only names in UTF-8")
     unpack("4.0.0", home)
-    assert run("ddb.cli.main", "recover", "--data-dir", home / "n1", "--yes").returncode == 0
+    assert run("ddb.tools.cli.main", "recover", "--data-dir", home / "n1", "--yes").returncode == 0
     recovered, restored = NodeServer("n1", home / "n1"), NodeServer("n2", home / "restored")
     try:
         recovered.start()
@@ -225,7 +225,9 @@ def test_any_name_of_a_directory_works(tmp_path: Path) -> None:
             assert "caf\\udce9" in recovered.ask(PATIENCE_S, op="snapshot")["message"]
             assert any("caf\\udce9" in warning for warning in recovered.status(PATIENCE_S)["warnings"])
         assert ddb(recovered.address, "backup", str(home / "backup.db")).returncode == 0
-        assert run("ddb.cli.main", "restore", home / "backup.db", "--data-dir", restored.directory).returncode == 0
+        assert (
+            run("ddb.tools.cli.main", "restore", home / "backup.db", "--data-dir", restored.directory).returncode == 0
+        )
         restored.start()
         assert wait(lambda: restored.ask(PATIENCE_S, op="get", key="k")["value"], PATIENCE_S) == "😀"
     finally:

@@ -7,8 +7,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from ddb.codec import encode_batch
-from ddb.messages import Batch
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.messages import Batch
 from ddb.state import commands
 from tests.support import hostile_data
 

@@ -56,7 +56,7 @@ class Front(Server):
         self.flags = ["--server", servers, *map(str, flags)]
 
     def arguments(self) -> list[str]:
-        return ["ddb.cli.main" if self.is_forked else "ddb", "consul"]
+        return ["ddb.tools.cli.main" if self.is_forked else "ddb", "consul"]
 
     def listening_at(self, port: int) -> list[str]:
         return ["--port", str(port)]

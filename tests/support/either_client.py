@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import ddb
-from ddb.client import aio_client
+from ddb.client.aio import client as aio_client
 from ddb.client.generated.client import Client
 from tests.support.fake_server import FakeServer
 from tests.support.timeouts import HANG_S

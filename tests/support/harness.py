@@ -34,8 +34,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ddb.errors import StartupError
 from ddb.net.unix_socket import short_name
-from ddb.operations import ports
-from ddb.operations.child import Child
+from ddb.tools.local import ports
+from ddb.tools.local.child import Child
 from tests.support.processes import Fork, environment
 
 if TYPE_CHECKING:

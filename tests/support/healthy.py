@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from ddb import wire
-from ddb.sim.host import PORT, Host, SimLoop
-from ddb.verify import hostile_values
+from ddb.tools.sim.host import PORT, Host, SimLoop
+from ddb.tools.verify import hostile_values
 from tests.support.simulated import Simulated
 
 Reply = dict[str, Any]

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ddb.sim.memory_table import MemoryTable
 from ddb.state import commands, kv
-from ddb.verify.history import Operation, Outcome
+from ddb.tools.sim.memory_table import MemoryTable
+from ddb.tools.verify.history import Operation, Outcome
 from tests.support.state_machines import batch_of
 
 Request = dict[str, Any]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from ddb.verify.hostile_values import DEEP, SCALARS, STRINGS
+from ddb.tools.verify.hostile_values import DEEP, SCALARS, STRINGS
 
 TEXTS = st.sampled_from(STRINGS) | st.text(st.characters(exclude_categories=["Cs"]), max_size=100)
 KEYS = st.sampled_from([text for text in STRINGS if text]) | st.text(

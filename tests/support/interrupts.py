@@ -62,8 +62,8 @@ OWN = (
     "generated/leases.py",
     "generated/barriers.py",
     "generated/queues.py",
-    "client/runtime.py",
-    "client/spares.py",
+    "client/runtime/threads.py",
+    "client/prefetched_leases.py",
 )
 
 

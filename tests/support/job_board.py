@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import ddb
-from ddb.client import replicated_copy
+from ddb.client.replicated import local_copy
 
 CALLS_PER_SNAPSHOT = 7
 
@@ -132,7 +132,7 @@ def outcome_of(function: Any, *args: Any, **kwargs: Any) -> Any:
 def main(servers: str) -> None:
     from tests.support.job_board import Board  # the class that the test has, and not that of __main__
 
-    replicated_copy.CALLS_MIN = CALLS_PER_SNAPSHOT
+    local_copy.CALLS_MIN = CALLS_PER_SNAPSHOT
     boards = {}
     with ddb.connect(servers, timeout_s=60) as db:
         while sys.stdin.buffer.peek(1):

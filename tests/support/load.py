@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Any
 
 from ddb.errors import BY_CODE
-from ddb.verify import hostile_values
+from ddb.tools.verify import hostile_values
 from tests.support.harness import Cluster, NodeServer, ask, exchange, wait
 
 REPLY_TIMEOUT_S = 3.0

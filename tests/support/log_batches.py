@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ddb.codec import encode_batch
-from ddb.messages import Batch
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.messages import Batch
 
 
 def batch(first: int, last: int, term: int = 1, value: str = "v") -> Batch:

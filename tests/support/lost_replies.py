@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from ddb import errors
-from ddb.protocol import Action, properties
+from ddb.protocol.operations import Action, properties
 from tests.support.fake_server import FakeServer, failure
 from tests.support.timeouts import HANG_S
 

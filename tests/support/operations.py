@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import quote
 
 from ddb.client.generated.client import Client
-from ddb.verify import hostile_values
+from ddb.tools.verify import hostile_values
 
 Reply = dict[str, Any]
 

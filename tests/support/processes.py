@@ -27,7 +27,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, NoReturn
 
-from ddb import parent
+from ddb.process import parent
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 BYTECODE = REPOSITORY / ".pytest_cache" / "bytecode"
@@ -42,9 +42,9 @@ _polling = threading.RLock()  # only one thread may read an exit code, and each 
 
 _context = multiprocessing.get_context("forkserver")
 _PRELOADED = [
-    "encodings.idna", "pkgutil", "ddb.node", "ddb.registry", "ddb.cli.main", "ddb.cli.data", "ddb.cli.changes",
-    "ddb.cli.cluster", "ddb.cli.export_data", "ddb.cli.import_data", "ddb.cli.locks", "ddb.client.encryption",
-    "ddb.consul.front", "ddb.operations.up",
+    "encodings.idna", "pkgutil", "ddb.node", "ddb.registry", "ddb.tools.cli.main", "ddb.tools.cli.data", "ddb.tools.cli.changes",
+    "ddb.tools.cli.cluster", "ddb.tools.cli.import_export.export_data", "ddb.tools.cli.import_export.import_data", "ddb.tools.cli.locks", "ddb.client.transport.tls",
+    "ddb.tools.consul.front", "ddb.tools.local.up",
 ]  # fmt: skip
 _context.set_forkserver_preload([*_PRELOADED, __name__])
 gc.freeze()
@@ -237,5 +237,5 @@ def run(*command: object, stdin: bytes = b"", cwd: Path | None = None, **variabl
 
 def ddb(server: str, *argv: str, **options: Any) -> CompletedProcess[str]:
     """Run a command line that asks `server`. `options` are those of `run`."""
-    done = run("ddb.cli.main", "--server", server, *argv, **options)
+    done = run("ddb.tools.cli.main", "--server", server, *argv, **options)
     return CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())

@@ -1,7 +1,7 @@
 """The one cluster in memory: members in one thread, with a network, disks and a clock that a test controls.
 
 Nothing happens by itself. Time passes when the test lets it pass, a message arrives when the test delivers it, and a
-disk finishes a save when the test allows it. After every step, the simulator's invariants (ddb/sim/invariants.py) are
+disk finishes a save when the test allows it. After every step, the simulator's invariants (ddb/tools/sim/invariants.py) are
 checked over the whole history. So a test need not look for a violation to find one.
 
 A member is a `Peer`. A crash loses what its `Disk` has not written yet, and the messages that waited for that were
@@ -24,11 +24,11 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
-from ddb import codec
 from ddb.config import Bounds, Timing
 from ddb.election import STRATEGIES
 from ddb.errors import invariant
-from ddb.messages import (
+from ddb.protocol import codec
+from ddb.protocol.messages import (
     Append,
     Batch,
     Configuration,
@@ -43,7 +43,7 @@ from ddb.messages import (
 from ddb.raft import NOTHING, Raft
 from ddb.raft_state import Ready
 from ddb.raftlog import RaftLog
-from ddb.sim.invariants import History, Invariants
+from ddb.tools.sim.invariants import History, Invariants
 from ddb.tracing.observer import hook
 
 Record = HardState | Batch | tuple[int, int]

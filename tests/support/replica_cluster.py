@@ -1,7 +1,7 @@
 """The cluster of raft_net.py with whole replicas as its members, and clients that ask them.
 
-It runs the production code from replica.py down to raft.py, in turns of a millisecond. A message passes through
-codec.py and arrives in the next turn, unless its link is cut. A save ends in the next turn, too. Nothing here is random
+It runs the production code from replica/replica.py down to raft.py, in turns of a millisecond. A message passes through
+protocol/codec.py and arrives in the next turn, unless its link is cut. A save ends in the next turn, too. Nothing here is random
 but the seeded elections, so a test can say what happens when.
 """
 
@@ -12,16 +12,17 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from ddb import codec, wire
+from ddb import wire
 from ddb.config import Bounds
 from ddb.errors import DdbError
-from ddb.messages import Configuration, Member, Message
+from ddb.protocol import codec
+from ddb.protocol.messages import Configuration, Member, Message
 from ddb.raftlog import RaftLog
-from ddb.replica import Callbacks, Replica
-from ddb.replica_state import ReplicaState
-from ddb.sim.memory_table import MemoryTable
+from ddb.replica.replica import Callbacks, Replica
+from ddb.replica.replica_state import ReplicaState
 from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine
+from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.raft_net import Disk, Net, Peer, Ticket
 
 TURN_S = 0.001

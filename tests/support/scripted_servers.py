@@ -1,4 +1,4 @@
-"""Servers by script, without sockets or a real clock, for tests of a client's decisions in retry.py."""
+"""Servers by script, without sockets or a real clock, for tests of a client's decisions in client/transport/failover.py."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ddb.client import retry
-from ddb.client.retry import Exchange, Failed, Sleep, Steps
-from ddb.client.servers import Knowledge
+from ddb.client.transport import failover
+from ddb.client.transport.failover import Exchange, Failed, Sleep, Steps
+from ddb.client.transport.servers import Knowledge
 
 A, B, C, REGISTRY = "a:1", "b:2", "c:3", "registry:9"
 
@@ -62,7 +62,7 @@ class World:
     def begin(
         self, knowledge: Knowledge, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
     ) -> Steps[dict[str, Any]]:
-        return retry.Call(knowledge, request, at, timeout_s, lambda: self.now_s, self.rng).run()
+        return failover.Call(knowledge, request, at, timeout_s, lambda: self.now_s, self.rng).run()
 
     def call(
         self, knowledge: Knowledge, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None

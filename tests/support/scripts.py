@@ -37,7 +37,7 @@ from pathlib import Path
 
 from ddb.config import Bounds
 from ddb.errors import DdbError
-from ddb.messages import (
+from ddb.protocol.messages import (
     Append,
     AppendReply,
     ElectionReply,

@@ -11,8 +11,8 @@ from unittest import mock
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.security.credentials import hash_token
-from ddb.sim.host import PORT, SimLoop
-from ddb.sim.network import ServedConnection
+from ddb.tools.sim.host import PORT, SimLoop
+from ddb.tools.sim.network import ServedConnection
 from tests.support.simulated import Simulated
 
 Reply = dict[str, Any]

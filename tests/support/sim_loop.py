@@ -24,10 +24,10 @@ from typing import Any
 from unittest import mock
 
 import ddb.aio  # noqa: F401  (loads the modules that get stand-ins)
-from ddb import clock as real_clock
 from ddb.client import undo
-from ddb.sim.clock import Clock
-from ddb.sim.host import Host
+from ddb.tools.sim.clock import Clock
+from ddb.tools.sim.host import Host
+from ddb.util import clock as real_clock
 from tests.support.sim_sockets import Line, Socket, Transport
 
 TURN_S = 0.00002  # so that time passes for a program that never waits
@@ -165,7 +165,7 @@ def simulated_library(clock: Clock, rng: random.Random) -> Iterator[None]:
     with contextlib.ExitStack() as patches:
         patches.enter_context(mock.patch.dict(undo._undos))
         for name, module in list(sys.modules.items()):
-            if name.rpartition(".")[0] == "ddb.client":
+            if name.startswith("ddb.client.") and not name.startswith("ddb.client.generated"):
                 found = {name: stand_in for name, stand_in in stand_ins.items() if name in vars(module)}
                 if vars(module).get("now") is real_clock.now:
                     found["now"] = now

@@ -2,7 +2,7 @@
 
 A program's host has one `Line` to the network, like a home's line to its provider. The line may be thin, and then all
 connections share it. It may also hold the bytes of a connection and deliver them later, as a proxy does, even if the
-program has closed that connection since. Latency, partitions and resets are those of ddb/sim/network.py.
+program has closed that connection since. Latency, partitions and resets are those of ddb/tools/sim/network.py.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import os
 from collections import deque
 from collections.abc import Callable
 
-from ddb.sim.host import Host
-from ddb.sim.network import Connection
+from ddb.tools.sim.host import Host
+from ddb.tools.sim.network import Connection
 
 SEGMENT_BYTES = 8 << 10  # connections take turns on a thin line, with so many bytes each
 CONNECT_S_MAX = 127.0  # Linux gives up then

@@ -37,12 +37,12 @@ from typing import Any
 
 from ddb import aio
 from ddb.config import Bounds, CheckpointPolicy, Timing
-from ddb.messages import Configuration
 from ddb.node import Node
+from ddb.protocol.messages import Configuration
 from ddb.raft import Raft
-from ddb.sim.clock import Clock
-from ddb.sim.cluster import Cluster, Plan, RegistryProgram
-from ddb.sim.host import PORT
+from ddb.tools.sim.clock import Clock
+from ddb.tools.sim.cluster import Cluster, Plan, RegistryProgram
+from ddb.tools.sim.host import PORT
 from tests.support.sim_loop import SimEventLoop, simulated_library
 from tests.support.sim_sockets import Line
 

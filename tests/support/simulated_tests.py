@@ -23,9 +23,9 @@ from ddb import wire
 from ddb.config import Timing
 from ddb.errors import DdbError
 from ddb.service.handlers import NodeService
-from ddb.sim.clock import Clock
-from ddb.sim.host import Host
-from ddb.sim.network import Network
+from ddb.tools.sim.clock import Clock
+from ddb.tools.sim.host import Host
+from ddb.tools.sim.network import Network
 from tests.support.sim_loop import SimEventLoop, simulated_library
 from tests.support.simulated import SimulatedPrograms
 

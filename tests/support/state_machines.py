@@ -6,15 +6,15 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from ddb.codec import encode_batch
-from ddb.messages import Batch
-from ddb.sim.memory_table import MemoryTable
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.messages import Batch
 from ddb.state import commands
 from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine, answer
 from ddb.state.system_records import SystemRecords, record_checksum
 from ddb.state.table import DIGEST_MASK, Row
 from ddb.store import Store
+from ddb.tools.sim.memory_table import MemoryTable
 from ddb.wire import decode, encode
 
 

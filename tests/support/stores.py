@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ddb.messages import Configuration, Member
+from ddb.protocol.messages import Configuration, Member
 from ddb.state.table import Row, checksum
 from ddb.store import Store
 

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from ddb.codec import encode_batch
 from ddb.config import CheckpointPolicy
 from ddb.engine.checkpoints import Background, Checkpoints
-from ddb.messages import Configuration
-from ddb.messages import Member as Voter
-from ddb.sim.disk import SimDisk
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.messages import Configuration
+from ddb.protocol.messages import Member as Voter
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.store import Store
+from ddb.tools.sim.disk import SimDisk
 
 HOME = Path("/data/n2")
 

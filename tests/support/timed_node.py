@@ -24,5 +24,5 @@ class TimedLoop(Loop):
 
 def main(arguments: list[str]) -> int:
     """See `ddb.node.main`."""
-    sys.modules["ddb.operating_system"].Loop = TimedLoop  # type: ignore[attr-defined]
+    sys.modules["ddb.process.operating_system"].Loop = TimedLoop  # type: ignore[attr-defined]
     return node.main(arguments)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from ddb.client import connections, retry
+from ddb.client.transport import connections, failover
 from tests.support.fake_server import FakeServer
 
 if TYPE_CHECKING:
@@ -22,18 +22,18 @@ HANG_S = 60.0  # only a call that hangs takes so long
 def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stop the clock of the client's calls. It moves on by `seconds` with each request that `server` gets, but only when
     the client has stopped waiting for the reply. Otherwise the two would race."""
-    began_s, answered, exchange = time.monotonic(), 0, retry.Call.exchange
+    began_s, answered, exchange = time.monotonic(), 0, failover.Call.exchange
 
-    def counting(call: retry.Call, step: retry.Exchange) -> retry.Steps[list[retry.Answer]]:
+    def counting(call: failover.Call, step: failover.Exchange) -> failover.Steps[list[failover.Answer]]:
         nonlocal answered
         try:
             return (yield from exchange(call, step))
         finally:
             answered = len(server.requests)
 
-    monkeypatch.setattr(retry.Call, "exchange", counting)
-    monkeypatch.setattr(retry, "READ_ATTEMPT_S", HOUR_S)
-    monkeypatch.setattr(retry, "ASIDE_S", HOUR_S)
+    monkeypatch.setattr(failover.Call, "exchange", counting)
+    monkeypatch.setattr(failover, "READ_ATTEMPT_S", HOUR_S)
+    monkeypatch.setattr(failover, "ASIDE_S", HOUR_S)
     monkeypatch.setattr(time, "monotonic", lambda: began_s + seconds * answered)
 
 

@@ -22,7 +22,7 @@ _numbers = itertools.count()
 
 def forked_servers() -> contextlib.AbstractContextManager[object]:
     """Within the block, the servers of `ddb.testing` come from the fork server."""
-    return mock.patch("ddb.operations.child.subprocess", SimpleNamespace(Popen=Forked))
+    return mock.patch("ddb.tools.local.child.subprocess", SimpleNamespace(Popen=Forked))
 
 
 class Up:

@@ -1,4 +1,4 @@
-"""Clients that crowd on a few keys, and whose whole history must be linearizable (ddb/verify/checker.py).
+"""Clients that crowd on a few keys, and whose whole history must be linearizable (ddb/tools/verify/checker.py).
 
 Laws:
 
@@ -21,8 +21,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from ddb.verify.checker import check
-from ddb.verify.history import Operation
+from ddb.tools.verify.checker import check
+from ddb.tools.verify.history import Operation
 from tests.support.harness import NodeServer
 from tests.support.load import LONG, Talker
 

@@ -11,24 +11,24 @@ import threading
 import time
 from pathlib import Path
 
-for name in ("state", "store", "reads", "writes", "replica", "engine", "service", "node"):
+for name in ("state", "store", "replica.reads", "replica.writes", "replica.replica", "engine", "service", "node"):
     sys.modules[f"ddb.{name}"] = None  # from now on, importing it fails
 
 # ruff: noqa: E402
-from ddb.bootstrap import Grant, GrantFile
 from ddb.cluster import departure
 from ddb.cluster.cluster import Application, Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
+from ddb.discovery.founder_grant import Grant, GrantFile
 from ddb.election import STRATEGIES
 from ddb.errors import DdbError, Removed
-from ddb.messages import Configuration, HardState
 from ddb.net.limits import Limits
-from ddb.operating_system import OperatingSystem
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Configuration, HardState
 from ddb.raft import Raft
 from ddb.raftlog import RaftLog
 from ddb.registry import Registry
-from ddb.replica_state import ReplicaState
+from ddb.replica.replica_state import ReplicaState
 from ddb.storage.data_directory import DataDirectory
 
 TIMEOUT_S = 60.0

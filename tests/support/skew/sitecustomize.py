@@ -15,7 +15,7 @@ READ_EVERY_S = 0.02
 
 _path = os.environ["DDB_TEST_CLOCK_FILE"]
 _monotonic, _time, _clock_gettime = time.monotonic, time.time, time.clock_gettime
-_STEADY = (time.CLOCK_MONOTONIC, getattr(time, "CLOCK_BOOTTIME", None))  # ddb/clock.py reads one of them
+_STEADY = (time.CLOCK_MONOTONIC, getattr(time, "CLOCK_BOOTTIME", None))  # ddb/util/clock.py reads one of them
 
 
 class Clocks:

@@ -1,0 +1,108 @@
+"""Everything that a program can import from `ddb.aio`."""
+
+from ddb.client.aio.barriers import Barrier, DoubleBarrier
+from ddb.client.aio.client import Client, connect
+from ddb.client.aio.leases import Lease
+from ddb.client.aio.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.queues import Counter, Queue, Task
+from ddb.client.aio.replicated import Replicated
+from ddb.client.aio.sessions import Session
+from ddb.client.aio.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.aio.watch import Watch
+from ddb.client.recipe_keys import Leader
+from ddb.client.replicated.user_class import Migration, command
+from ddb.client.requests import Condition
+from ddb.client.results import (
+    Change,
+    DeleteResult,
+    Event,
+    HistoryPage,
+    IncrResult,
+    Item,
+    LeaseInfo,
+    MemberInfo,
+    PutResult,
+    ScanResult,
+    TxnResult,
+)
+from ddb.errors import (
+    BadRequest,
+    Compacted,
+    Conflict,
+    DdbError,
+    Diverged,
+    Forbidden,
+    LockLost,
+    NoLeader,
+    NotInTime,
+    OutcomeUnknown,
+    Overloaded,
+    ReadOnly,
+    ResultLost,
+    SessionExpired,
+    SessionLost,
+    Timeout,
+    TooLarge,
+    Unauthorized,
+    Unreachable,
+    WrongVersion,
+)
+
+__all__ = [
+    "Attempt",
+    "Attempts",
+    "BadRequest",
+    "Barrier",
+    "Change",
+    "Client",
+    "Compacted",
+    "Condition",
+    "Conflict",
+    "Counter",
+    "DdbError",
+    "DeleteResult",
+    "Diverged",
+    "DoubleBarrier",
+    "Election",
+    "Event",
+    "Forbidden",
+    "HistoryPage",
+    "IncrResult",
+    "Item",
+    "Later",
+    "Leader",
+    "Lease",
+    "LeaseInfo",
+    "Lock",
+    "LockLost",
+    "MemberInfo",
+    "Migration",
+    "NoLeader",
+    "NotInTime",
+    "OutcomeUnknown",
+    "Overloaded",
+    "Party",
+    "Pipeline",
+    "PutResult",
+    "Queue",
+    "ReadLock",
+    "ReadOnly",
+    "Replicated",
+    "ResultLost",
+    "ScanResult",
+    "Semaphore",
+    "Session",
+    "SessionExpired",
+    "SessionLost",
+    "Task",
+    "Timeout",
+    "TooLarge",
+    "TxnResult",
+    "Unauthorized",
+    "Unreachable",
+    "Watch",
+    "WriteLock",
+    "WrongVersion",
+    "command",
+    "connect",
+]

@@ -1,0 +1,179 @@
+"""Barriers. docs/recipes.md shows how to use them."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Coroutine
+from typing import Any
+
+from ddb.client.aio.core import Core
+from ddb.client.aio.leases import Lease
+from ddb.client.aio.locks import Hold, Semaphore, Shared
+from ddb.client.recipe_keys import at_least_one, whoami
+from ddb.client.results import Event
+from ddb.client.runtime.aio import surely
+from ddb.client.transport.timeouts import Deadline
+from ddb.errors import BadRequest, LockLost
+
+
+class Barrier(Shared):
+    """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Tasks may share the object."""
+
+    kind = "barrier"
+
+    def __init__(self, db: Core, name: str, ttl_s: float | None = None) -> None:
+        super().__init__(db, name)
+        self.ttl_s = ttl_s
+
+    def hold(self) -> Coroutine[Any, Any, None]:
+        """Hold the barrier. Several programs may hold it, and it opens when all have released it."""
+        return self._hold_for(self._owner())
+
+    async def _hold_for(self, owner: object, again: bool = False) -> None:
+        lost = None if again else self._taken(owner)
+        if lost is not None and not lost.lost:
+            return
+        if self.ttl_s is None:
+            await self._hold_for_ever(owner, lost)
+        else:
+            await self._with_lease(self.ttl_s, Deadline(0), lambda lease: self._hold_with(lease, owner, lost))
+
+    async def _hold_with(self, lease: Lease, owner: object, lost: Hold | None) -> bool:
+        """Put a key with `lease`. Raises LockLost if the lease has ended."""
+        key = f"{self.prefix}{lease.id:016x}"
+        done = await self._put_own(key, whoami(), lease.keep())
+        if lease.lost:
+            raise LockLost(f"The lease of {key} ran out before the barrier was held.")
+        return self._take(Hold(owner, key, done.rev, lease), lost)
+
+    async def _hold_for_ever(self, owner: object, lost: Hold | None) -> None:
+        """Put a key without a lease. If that fails, delete it."""
+        key = f"{self.prefix}{os.urandom(8).hex()}"
+        is_sent = is_held = False
+        try:
+            async with self._db.session():  # so that a first attempt that arrives late does not put the key again
+                self._db._begin_risk(key)
+                is_sent = True
+                done = await self._db.put(key, whoami())
+            is_held = self._take(Hold(owner, key, done.rev, None), lost)
+        finally:
+            try:
+                dropping = self._drop(key) if is_sent and not is_held else None
+            finally:  # also after a second Ctrl-C, or `close` would wait for it
+                self._db._end_risk(key)
+            if dropping is not None:
+                await dropping.wait(self._db._brief_s)
+
+    async def wait(self, wait_s: float | None = None) -> bool:
+        """Wait up to `wait_s` seconds for the barrier to open. Returns whether it did."""
+        deadline = Deadline(wait_s)
+        while True:
+            line, rev = await self._line()
+            if not line or not deadline.wait_s:
+                return not line
+            await self._until_left([item.key for item in line], rev, deadline)
+
+    async def clear(self) -> None:
+        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died."""
+        line, _ = await self._line()
+        for item in line:
+            await self._db.delete(item.key, repeat=True)
+
+    async def __aenter__(self) -> Barrier:
+        await self._hold_for(self._owner(), again=True)  # within a block of the same object, too
+        self._begin_block()
+        return self
+
+    @surely
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        hold = self._end_block()
+        if hold is not None:
+            await self._release(hold.owner)
+
+
+class DoubleBarrier(Semaphore):
+    """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Tasks
+    that share the object count as several participants.
+
+    It works like a lock that all participants acquire together, as soon as `count` of them are waiting.
+    """
+
+    kind = "double"
+
+    def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
+        super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)
+        self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()  # who entered together
+
+    @property
+    def count(self) -> int:
+        """How many enter and leave together."""
+        return self.limit
+
+    def enter(self, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
+        """Wait up to `wait_s` seconds for `count` participants to arrive. Returns whether they did."""
+        return self.acquire(wait_s)
+
+    async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
+        """Put `key`, and wait until `count` keys exist at the same moment.
+
+        It follows the changes since before its own put, so that it does not miss the moment if others have left again.
+        """
+        line, rev = await self._line()
+        token = (await self._put_own(key, None, lease)).rev
+        met: set[str] = set()
+        while not met and deadline.wait_s and not lease.lost:
+            here = {item.key for item in line}
+
+            def complete(event: Event | None = None, here: set[str] = here) -> bool:
+                if event is not None and event.kind == "put":
+                    here.add(event.key)
+                elif event is not None:
+                    here.discard(event.key)
+                if key in here and len(here) >= self.limit:
+                    met.update(here)
+                return bool(met)
+
+            if not (complete() or await self._until(complete, rev, deadline, lease)):  # the changes are no longer kept
+                line, rev = await self._line()
+        if not met:  # those who came at the last moment count, too
+            line, _ = await self._line()
+            here = {item.key for item in line}
+            if key in here and len(here) >= self.limit:
+                met = here
+        if lease.lost:
+            raise LockLost("The lease of a barrier's participant ran out while it waited.")
+        self._met[lease] = met
+        return token if met else None
+
+    def leave(self, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
+        """Leave, and wait up to `wait_s` seconds until all others have left or died. Returns whether they have.
+
+        Raises LockLost if this participant's lease has ended, because the others may have left without it.
+        """
+        return self._leave(wait_s, self._owner())
+
+    async def _leave(self, wait_s: float | None, owner: object) -> bool:
+        mine = self._releasable(owner)
+        if mine is None or mine.lease is None:
+            raise BadRequest(f"The barrier {self.name!r} was not entered.")
+        deadline = Deadline(wait_s)
+        try:
+            line, rev = await self._line()
+        finally:
+            await self._release(owner)
+        if mine.is_parents:
+            raise LockLost(f"The barrier {self.name!r} was entered by the process from which this one was forked.")
+        if mine.key not in {item.key for item in line}:
+            raise LockLost("The lease of a barrier's participant ran out within: the others took it for dead.")
+        others = self._met[mine.lease] - {mine.key}
+        while (left := {item.key for item in line} & others) and deadline.wait_s:
+            await self._until_left(left, rev, deadline)
+            line, rev = await self._line()
+        return not left
+
+    @surely
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        hold = self._end_block()
+        if hold is not None:
+            await (self._leave(None, hold.owner) if kind is None else self._release(hold.owner))

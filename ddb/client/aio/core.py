@@ -1,0 +1,374 @@
+"""The core of a client: the layer that pipelines and recipes build on.
+
+It adds sessions and watches to the operations and leases. Its `close` ends all of them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from ddb.client import exiting
+from ddb.client.aio.cleanup import finish_undos, try_undo
+from ddb.client.aio.leases import LeaseOwner
+from ddb.client.aio.numbering import OF_LEASES, Numbering, Request, end, is_write
+from ddb.client.aio.session_pool import SessionPool
+from ddb.client.aio.sessions import Session, current
+from ddb.client.aio.watch import Feed, Watch
+from ddb.client.generated import cleanup as blocking_cleanup
+from ddb.client.requests import given
+from ddb.client.results import Event
+from ddb.client.runtime.aio import Background, opening
+from ddb.client.runtime.threads import renewed_after_fork
+from ddb.client.transport.aio_connections import Connections
+from ddb.client.transport.failover import CLOSED, Outcome
+from ddb.client.transport.servers import OF_REGISTRY, State
+from ddb.client.transport.timeouts import countdown, seconds
+from ddb.client.undo import Undo, pending
+from ddb.errors import BadRequest, DdbError
+from ddb.util.clock import now
+
+_log = logging.getLogger("ddb.client")
+exiting.clean_up_with(blocking_cleanup)  # when the process ends, there is no event loop any more
+UNDO_PAUSE_S: Final = 0.5  # between two tries at an undo
+UNDO_MAX_S: Final = 3600.0  # then the cluster has forgotten the session that knows what to undo
+
+
+class Core(LeaseOwner):
+    """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them."""
+
+    def __init__(self, connections: Connections, exactly_once: bool = False) -> None:
+        super().__init__(connections)
+        self._exactly_once = exactly_once
+        self._pool = SessionPool(connections)
+        self._risky: set[object] = set()  # the writes under way that need an undo if they fail
+        self._undoing: weakref.WeakSet[Background] = weakref.WeakSet()
+        self._calling: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
+        self._has_lost_callbacks = False  # in a fork, and nobody was told yet
+        renewed_after_fork.add(self)
+
+    # ------------------------------------------------ requests and sessions
+
+    async def call(
+        self, request: Mapping[str, Any], *, at: str | None = None, timeout_s: float | None = None, repeat: bool = False
+    ) -> dict[str, Any]:
+        """Send a raw `request`, as described in docs/protocol.md, and return the server's reply.
+
+        The request goes to the leader, or only to the address `at`. An unknown operation is treated like a write. With
+        `repeat`, a write is retried until it is answered. Raises a DdbError if the server replies with an error.
+
+        >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
+        1
+        """
+        self._warn_of_lost_callbacks()
+        if not self._exactly_once and current(self) is None:
+            return await self._connections.call(request, at, timeout_s, repeat)
+        begun: list[Request] = []
+        try:
+            return await self._send(request, begun, self._exactly_once, timeout_s, at, repeat)
+        finally:
+            end(begun)
+
+    async def call_once(self, request: Mapping[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]:
+        """Like `call`, but a write is applied exactly once, even if the client was not made with `exactly_once`.
+
+        >>> (await db.call_once({"op": "incr", "key": "visits"}))["value"]
+        1
+        """
+        begun: list[Request] = []
+        try:
+            return await self._send(request, begun, True, timeout_s)
+        finally:
+            end(begun)
+
+    async def _send(
+        self,
+        request: Request,
+        begun: list[Request],
+        once: bool,
+        timeout_s: float | None,
+        at: str | None = None,
+        repeat: bool = False,
+    ) -> dict[str, Any]:
+        """Send `request`, with a number if `_numbering` has one for it. The numbered write is added to `begun`, which
+        the caller must `end`. Until then, the cluster gives the same reply to it again."""
+        self._warn_of_lost_callbacks()
+        if once and _only_reads(request):
+            return await self._connections.call(request, at, timeout_s, True)
+        began_s = now()
+        while (numbering := self._numbering(request, once)) is not None:
+            for write in await numbering.begin([request], numbering._left_s(began_s, timeout_s)):
+                begun.append(write)
+                try:
+                    reply = await self._connections.call(write, at, numbering._left_s(began_s, timeout_s), repeat)
+                except DdbError as error:
+                    if not numbering._note(write, error):
+                        raise
+                else:
+                    numbering._note(write, reply)
+                    return reply
+        return await self._connections.call(request, at, self._pool._left_s(began_s, timeout_s), repeat)
+
+    def _numbering(self, request: Request, once: bool) -> Numbering | None:
+        """The source of a number for `request`: the session of the caller's block, or else the client's own sessions if
+        it must be applied `once`."""
+        if not is_write(request):
+            return None
+        session = current(self)
+        if session is not None and request["op"] not in OF_LEASES and (session.is_open or not once):
+            return session
+        if not once:
+            return None
+        if self._pool.is_parents:
+            self._pool = SessionPool(self._connections)
+        return self._pool
+
+    async def _call_many(self, wanted: Sequence[Request], timeout_s: float | None) -> list[Outcome]:
+        """Send the requests of a pipeline. If its writes get numbers, send as many at a time as the sessions allow."""
+        self._warn_of_lost_callbacks()
+        if not self._exactly_once and current(self) is None:
+            return await self._connections.call_many(wanted, timeout_s)
+        left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
+        outcomes: list[Outcome] = []
+        while len(outcomes) < len(wanted):
+            try:
+                outcomes += await self._call_some(wanted[len(outcomes) :], left_s)
+            except DdbError as error:  # no more of them can begin
+                outcomes += [error] * (len(wanted) - len(outcomes))
+        return outcomes
+
+    async def _call_some(self, wanted: Sequence[Request], left_s: Callable[[], float | None]) -> list[Outcome]:
+        """Send the first requests of a pipeline together. Returns the outcomes of those that need not begin anew."""
+        numbering = self._numbering(wanted[0], self._exactly_once)
+        if numbering is None:
+            plain = itertools.takewhile(lambda request: not self._numbering(request, self._exactly_once), wanted)
+            return await self._connections.call_many(list(plain), left_s())
+        begun = await numbering.begin(wanted, left_s())
+        try:
+            outcomes = await self._connections.call_many(begun, left_s())
+            anew = [numbering._note(*sent) for sent in zip(begun, outcomes, strict=True)]
+        finally:
+            end(begun)
+        first = None
+        for index in reversed(range(len(begun))):
+            if anew[index]:
+                first = index
+            elif is_write(wanted[index]) and not getattr(outcomes[index], "definite", False):
+                break  # it took effect, or may have, so nothing before it may come after it
+        return outcomes[:first]
+
+    def session(self, *, timeout_s: float | None = None) -> Session:
+        """Return a session. Every write in its `async with` block is applied exactly once, even if the client must
+        retry it. The session covers the task that enters the block, and the tasks that it starts, until the block ends.
+        A write raises SessionExpired if the session has been idle for an hour.
+
+        >>> async with db.session():
+        ...     (await db.incr("visits")).value
+        1
+        """
+        return Session(self, timeout_s)
+
+    # --------------------------------------------------------- changes
+
+    @opening
+    async def watch(
+        self,
+        key: str | None = None,
+        *,
+        prefix: str | None = None,
+        from_rev: int | None = None,
+        timeout_s: float | None = None,
+    ) -> Watch:
+        """Return an iterator over the changes to `key`, to all keys with `prefix`, or to all keys.
+
+        It yields every change from now on, or from revision `from_rev` on, even if the node that serves it fails. Use
+        it in an `async with` statement, or `close` it. Raises Compacted if no node still has the changes since
+        `from_rev`.
+
+        >>> async with db.watch(prefix="city/") as watch:
+        ...     _ = await db.put("city/no", "Oslo"), await db.delete("city/no")
+        ...     [(event.kind, event.key) for event in (await anext(watch), await anext(watch))]
+        [('put', 'city/no'), ('delete', 'city/no')]
+        """
+        return await self._watch(Watch, key, prefix, from_rev, timeout_s)
+
+    async def _watch(
+        self, kind: type[Watch], key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None
+    ) -> Watch:
+        """Like `watch`, but the watch is of this `kind`."""
+        self._warn_of_lost_callbacks()
+        if key is not None and prefix is not None:
+            raise BadRequest("Watch a key or a prefix, not both.")
+        timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        if key is None:
+            prefix = prefix or ""
+        request = given(op="watch", key=key, prefix=prefix)
+        watch = kind(Feed(self._connections, request, from_rev, timeout_s))
+        self.enter(watch)
+        return await watch.start(timeout_s)
+
+    @opening
+    async def on_change(
+        self,
+        callback: Callable[[Event], object],
+        key: str | None = None,
+        *,
+        prefix: str | None = None,
+        from_rev: int | None = None,
+        timeout_s: float | None = None,
+        on_end: Callable[[DdbError], object] | None = None,
+    ) -> Watch:
+        """Call `callback` in a background task for each change to `key`, to all keys with `prefix`, or to all keys. To
+        stop the calls, close the watch that this returns.
+
+        If the callback falls so far behind that the cluster no longer has the next change, the calls stop and `on_end`
+        receives the error.
+
+        >>> from asyncio import Event
+        >>> called = Event()
+        >>> async with db.on_change(lambda event: called.set(), "city"):
+        ...     _ = await db.put("city", "Oslo")
+        ...     await called.wait()
+        True
+        """
+        self._has_lost_callbacks = False  # the program does what the warning would ask for
+        watch = await self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
+        self._calling.add(watch)
+        return watch.tell(callback, on_end)
+
+    # ----------------------------------------------------------- forks
+
+    def _renew(self) -> None:
+        """After a fork, forget what the tasks of the parent were doing."""
+        self._has_lost_callbacks |= any(not watch._feed.closed for watch in self._calling)
+        self._calling.clear()
+        self._risky.clear()
+
+    def _warn_of_lost_callbacks(self) -> None:
+        """Tell a forked process once that `on_change` has ended. Else its copy of the keys would silently grow old."""
+        if self._has_lost_callbacks:
+            with self._state.lock:
+                is_first, self._has_lost_callbacks = self._has_lost_callbacks, False
+            if is_first:
+                _log.warning(
+                    "on_change has ended in this process, because it was forked: the callback gets no more changes "
+                    "here. Call on_change again after the fork, for example in gunicorn's post_fork hook."
+                )
+
+    # ------------------------------------------- undoing what a call has left
+
+    def _begin_risk(self, write: object) -> None:
+        """Let `close` wait for a `write` that needs an undo if it fails. Raises BadRequest if the client is closed."""
+        with self._state.lock:
+            if self._closing:
+                raise BadRequest(CLOSED)
+            self._risky.add(write)
+
+    def _end_risk(self, write: object) -> None:
+        """The `write` has its outcome, or its undo."""
+        with self._state.lock:
+            self._risky.discard(write)
+            self._state.notify()
+
+    def _undo(self, requests: Sequence[Request], risk: str) -> Background:
+        """Send the `requests` of an `Undo` in a background task, until they are answered."""
+        undo = Undo(self._known, self.timeout_s, requests, risk)
+        exiting.register()
+        left_s = countdown(UNDO_MAX_S)
+
+        async def work(background: Background) -> None:
+            await try_undo(self._connections, undo)
+            while undo.is_pending and left_s():
+                await background.sleep(UNDO_PAUSE_S)
+                await try_undo(self._connections, undo)
+            undo.give_up("No node has served it in time.")
+            end(requests)
+
+        background = Background(work, "ddb-undo", cleans_up=True)
+        with self._state.lock:
+            self._undoing.add(background)
+        return background
+
+    # ------------------------------------------------------- its own state
+
+    @property
+    def state(self) -> State:
+        """The state of the connection to the cluster. It is "connected" if the last request was served, "suspended"
+        before the first request and while the client looks for a node, and "lost" after a call gave up."""
+        return self._known.state
+
+    def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
+        """Call `callback` with the new `state` whenever it changes. It runs in the task whose call noticed the change.
+        Returns a function that removes the callback.
+
+        >>> async with connect(servers) as other:
+        ...     forget = other.on_state(print)
+        ...     await other.count()
+        connected
+        0
+        """
+        callbacks = self._known.on_state
+        callbacks.append(callback)
+        return lambda: callbacks.remove(callback) if callback in callbacks else None
+
+    @property
+    def servers(self) -> tuple[str, ...]:
+        """All known addresses: first those passed to `connect`, then those that the client has learnt."""
+        return self._known.servers
+
+    @property
+    def given(self) -> tuple[str, ...]:
+        """The addresses passed to `connect`, including any "registry=HOST:PORT". Give another client these rather than
+        `servers`, or it will trust the learnt addresses without checking which cluster answers there."""
+        if self._known.registry is None:
+            return tuple(self._known.given)
+        return (*self._known.given, OF_REGISTRY + self._known.registry)
+
+    async def close(self) -> None:
+        """Close this client's watches, tasks and connections. Also revoke its leases, so that its locks are released at
+        once. It waits for a slow cluster as any call does, but gives up after about two seconds if no node answers.
+        Safe to call more than once.
+
+        >>> other = connect(servers)
+        >>> await other.lock("printer").acquire()
+        True
+        >>> await other.close()
+        >>> await db.lock("printer").holders()
+        []
+        """
+        closables = self._begin_closing()
+        try:
+            with self._state.lock:
+                await self._state.wait_for(lambda: not self._risky, self.timeout_s)
+            await finish_undos(self._connections, pending(self._known))
+            await self._end_leases()
+            await self._pool.close()
+        finally:
+            self._known.closed = True
+            for closable in closables:
+                await closable.close()
+            with self._state.lock:
+                undoing = list(self._undoing)
+            for background in undoing:
+                await background.stop()
+            await self._starter.close()
+            await self._connections.close()
+
+
+def _only_reads(request: Request) -> bool:
+    """Whether `request` is a transaction without writes. It needs no session, because repeating it does no harm."""
+    if request.get("op") != "txn":
+        return False
+    branches = (request.get("then", ()), request.get("else", ()))
+    if not all(isinstance(branch, list | tuple) for branch in branches):
+        return False
+    return all(isinstance(one, dict) and one.get("op") == "get" for branch in branches for one in branch)
+
+
+def known_ids(db: Core) -> Sequence[Any]:
+    """The ids of the cluster of `db` and of its nodes. A tool that contacts a learnt address itself needs them, to
+    check that the same cluster answers there."""
+    return db._known.ids

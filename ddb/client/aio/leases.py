@@ -1,0 +1,354 @@
+"""Leases: keys that are deleted when their owner is gone.
+
+A background task keeps each lease alive, even if the program has dropped the lease and its client.
+
+A lease counts as lost before the cluster can end it: the client counts from the moment before it sent a keep-alive, and
+the cluster from a moment after it arrived.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
+
+from ddb.client.aio.cleanup import send_last
+from ddb.client.aio.operations import Operations
+from ddb.client.prefetched_leases import Spare, Spares
+from ddb.client.runtime.aio import (
+    INTERRUPTS,
+    Background,
+    Closing,
+    Ending,
+    Monitor,
+    Starter,
+    close_with,
+    opening,
+    surely,
+    tell,
+)
+from ddb.client.transport.aio_connections import Connections
+from ddb.client.transport.failover import CLOSED, Outcome
+from ddb.client.transport.timeouts import brief_s, countdown
+from ddb.errors import BadRequest, DdbError
+from ddb.util.clock import now
+
+_log = logging.getLogger("ddb.client")
+KEEPALIVES_PER_TTL: Final = 3
+TRIES_PER_TTL: Final = 20
+ENDED: Final = "This lease has been closed or lost; get a new one."
+
+
+class Closable(Protocol):
+    """A lease or a watch: it has a task that must end with the client."""
+
+    def close(self) -> Closing:
+        """End the task."""
+
+
+class LeaseOwner(Operations):
+    """The part of a client that grants leases, and remembers which tasks must end when the client closes."""
+
+    def __init__(self, connections: Connections) -> None:
+        super().__init__(connections)
+        self._state = Monitor()
+        self._kept: set[Lease] = set()  # the leases that are being kept alive
+        self._closables: weakref.WeakSet[Closable] = weakref.WeakSet()
+        self._closing = False
+        self._spares = Spares()
+        self._starter = Starter()
+
+    @opening
+    async def lease(
+        self, ttl_s: float, *, on_lost: Callable[[], object] | None = None, timeout_s: float | None = None
+    ) -> Lease:
+        """Return a new lease. Keys attached to it are deleted if it is not renewed for `ttl_s` seconds.
+
+        An `async with` block renews it from a background task, and revokes it when the block ends. If the client can't
+        reach the cluster for so long that the lease may have expired, it calls `on_lost` in that task.
+
+        >>> async with db.lease(10) as lease:
+        ...     _ = await db.put("here", "I am", lease=lease)
+        ...     (await db.get("here")).value
+        'I am'
+        >>> await db.get("here")
+        """
+        asked_s = now()
+        left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
+        request = {"op": "lease_grant", "ttl": ttl_s}
+        lease = await self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
+        granted_s = now()
+        if granted_s > asked_s + ttl_s / KEEPALIVES_PER_TTL and left_s():  # a slow grant must not use up the lease
+            with contextlib.suppress(DdbError):
+                await self.lease_keepalive(lease, timeout_s=left_s())
+                asked_s = granted_s
+        return Lease(self, lease, ttl_s, asked_s, on_lost)
+
+    @property
+    def _brief_s(self) -> float:
+        return brief_s(self._known.round_trip_s())
+
+    def _take_spare(self, ttl_s: float) -> Spare | None:
+        """Return a lease for a lock, if one was granted ahead."""
+        with self._state.lock:
+            return self._spares.take(ttl_s, now())
+
+    async def _end_and_prepare(self, lease: Lease) -> None:
+        """End the `lease` of a lock. In the same round trip, revoke old spares, and get a new one if another lock is
+        likely to follow."""
+        asked_s = now()
+        with self._state.lock:
+            along = [_revoke(spare.id) for spare in self._spares.remove(asked_s)]
+            is_wanted = self._spares.release(lease.ttl_s, asked_s)
+        if is_wanted:
+            along.append({"op": "lease_grant", "ttl": lease.ttl_s})
+        outcomes = await end_all(self, [lease], None, along)
+        if is_wanted and outcomes and isinstance(outcomes[-1], dict) and "lease" in outcomes[-1]:
+            with self._state.lock:
+                self._spares.add(outcomes[-1]["lease"], self._known.cluster, lease.ttl_s, asked_s)
+
+    async def _end_leases(self) -> None:
+        """End the leases that are kept alive, and the spares. A spare has no keys, so it gets only one attempt."""
+        with self._state.lock:
+            along = [_revoke(spare.id) for spare in self._spares.remove(now(), young_too=True)]
+        if self._kept:
+            await end_all(self, list(self._kept), None, along, is_last=True)
+        elif along:
+            with contextlib.suppress(DdbError):
+                await self._connections.call_many(along, None, len(along))
+
+    def enter(self, closable: Closable) -> None:
+        """Close `closable` together with the client. Raises BadRequest if the client is closed."""
+        with self._state.lock:
+            if self._closing:
+                raise BadRequest(CLOSED)
+            self._closables.add(closable)
+
+    def _begin_closing(self) -> list[Closable]:
+        """Let nothing `enter` any more. Returns what has entered, for the caller to close."""
+        with self._state.lock:
+            self._closing = True
+            closables = list(self._closables)
+            self._closables.clear()
+        return closables
+
+
+class Lease:
+    """A lease, made by `Client.lease`. `id` is its number in the cluster. It is guaranteed to last until `until_s`, on
+    the clock `ddb.util.clock.now`."""
+
+    def __init__(
+        self,
+        db: LeaseOwner,
+        lease: int,
+        ttl_s: float,
+        asked_s: float,
+        on_lost: Callable[[], object] | None,
+        is_brief: bool = False,
+    ) -> None:
+        """A lease that `is_brief` will probably end before it needs a keep-alive, and a task for that."""
+        self.id = lease
+        self.ttl_s = ttl_s
+        self.until_s = asked_s + ttl_s
+        self._db = db
+        self._process = os.getpid()
+        self._due_s = asked_s + ttl_s / KEEPALIVES_PER_TTL
+        self._on_lost = on_lost
+        self._background: Background | None = None
+        self._is_brief = is_brief
+        self._is_let_go = False
+        self._state = Monitor()
+
+    @property
+    def _is_parents(self) -> bool:
+        """Whether this process was forked from the one that made it."""
+        return self._process != os.getpid()
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease may have expired. A lost lease stays lost."""
+        if now() >= self.until_s or self._is_parents:  # a forked process can't know how long it lives
+            self.until_s = 0.0
+        return not self.until_s
+
+    @property
+    def remaining_s(self) -> float:
+        """How many more seconds the lease is guaranteed to last."""
+        return 0.0 if self._is_parents else max(self.until_s - now(), 0.0)
+
+    async def keepalive(self, *, timeout_s: float | None = None) -> float:
+        """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
+        sent_s = now()
+        try:
+            await self._db.lease_keepalive(self.id, timeout_s=timeout_s)
+        except DdbError as error:
+            if "lease" in error.fields:  # there is no such lease any more
+                self.until_s = 0.0
+            self._due_s = now() + self.ttl_s / TRIES_PER_TTL
+            raise
+        if not self.lost:
+            self.until_s = sent_s + self.ttl_s
+            self._due_s = sent_s + self.ttl_s / KEEPALIVES_PER_TTL
+        return self.remaining_s
+
+    async def keys(self) -> list[str]:
+        """Return the keys that will be deleted with the lease. Raises BadRequest if it has ended.
+
+        >>> async with db.lease(10) as lease:
+        ...     _ = await db.put("here", 1, lease=lease)
+        ...     await lease.keys()
+        ['here']
+        """
+        request = {"op": "lease_list", "lease": self.id}
+        return await self._db._ask(request, lambda reply: list(reply["leases"][0]["attached"]), None)
+
+    async def revoke(self, *, timeout_s: float | None = None) -> None:
+        """Revoke the lease now, and delete its keys. It is not an error if the lease has already ended."""
+        try:
+            if not self.lost:  # else the task that kept it alive ends by itself, and may be the one that calls this
+                await self.close()
+            await self._db.lease_revoke(self.id, timeout_s=timeout_s)
+        except BadRequest as error:
+            if "lease" not in error.fields:
+                raise
+        finally:
+            self.until_s = 0.0
+
+    def keep(self) -> Lease:
+        """Keep the lease alive, until `close`, `revoke` or the end of an `async with` block. Raises BadRequest if
+        called again after that."""
+        if self._is_parents:
+            raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
+        with self._state.lock:
+            if self._background is None:
+                self._db.enter(self)
+                self._db._kept.add(self)
+                name = f"ddb-lease-{self.id}"
+                if self._is_brief:
+                    self._background = self._db._starter.start(self._keep, name, self._due_s)
+                else:
+                    self._background = Background(self._keep, name)
+            elif self._background.gone or self not in self._db._kept:
+                raise BadRequest(ENDED)
+        return self
+
+    def close(self) -> Closing:
+        """Stop renewing the lease, so that it expires. Safe to call more than once."""
+        return close_with(lambda: self._db._kept.discard(self), self._background)
+
+    def give_back(self, timeout_s: float | None = None) -> Ending:
+        """Like `revoke`, but never raises. If no node can be reached, the lease is left to expire."""
+        return Ending(self._give_back(timeout_s).wait)
+
+    def _give_back(self, timeout_s: float | None = None) -> Background:
+        """End the lease in a background task, which continues if the caller is interrupted."""
+
+        async def end(_: Background) -> None:
+            await end_all(self._db, [self], timeout_s)
+
+        self._let_go()  # first, because perhaps no other thread can start
+        return Background(end, "ddb-lease-ends", cleans_up=True)
+
+    async def _abandon(self) -> None:
+        """End the lease for a call that must not wait long for that. The background task goes on, and `close` of the
+        client repeats it."""
+        await self._give_back().wait(self._db._brief_s)
+
+    def _let_go(self) -> None:
+        """Stop the keep-alives, so that the lease expires even if it can't be revoked."""
+        self._is_let_go = True
+        if self._background is not None and not self.lost:
+            self._background.end()
+
+    async def __aenter__(self) -> Lease:
+        if self.lost and not self._is_parents:  # `keep` has a better message for that
+            raise BadRequest(ENDED)
+        return self.keep()
+
+    @surely
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        await self.give_back()
+
+    def __repr__(self) -> str:
+        state = "lost" if self.lost else f"{self.remaining_s:.1f} s"
+        return f"<Lease {self.id} {state}>"
+
+    def _taken(self) -> object:
+        return self._background if self.until_s else None
+
+    async def _keep(self, background: Background) -> None:
+        """Keep the lease alive until it is lost, or the task is ended."""
+        pause_s: float | None = 0.0
+        try:
+            while pause_s is not None:
+                await background.sleep(pause_s)
+                pause_s = await self._renew(background)
+        except INTERRUPTS:
+            if self in self._db._kept and not (self._is_let_go or self._is_parents):  # as when an event loop ends
+                _log.warning(
+                    "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
+                )
+            raise
+
+    async def _renew(self, background: Background) -> float | None:
+        """Send a keep-alive if it is due. Returns when to call this again, in seconds, or None after the end."""
+        with self._state.lock:
+            if self._background is not background:
+                return None  # `keep` was interrupted
+        if not self.lost and now() >= self._due_s:
+            left_s = self.remaining_s
+            try:  # a long call bears ever longer with a silent node, so leave time for a second call
+                await self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
+            except DdbError as error:
+                _log.debug("lease %d is not kept alive: %s", self.id, error)
+        await background.sleep(0)  # it may have been ended meanwhile
+        if not self.lost:
+            return max(min(self._due_s, self.until_s) - now(), 0.0)
+        self._db._kept.discard(self)
+        if self._on_lost is not None:
+            await tell("on_lost", self._on_lost)
+        else:
+            _log.warning("lease %d may have ended, and its keys with it", self.id)
+        return None
+
+
+def _revoke(lease: int) -> dict[str, Any]:
+    return {"op": "lease_revoke", "lease": lease}
+
+
+async def end_all(
+    db: LeaseOwner,
+    leases: Sequence[Lease],
+    timeout_s: float | None,
+    along: Sequence[dict[str, Any]] = (),
+    is_last: bool = False,
+) -> list[Outcome]:
+    """End `leases` together. If no node can be reached, they are left to expire. A forked process leaves them to its
+    parent. The requests `along` get one attempt in the same round trip. Returns their outcomes, or none.
+
+    `is_last` says that the client is closing. It then waits for the tasks of the leases itself.
+    """
+    own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]
+    if not own or db._known.closed:  # `close` has ended them
+        return []
+    kept = [lease for lease in own if not lease.lost]  # the task of a lost one ends by itself, and may wait for this
+    for lease in kept:
+        lease._let_go()
+    requests = [*along, *(_revoke(lease.id) for lease in own)]
+    try:
+        if is_last:
+            outcomes = await send_last(db._connections, requests, len(along))
+        else:
+            outcomes = await db._connections.call_many(requests, timeout_s, len(along))
+    except DdbError as error:
+        outcomes = [error] * len(requests)
+    for lease, outcome in zip(own, outcomes[len(along) :], strict=True):
+        lease.until_s = 0.0
+        if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
+            _log.warning("lease %d, with its keys and locks, ends only when its time is over: %s", lease.id, outcome)
+    for lease in () if is_last else kept:
+        await lease.close()
+    return outcomes[: len(along)]

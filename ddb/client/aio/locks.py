@@ -1,0 +1,739 @@
+"""Locks, semaphores, elections and parties. docs/recipes.md shows how to use them.
+
+A contender joins a line by putting a key with a lease. It holds the lock when fewer than `limit` keys are ahead of it.
+A free lock takes two round trips: one transaction puts the key and reads the line, and the release revokes the lease.
+The lease takes a third, unless it came with the previous release (prefetched_leases.py).
+
+Invariants:
+- The log alone decides who holds what. Tokens grow from holder to holder.
+- Nobody else ever creates the same key, so its put may be repeated.
+- A waiter watches only the key before its own. So one program wakes up when a holder leaves, not all.
+- Each task that acquires a lock has its own place in the line, even if tasks share the object.
+- `release` ends the caller's own hold, or else that of another task, but never that of another's running block.
+- An interrupt leaves nothing held: a background task gives back what was taken.
+- A waiter whose lease is lost begins anew with another one. Nobody gets a hold that is known to be lost.
+- `wait_s` limits only the wait for other programs. Each request has the client's `timeout_s`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import math
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
+
+from ddb.client import requests, results
+from ddb.client.aio.core import Core
+from ddb.client.aio.leases import Lease, end_all
+from ddb.client.aio.watch import DirectWatch, Watch
+from ddb.client.recipe_keys import (
+    Leader,
+    at_least_one,
+    is_numbered,
+    leader_of,
+    limit_key,
+    limit_of,
+    line_of,
+    prefix_of,
+    whoami,
+)
+from ddb.client.requests import Condition
+from ddb.client.results import Event, Item, PutResult
+from ddb.client.runtime.aio import (
+    INTERRUPTS,
+    Background,
+    Monitor,
+    has_ended,
+    share_thread,
+    sleep,
+    surely,
+    tell,
+    this_task,
+)
+from ddb.client.transport.timeouts import SECONDS_MAX, Deadline
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime, Timeout
+from ddb.util.clock import now
+
+T = TypeVar("T")
+LOOK_AGAIN_S: Final = 15.0
+OUTAGE_S: Final = 15.0  # that a waiter outlasts, which is more than the default `ttl_s`
+OUTAGE_PAUSE_S: Final = 0.1
+LOSSES_MAX: Final = 10  # of leases in a row, each within SOON_TTLS of its `ttl_s`
+SOON_TTLS: Final = 5
+SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
+
+
+@contextlib.contextmanager
+def _putting(key: str) -> Iterator[None]:
+    """Surrounds the request that puts `key` with a lease. Raises LockLost if the lease has ended."""
+    try:
+        yield
+    except BadRequest as error:
+        if "lease" not in error.fields:
+            raise
+        raise LockLost(f"The lease of {key} has ended.") from None
+
+
+async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
+    """Wait until the cluster serves a read below `prefix`. Call it when a wait has brought no news, because an outage
+    may be the reason. Raises the last error after OUTAGE_S, or at the `deadline`."""
+    end_s = now() + OUTAGE_S
+    while deadline.wait_s:
+        try:
+            await db.get(prefix)
+            return
+        except DdbError as error:
+            if not (error.retry or isinstance(error, Timeout)) or now() >= end_s or not deadline.wait_s:
+                raise
+        await sleep(OUTAGE_PAUSE_S)
+
+
+class Recipe:
+    """What locks, barriers and queues have in common: a name, and the keys below their prefix."""
+
+    kind: ClassVar[str]
+
+    def __init__(self, db: Core, name: str) -> None:
+        self.name = name
+        self.prefix = prefix_of(self.kind, name)
+        self._db = db
+        self._state = Monitor()
+        self._waiting: dict[Deadline, Watch | None] = {}  # what `cancel` ends
+
+    async def _line(self, below: str = "") -> tuple[list[Item], int]:
+        """Return the items of all holders and waiters, in order, and the revision of that state."""
+        prefix = self.prefix + below
+        items, rev = await self._db._read(prefix, self._db.timeout_s)  # a watch from `rev` on tells the rest
+        return line_of(items, prefix), rev
+
+    async def _put_own(self, key: str, value: Any, lease: Lease, exists: bool = False) -> PutResult:
+        """Put a key that ends with `lease`, if there is none, or if it `exists`. Only this program writes it, so the
+        put may be repeated. Raises LockLost if the lease has ended."""
+        request = requests.put(key, value, {"exists": exists}, lease)
+        with _putting(key):
+            return await self._db._ask(request, results.put_result, self._db.timeout_s, repeat=True)
+
+    async def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], Awaitable[bool]]) -> bool:
+        """Let `take` get something with a new lease. Returns whether it did, and else gives the lease back.
+
+        If `take` raises LockLost, it begins anew with another lease. But `ttl_s` may be too short for this cluster. So
+        this raises LockLost if that goes on beyond the `deadline` and for `timeout_s`, or if lease after lease is lost
+        soon after it was granted.
+        """
+        end_s = math.inf
+        losses = 0
+        while True:
+            asked_s = now()
+            lease = await self._new_lease(ttl_s)
+            try:
+                if await take(lease):
+                    return True
+                await lease.give_back()
+                return False
+            except BaseException as error:
+                await lease._abandon()
+                if not deadline.wait_s:
+                    end_s = min(end_s, now() + self._db.timeout_s)
+                losses = losses + 1 if now() < asked_s + SOON_TTLS * ttl_s + self._db.timeout_s else 0
+                if not isinstance(error, LockLost) or now() > end_s or losses == LOSSES_MAX:
+                    raise
+
+    async def _new_lease(self, ttl_s: float) -> Lease:
+        """A lease for `_with_lease`."""
+        return await self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
+
+    async def _until(
+        self,
+        wanted: Callable[[Event], object],
+        rev: int,
+        deadline: Deadline,
+        lease: Lease | None = None,
+        key: str | None = None,
+        kind: type[Watch] = Watch,
+    ) -> bool:
+        """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or the deadline passes, or
+        the `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut
+        off from the others reports no changes. Returns False if the changes since `rev` are no longer kept."""
+        end_s = now() + LOOK_AGAIN_S
+        try:
+            prefix = self.prefix if key is None else None
+            async with await self._db._watch(kind, key, prefix, rev + 1, None) as watch:
+                if deadline in self._waiting:
+                    self._waiting[deadline] = watch
+                while not watch.closed:
+                    left_s = min(deadline.wait_s, end_s - now(), SECONDS_MAX if lease is None else lease.remaining_s)
+                    event = await watch.wait(max(left_s, 0.0))
+                    if event is None and left_s <= 0:
+                        break
+                    if event is not None and wanted(event):
+                        return True
+        except Compacted:
+            return False
+        await outlast_outage(self._db, self.prefix, deadline)
+        return True
+
+    async def _until_left(
+        self, keys: Iterable[str], rev: int, deadline: Deadline, count: int = 0, lease: Lease | None = None
+    ) -> bool:
+        """Wait until at most `count` of the `keys` that existed at `rev` are left. Returns whether that is so. Like
+        `_until`, it may end early."""
+        left = set(keys)
+
+        def enough(event: Event) -> bool:
+            if event.kind == "delete":
+                left.discard(event.key)
+            return len(left) <= count
+
+        await self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None, DirectWatch)
+        return len(left) <= count
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """Something that the task `owner` holds, as long as `key` exists. A barrier may be held without a lease."""
+
+    owner: object
+    key: str
+    token: int
+    lease: Lease | None
+    process: int = field(default_factory=lambda: os.getpid())  # looked up late: each simulated host has its own
+
+    @property
+    def is_parents(self) -> bool:
+        """Whether this process was forked from the one that holds it."""
+        return self.process != os.getpid()
+
+    @property
+    def lost(self) -> bool:
+        """Whether somebody else may hold it now."""
+        return self.is_parents or (self.lease is not None and self.lease.lost)
+
+
+class Shared(Recipe):
+    """Something that several tasks may hold through one object. Each has a hold of its own."""
+
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self._holds: tuple[Hold, ...] = ()
+        self._blocks: list[object] = []  # the owners of the open blocks
+        self._acts_for: dict[object, object] = {}  # tasks that call `on_lost`, and the owners of what was lost
+
+    def _owner(self) -> object:
+        """The task for which the current one acts, usually itself. Ask this when a method is called, because
+        `asyncio.wait_for` then lets another task carry it out."""
+        task = this_task()
+        return self._acts_for.get(task, task)
+
+    def _taken(self, owner: object = None) -> Hold | None:
+        """The last hold of `owner`, or of this task."""
+        owner = owner or self._owner()
+        return next((hold for hold in reversed(self._holds) if hold.owner is owner), None)
+
+    def _own(self) -> Hold | None:
+        """The hold of this task, or else that of another one, for which this one may be working."""
+        owner = self._owner()
+        return self._taken(owner) or min(
+            self._holds, key=lambda hold: not share_thread(hold.owner, owner), default=None
+        )
+
+    @property
+    def _hold(self) -> Hold:
+        hold = self._own()
+        if hold is None:
+            raise BadRequest(f"The {self.kind} {self.name!r} is not held here.")
+        return hold
+
+    @property
+    def token(self) -> int:
+        """The fencing token: a revision that grows from holder to holder. Raises BadRequest if it is not held."""
+        return self._hold.token
+
+    async def _lost_before(self, owner: object) -> Hold | None:
+        """The hold that `owner` has lost, and may ask for again. Raises BadRequest if it still holds it."""
+        hold = self._taken(owner)
+        if hold is not None:
+            if hold.lease is None or not hold.lost:
+                raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
+            await hold.lease._abandon()  # the cluster may end it later than the client says
+        return hold
+
+    def _take(self, hold: Hold, lost: Hold | None) -> bool:
+        """Remember `hold` in the place of what was `lost`. Returns False if the block that lost that has ended."""
+        with self._state.lock:
+            if lost is not None and lost not in self._holds:
+                return False
+            self._holds = (*(other for other in self._holds if other is not lost), hold)
+        return True
+
+    def _releasable(self, owner: object) -> Hold | None:
+        """The hold of `owner`. An owner that has none takes over that of another task. Raises BadRequest if only the
+        running blocks of others hold something."""
+        with self._state.lock:
+            free = [hold for hold in self._holds if hold.owner not in self._blocks or has_ended(hold.owner)]
+            hold = self._taken(owner) or self._take_over(owner, free)
+            if hold is None and self._holds:
+                raise BadRequest(f"Only the task or thread that holds {self.name!r} in a block can release it.")
+            return hold
+
+    def _take_over(self, owner: object, holds: list[Hold]) -> Hold | None:
+        """Make `owner` the owner of one of `holds`. A task that still runs may release its own, so it comes last."""
+        if not holds:
+            return None
+        hold = min(holds, key=lambda hold: (not share_thread(hold.owner, owner), not has_ended(hold.owner)))
+        hold.owner = owner
+        self._holds = (*(other for other in self._holds if other is not hold), hold)  # the next one takes another
+        return hold
+
+    def _begin_block(self) -> None:
+        """Note that the hold of this task belongs to a block."""
+        with self._state.lock:
+            self._blocks.append(self._owner())
+
+    def _end_block(self) -> Hold | None:
+        """Return the hold of the block that ends. If it was released within the block, a task that has ended may have
+        acquired it again."""
+        owner = self._owner()
+        with self._state.lock:
+            if owner not in self._blocks and self._taken(owner) is None and self._blocks:
+                owner = self._blocks[0]  # the block began in another task
+            if owner in self._blocks:
+                self._blocks.remove(owner)
+            return self._taken(owner) or self._take_over(owner, [hold for hold in self._holds if has_ended(hold.owner)])
+
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Release it to the next waiter. If no node can be reached, it is released when its lease expires. Any task may
+        release what another one acquired through this object. Raises BadRequest if the other task holds it in a
+        block."""
+        return self._release(self._owner())
+
+    async def _release(self, owner: object) -> None:
+        lease = None
+        try:
+            with self._state.lock:  # else `on_lost` could get it anew meanwhile, and nobody would release that
+                hold = self._releasable(owner)
+                if hold is not None and (lease := hold.lease) is not None:
+                    lease._let_go()
+                    self._forget(hold)
+            if lease is not None:
+                await self._end(lease)
+        except INTERRUPTS:
+            if lease is not None:
+                lease._give_back()
+            raise
+        if hold is not None and lease is None:
+            try:
+                if not hold.is_parents:
+                    self._db._begin_risk(hold)
+                    await self._db.delete(hold.key, repeat=True)
+            except BaseException:
+                self._drop(hold.key)
+                raise
+            finally:
+                self._db._end_risk(hold)
+                self._forget(hold)
+
+    def _drop(self, key: str) -> Background:
+        """Delete a `key` without a lease in the background, because nothing else would."""
+        risk = f"the {self.kind} {self.name!r} may stay held until somebody clears it"
+        return self._db._undo([requests.delete(key)], risk)
+
+    async def _end(self, lease: Lease) -> None:
+        """End the lease of a hold that is released."""
+        await end_all(self._db, [lease], None)
+
+    def _forget(self, hold: Hold) -> None:
+        with self._state.lock:
+            self._holds = tuple(other for other in self._holds if other is not hold)
+
+
+class Options(TypedDict, total=False):
+    """The options of a lock. `Client.lock` explains them."""
+
+    wait_s: float | None
+    value: Any
+    on_lost: Callable[[], object] | None
+
+
+class Semaphore(Shared):
+    """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
+
+    kind = "semaphore"
+    mark: ClassVar[str] = ""  # begins the names of its keys
+
+    def __init__(
+        self,
+        db: Core,
+        name: str,
+        limit: int,
+        ttl_s: float = 10.0,
+        *,
+        wait_s: float | None = None,
+        value: Any = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> None:
+        super().__init__(db, name)
+        self.limit = at_least_one(limit, "limit", "how many may hold it at a time")
+        self.ttl_s = ttl_s
+        self.value = value
+        self._wait_s = wait_s
+        self._on_lost = on_lost
+
+    def acquire(self, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
+        """Wait up to `wait_s` seconds to acquire it. None means the object's own `wait_s`. Returns whether this call
+        acquired it."""
+        return self._acquire(wait_s, self._owner())
+
+    async def _acquire(self, wait_s: float | None, owner: object) -> bool:
+        mine = self._taken(owner)
+        wait_s = self._wait_s if wait_s is None else wait_s
+        if wait_s == 0 and mine is not None and not mine.lost:
+            return False
+        lost = await self._lost_before(owner)
+        deadline = Deadline(wait_s)
+        self._waiting[deadline] = None
+        try:
+            return await self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, owner, lost))
+        except LockLost:  # False would claim that another program holds it
+            raise LockLost(
+                f"Each lease for {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
+            ) from None
+        finally:
+            self._waiting.pop(deadline, None)
+
+    async def _new_lease(self, ttl_s: float) -> Lease:
+        spare = self._db._take_spare(ttl_s)
+        if spare is None:
+            return await super()._new_lease(ttl_s)
+        return Lease(self._db, spare.id, spare.ttl_s, spare.asked_s, None, is_brief=True)
+
+    async def _join(self, lease: Lease, deadline: Deadline, owner: object, lost: Hold | None) -> bool:
+        """Join the line at its end, and wait for the turn. Returns whether it came in time."""
+        lease._on_lost = lambda: self._lost(lease)
+        lease.keep()
+        key = f"{self.prefix}{self.mark}{lease.id:016x}"
+        token = await self._turn(key, lease, deadline, lost)
+        return token is not None and self._take(Hold(owner, key, token, lease), lost)
+
+    async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
+        """Put `key`, and return the token when fewer than `limit` are before it. Raises LockLost if the lease ended."""
+        items, rev = await self._stand_in_line(key, lease) or await self._look()
+        while True:
+            line = line_of(items, self.prefix)
+            mine = next((item for item in line if item.key == key), None)
+            if mine is None or lease.lost:
+                raise LockLost(f"The lease of {key} ran out while it waited.")
+            limit = limit_of(line[0].key, items)
+            if limit not in (None, self.limit):
+                raise BadRequest(f"Others give the semaphore {self.name!r} the limit {limit}, and not {self.limit}.")
+            before = [item.key for item in line if item.created < mine.created and self._excludes(item.key)]
+            if len(before) < self.limit:
+                return mine.created
+            if not deadline.wait_s or lost not in (None, *self._holds):  # another call got it anew meanwhile
+                return None
+            awaited = before[-1:] if self.limit == 1 else before
+            has_moved = await self._until_left(awaited, rev, deadline, self.limit - 1, lease)
+            glance = await self._glance(max(key, *before), rev) if has_moved else None
+            items, rev = glance or await self._look()
+
+    async def _stand_in_line(self, key: str, lease: Lease) -> tuple[list[Item], int] | None:
+        """Put `key`. Returns what `_look` would, unless the line is long, or an earlier attempt has put the key."""
+        puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
+        scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
+        if self.kind == Semaphore.kind:  # it writes its limit, so that others notice a different one
+            puts.append(requests.put(limit_key(key), self.limit, lease=lease))
+            scans.insert(0, requests.ranged("scan", limit_key(self.prefix), limit=SHORT_LINE))
+        request = {"op": "txn", "if": [{"key": key, "exists": False}], "then": puts + scans}
+
+        def read(reply: dict[str, Any]) -> tuple[list[Item], int] | None:
+            pages = [results.scan_result(page) for page in reply["results"][len(puts) :]]
+            if not pages or any(page.more for page in pages):
+                return None
+            return [item for page in pages for item in page.items], reply["rev"]
+
+        with _putting(key):  # in no session: it may be repeated anyway, and a session would keep the whole reply
+            reply = await self._db._connections.call(request, None, self._db.timeout_s, True)
+        return results.read(request, read, reply)
+
+    async def _look(self) -> tuple[list[Item], int]:
+        """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
+        return await self._db._read(self.prefix, self._db.timeout_s, keys_only=self.kind != Semaphore.kind)
+
+    async def _glance(self, last: str, after: int) -> tuple[list[Item], int] | None:
+        """Like `_look`, but the leader answers without asking the others. Returns None if it has no state that is newer
+        than the revision `after`. Nobody can get ahead of a key that is in line. So any such state will do, and the
+        keys after `last` don't matter."""
+        leader = self._db._known.leader
+        if leader not in self._db.servers:  # a call to another address would not check whose node answers there
+            return None
+        request = requests.ranged("scan", self.prefix, read="stale")
+        if self.kind != Semaphore.kind:  # that one needs the limits, too
+            request |= {"end": last + "\0", "keys_only": True}
+        try:
+            page = await self._db._ask(request, results.scan_result, min(self._db.timeout_s, self._db._brief_s), leader)
+        except DdbError:
+            return None
+        return None if page.more or page.rev <= after else (list(page.items), page.rev)
+
+    async def _end(self, lease: Lease) -> None:
+        await self._db._end_and_prepare(lease)
+
+    def _excludes(self, key: str) -> bool:
+        """Whether the holder of `key` keeps others out."""
+        return True
+
+    async def cancel(self) -> None:
+        """Cancel all calls to `acquire` that are waiting on this object. They return False."""
+        for deadline, watch in list(self._waiting.items()):
+            deadline.end()
+            if watch is not None:
+                await watch.close()
+
+    async def holders(self) -> list[Leader]:
+        """Return the values and tokens of the holders, oldest first."""
+        return (await self.contenders())[: self.limit]
+
+    async def contenders(self) -> list[Leader]:
+        """Return the values and tokens of all holders and waiters, in order of arrival."""
+        line, _ = await self._line()
+        return [leader_of(item) for item in line]
+
+    @property
+    def held(self) -> bool:
+        """Whether it is certainly held through this object now."""
+        hold = self._own()
+        return hold is not None and not hold.lost
+
+    @property
+    def lost(self) -> bool:
+        """Whether it was acquired through this object, but another client may hold it now."""
+        hold = self._own()
+        return hold is not None and hold.lost
+
+    @property
+    def lease(self) -> Lease:
+        """The lease that backs it. Raises BadRequest if it is not held."""
+        lease = self._hold.lease
+        assert lease is not None, "only a barrier is held without one"
+        return lease
+
+    @property
+    def key(self) -> str:
+        """The key that exists while it is held here."""
+        return self._hold.key
+
+    @property
+    def guard(self) -> Condition:
+        """A condition for `if_`. A write with it is applied only while this is still held."""
+        return {"key": self.key, "exists": True}
+
+    def check(self) -> None:
+        """Raise LockLost if it may have been lost."""
+        if self.lost:
+            raise LockLost(f"The {self.kind} {self.name!r} may be held by somebody else by now.")
+
+    async def __aenter__(self) -> Self:
+        if not await self.acquire():
+            when = "before the wait was cancelled" if self._wait_s is None else f"within {self._wait_s} s"
+            raise NotInTime(f"The {self.kind} {self.name!r} did not become free {when}.")
+        self._begin_block()
+        return self
+
+    @surely
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        hold = self._end_block()
+        if hold is None:
+            return
+        lost = hold.lost
+        await self._release(hold.owner)
+        if lost and kind is None:
+            raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
+
+    async def _lost(self, lease: Lease) -> None:
+        """Call `on_lost`, unless the lease was lost while waiting: then the wait begins again. It may acquire the lock
+        anew for the task that lost it."""
+        hold = next((hold for hold in self._holds if hold.lease is lease), None)
+        if hold is not None and self._on_lost is not None:
+            self._acts_for[this_task()] = hold.owner
+            await tell("on_lost", self._on_lost)
+            del self._acts_for[this_task()]
+
+    def __repr__(self) -> str:
+        state = self.token if self.held else "lost" if self.lost else "not held"
+        return f"<{type(self).__name__} {self.name!r} {state}>"
+
+
+class Lock(Semaphore):
+    """A lock that one program at a time holds, first come, first served. Made by `Client.lock`."""
+
+    kind = "lock"
+
+    def __init__(self, db: Core, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
+        if limit != 1:  # 4.0.0 had `ttl_s` in this place, and that must not become a number of holders
+            raise BadRequest(f"A lock has one holder, not {limit}. Give its time to live as `ttl_s=`.")
+        super().__init__(db, name, limit, ttl_s, **options)
+
+
+class WriteLock(Lock):
+    """An exclusive lock, which also excludes the ReadLock of the same name. Made by `Client.write_lock`."""
+
+    kind = "rwlock"
+    mark = "w"
+
+    async def holders(self) -> list[Leader]:
+        """Return the values and tokens of all readers that hold it, or of the writer.
+
+        >>> async with db.read_lock("ledger", value="Ada"), db.read_lock("ledger", value="Bob"):
+        ...     [holder.value for holder in await db.write_lock("ledger").holders()]
+        ['Ada', 'Bob']
+        """
+        line, _ = await self._line()
+        readers = itertools.takewhile(lambda item: item.key[len(self.prefix)] == ReadLock.mark, line)
+        return [leader_of(item) for item in readers] or [leader_of(item) for item in line[:1]]
+
+
+class ReadLock(WriteLock):
+    """A lock that excludes only the WriteLock of the same name. Made by `Client.read_lock`."""
+
+    mark = "r"
+
+    def _excludes(self, key: str) -> bool:
+        return key[len(self.prefix)] == WriteLock.mark
+
+
+class Election(Lock):
+    """An election, made by `Client.election`. Its `async with` block campaigns, and resigns at the end."""
+
+    kind = "election"
+
+    def campaign(self, value: Any = None, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
+        """Wait up to `wait_s` seconds to become the leader. Returns whether this candidate leads. Other clients can
+        read `value`."""
+        if value is not None:
+            self.value = value
+        return self._acquire(wait_s, self._owner())
+
+    async def run(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        """Wait until this candidate leads, call `function`, and resign. Returns the function's result.
+
+        >>> async def govern(town):
+        ...     return f"{town} is governed"
+        >>> await db.election("mayor").run(govern, "Oslo")
+        'Oslo is governed'
+        """
+        async with self:
+            return await function(*arguments)
+
+    async def proclaim(self, value: Any) -> None:
+        """Change this leader's value, which other clients can read. Raises LockLost if it no longer leads.
+
+        >>> async with db.election("mayor", value="Ada") as election:
+        ...     await election.proclaim("Ada, for the people")
+        ...     (await election.leader()).value
+        'Ada, for the people'
+        """
+        if not await self._put_own(self.key, value, self.lease, exists=True):
+            raise LockLost("This candidate leads no more; campaign again.")
+        self.value = value
+
+    def resign(self) -> Coroutine[Any, Any, None]:
+        """Stop leading, so that the next candidate leads."""
+        return self.release()
+
+    async def leader(self) -> Leader | None:
+        """Return the leader, or None."""
+        return next(iter(await self.holders()), None)
+
+    async def observe(self) -> AsyncIterator[Leader | None]:
+        """Yield the current leader and each later one, or None while there is none. Never ends; break out of the loop.
+
+        >>> async with db.election("mayor", value="Ada"):
+        ...     async for leader in db.election("mayor").observe():
+        ...         print(leader.value)
+        ...         break
+        Ada
+        """
+        told: list[Leader | None] = []
+        async for candidates in _lines(self):
+            leader = candidates[0] if candidates else None
+            if told != [leader]:
+                told = [leader]
+                yield leader
+
+
+class Party(Semaphore):
+    """A group of programs that can list each other. Made by `Client.party`. Its `async with` block joins, and leaves at
+    the end."""
+
+    kind = "party"
+
+    async def members(self) -> list[Any]:
+        """Return the values of all members, the oldest first."""
+        return [member.value for member in await self.holders()]
+
+    async def share(self, items: Iterable[str]) -> list[str]:
+        """Divide `items` among the members, and return this member's share."""
+        return self._share(await self.holders(), items)
+
+    async def shares(self, items: Iterable[str]) -> AsyncIterator[list[str]]:
+        """Iterate over this member's share, now and each time that it changes. Never ends; break out of the loop.
+
+        Members learn of a change at different moments. If two must never work on one item, take a lock for it.
+
+        >>> async with db.party("workers") as party:
+        ...     async for mine in party.shares(["a", "b"]):
+        ...         print(mine)
+        ...         break
+        ['a', 'b']
+        """
+        items = list(items)
+        told = None
+        async for members in _lines(self):
+            mine = self._share(members, items)
+            if mine != told:
+                told = mine
+                yield mine
+
+    def _share(self, members: list[Leader], items: Iterable[str]) -> list[str]:
+        """Each item belongs to the member with the highest hash (rendezvous hashing) that has not got its share yet. So
+        all get the same number, or one more, and few items move at a change."""
+
+        def weight(item: str, token: int) -> bytes:
+            return hashlib.sha256(f"{token}/{item}".encode(errors="surrogatepass")).digest()
+
+        items = list(items)
+        token = self.token
+        left = {member.token: len(set(items)) // len(members) for member in members}
+        owners: dict[str, int] = {}
+        for item in sorted(set(items)) if members else ():
+            free = [token for token in left if left[token] > 0] or [token for token in left if left[token] == 0]
+            owner = max(free, key=lambda token: weight(item, token))
+            owners[item] = owner
+            left[owner] -= 1
+        return [item for item in items if owners.get(item) == token]
+
+
+async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:
+    """All holders and waiters, in order, now and after each change."""
+    while True:
+        line, rev = await recipe._line()
+        standing = {item.key: leader_of(item) for item in line}
+        try:
+            async with recipe._db.watch(prefix=recipe.prefix, from_rev=rev + 1) as watch:
+                yield list(standing.values())
+                async for event in watch:
+                    if not is_numbered(event.key, recipe.prefix):
+                        continue
+                    if event.kind == "delete":
+                        standing.pop(event.key, None)
+                    elif event.version == 1:
+                        standing[event.key] = Leader(event.value, event.rev)
+                    elif event.key in standing:
+                        standing[event.key] = Leader(event.value, standing[event.key].token)
+                    yield list(standing.values())
+            return
+        except Compacted:
+            continue  # look again

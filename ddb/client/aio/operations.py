@@ -1,0 +1,483 @@
+"""The client's operations on keys, leases and members. docs/protocol.md describes each."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import Any, TypeVar, Unpack, overload
+
+from ddb.client import requests, results
+from ddb.client.prefetched_leases import spares_in
+from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
+from ddb.client.results import (
+    DeleteResult,
+    HistoryPage,
+    IncrResult,
+    Item,
+    LeaseInfo,
+    MemberInfo,
+    PutResult,
+    ScanResult,
+    TxnResult,
+)
+from ddb.client.runtime.aio import Dictionary
+from ddb.client.transport.aio_connections import Connections
+from ddb.client.transport.timeouts import countdown
+from ddb.errors import BadRequest
+from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
+
+T = TypeVar("T")
+
+
+class Operations(Dictionary):
+    """The methods that build a request and read its reply. They all send it through `call`."""
+
+    def __init__(self, connections: Connections) -> None:
+        self.timeout_s = connections.timeout_s
+        self._connections = connections
+        self._known = connections.known
+
+    @abstractmethod
+    async def call(
+        self, request: Mapping[str, Any], *, at: str | None = None, timeout_s: float | None = None, repeat: bool = False
+    ) -> dict[str, Any]:
+        """Send `request`, and return the reply."""
+
+    async def _ask(
+        self,
+        request: dict[str, Any],
+        read: Callable[[dict[str, Any]], T],
+        timeout_s: float | None,
+        at: str | None = None,
+        repeat: bool = False,
+    ) -> T:
+        """Send `request`, and `read` the reply. Raises BadFrame if the reply violates the protocol."""
+        try:
+            reply = await self.call(request, at=at, timeout_s=timeout_s, repeat=repeat)
+        except BadRequest as error:
+            requests.explain(error)
+            raise
+        return results.read(request, read, reply)
+
+    # ------------------------------------------------------------- data
+
+    async def put(
+        self,
+        key: str,
+        value: Any,
+        *,
+        if_: Conditions | None = None,
+        lease: int | HasId | None = None,
+        repeat: bool = False,
+        timeout_s: float | None = None,
+    ) -> PutResult:
+        """Set `key` to `value`, if all conditions of `if_` hold. The result is true if they did.
+
+        `key` is a string of 1 to 4,096 bytes, and `value` any JSON value, or bytes. With a `lease` or its id, the key
+        is deleted when the lease ends. Without one, the key is permanent, even if it had a lease before. Pass
+        `repeat=True` if applying the put twice is harmless. The client then retries it until it is answered. To retry a
+        put with `if_`, use a `session` instead.
+
+        >>> (await db.put("city", "Oslo")).version
+        1
+        >>> if not await db.put("city", "Rome", if_={"value": "Bonn"}):
+        ...     print("it is not Bonn")
+        it is not Bonn
+        """
+        _check_repeat(repeat, if_)
+        return await self._ask(requests.put(key, value, if_, lease), results.put_result, timeout_s, None, repeat)
+
+    @overload
+    async def get(self, key: str, *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Item | None: ...
+
+    @overload
+    async def get(self, key: str, default: Any, *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Any: ...
+
+    async def get(self, key: str, default: Any = ..., *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Any:
+        """Return the item under `key`, or None. With a `default`, return its value instead, or `default` if there is no
+        such key, as a dictionary does.
+
+        With `rev`, read the key as of that revision. Raises Compacted if the cluster no longer has it. With
+        `read="stale"`, any node answers from its own state, and `max_lag_s` limits how old that state may be.
+
+        >>> first = (await db.put("city", "Oslo")).rev
+        >>> _ = await db.put("city", "Rome")
+        >>> (await db.get("city")).value, (await db.get("city", rev=first)).value, await db.get("town")
+        ('Rome', 'Oslo', None)
+        >>> await db.get("visits", 0) + 1
+        1
+        """
+        item = await self._ask(requests.get(key, **how), results.found_item, timeout_s)
+        if default is ...:
+            return item
+        return default if item is None else item.value
+
+    async def delete(
+        self, key: str, *, if_: Conditions | None = None, repeat: bool = False, timeout_s: float | None = None
+    ) -> DeleteResult:
+        """Delete `key`, if all conditions of `if_` hold. The result is true if a key was deleted. `repeat` works as in
+        `put`.
+
+        >>> _ = await db.put("city", "Oslo")
+        >>> (await db.delete("city")).deleted, (await db.delete("city")).deleted
+        (1, 0)
+        """
+        _check_repeat(repeat, if_)
+        return await self._ask(requests.delete(key, if_), results.delete_result, timeout_s, None, repeat)
+
+    async def scan(
+        self,
+        prefix: str | None = None,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        timeout_s: float | None = None,
+        **how: Unpack[Reading],
+    ) -> ScanResult:
+        """Return a page of at most `limit` items, sorted by key: those with `prefix`, or from `start` up to but not
+        including `end`, or all. `rev`, `read` and `max_lag_s` work as in `get`.
+
+        >>> _ = await db.put("a/1", "x"), await db.put("a/2", "y"), await db.put("b", "z")
+        >>> [(item.key, item.value) for item in await db.scan("a/", reverse=True)]
+        [('a/2', 'y'), ('a/1', 'x')]
+        """
+        request = requests.ranged("scan", prefix, start, end, limit=limit, reverse=reverse, keys_only=keys_only, **how)
+        return await self._ask(request, results.scan_result, timeout_s)
+
+    async def scan_all(
+        self,
+        prefix: str | None = None,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        rev: int | None = None,
+    ) -> AsyncIterator[Item]:
+        """Iterate over all items in a range, page by page. Each page is a consistent snapshot. Pass `rev` to read all
+        pages at the same revision.
+
+        >>> await db.update({f"n/{n:04}": n for n in range(2000)})
+        >>> sum([item.value async for item in db.scan_all("n/")])
+        1999000
+        """
+        request = requests.ranged("scan", prefix, start, end, rev, reverse=reverse, keys_only=keys_only)
+        async for page in self._pages(request):
+            for item in page:
+                yield item
+
+    async def _pages(self, request: dict[str, Any], timeout_s: float | None = None) -> AsyncIterator[ScanResult]:
+        """The pages of the scan `request`. `timeout_s` covers all of them."""
+        more = True
+        left_s = countdown(timeout_s)
+        while more:
+            page = await self._ask(request, results.scan_result, left_s())
+            yield page
+            more = page.more and bool(page.items)
+            if more:
+                request = requests.next_page(request, page.items[-1].key)
+
+    async def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
+        """All items with `prefix`, and the revision of the first page. Later changes may be missing in some pages."""
+        items: list[Item] = []
+        revs = []
+        request = requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX, keys_only=keys_only)
+        async for page in self._pages(request, timeout_s):
+            items += page
+            revs.append(page.rev)
+        return items, revs[0]
+
+    async def count(
+        self,
+        prefix: str | None = None,
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        timeout_s: float | None = None,
+        **how: Unpack[Reading],
+    ) -> int:
+        """Count the keys in a range. The arguments work as in `scan`.
+
+        >>> _ = await db.put("a/1", "x"), await db.put("a/2", "y"), await db.put("b", "z")
+        >>> await db.count("a/"), await db.count()
+        (2, 3)
+        """
+        request = requests.ranged("count", prefix, start, end, **how)
+        return await self._ask(request, lambda reply: int(reply["count"]), timeout_s)
+
+    async def incr(self, key: str, by: int = 1, *, timeout_s: float | None = None) -> IncrResult:
+        """Add `by` to the integer under `key`, starting from 0 if there is no such key. Raises BadRequest if the value
+        is not an integer.
+
+        >>> await db.incr("visits"), await db.incr("visits", 10)
+        (1, 11)
+        """
+        return await self._ask(requests.incr(key, by), results.incr_result, timeout_s)
+
+    async def batch(self, ops: requests.Operations, *, timeout_s: float | None = None) -> int:
+        """Apply `ops` atomically. They are puts and deletes like `{"op": "put", "key": "a", "value": 1}`. Returns their
+        revision.
+
+        >>> rev = await db.batch([{"op": "put", "key": "a", "value": 1}, {"op": "delete", "key": "b"}])
+        >>> (await db.get("a")).rev == rev
+        True
+        """
+        return await self._ask(requests.batch(ops), results.rev, timeout_s)
+
+    async def txn(
+        self,
+        if_: Conditions = (),
+        then: requests.Operations = (),
+        else_: requests.Operations = (),
+        *,
+        timeout_s: float | None = None,
+    ) -> TxnResult:
+        """Atomically run the operations in `then` if all conditions of `if_` hold, and those in `else_` otherwise. The
+        result is true if the conditions held.
+
+        >>> done = await db.txn({"key": "a", "exists": False}, [{"op": "put", "key": "a", "value": 1}])
+        >>> done.succeeded, done.results[0]["version"]
+        (True, 1)
+        """
+        return await self._ask(requests.txn(if_, then, else_), results.txn_result, timeout_s)
+
+    async def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
+        """Delete all keys with `prefix`, and return how many there were.
+
+        It works in steps, from the first key to the last. If it fails, call it again to delete the rest. `timeout_s`
+        applies to each step. A step that gets no reply is retried, and the count misses any keys that its first attempt
+        deleted. Nothing is deleted after the call has returned.
+
+        >>> _ = await db.put("a/1", "x"), await db.put("a/2", "y"), await db.put("b", "z")
+        >>> await db.delete_prefix("a/"), await db.count()
+        (2, 1)
+        """
+        request = {"op": "delete_range", "prefix": prefix}
+        removed = 0
+        more = True
+        while more:
+            deleted, more = await self._ask(request, lambda reply: (reply["deleted"], reply["more"]), timeout_s)
+            removed += deleted
+        return removed
+
+    async def history(
+        self,
+        *,
+        key: str | None = None,
+        prefix: str | None = None,
+        from_rev: int | None = None,
+        to_rev: int | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        read: Consistency = "linearizable",
+        timeout_s: float | None = None,
+    ) -> HistoryPage:
+        """Return a page of past changes to `key`, to all keys with `prefix`, or to all keys.
+
+        It covers the revisions from `from_rev` to `to_rev`, inclusive. With `reverse`, the newest change comes first.
+        If the page's `more` is true, continue after its last change. Raises Compacted if `from_rev` is no longer kept.
+
+        >>> _ = await db.put("city", "Oslo"), await db.put("city", "Rome"), await db.delete("city")
+        >>> [(change.kind, change.value) for change in await db.history(key="city")][-3:]
+        [('put', 'Oslo'), ('put', 'Rome'), ('delete', None)]
+        """
+        request = given(op="history", key=key, prefix=prefix, to=to_rev, limit=limit, reverse=reverse or None)
+        request |= given(**{"from": from_rev, "read": None if read == "linearizable" else read})
+        return await self._ask(request, results.history_page, timeout_s)
+
+    # ------------------------------------------------------ as in a mapping
+
+    async def keys(self, prefix: str | None = None) -> AsyncIterator[str]:
+        """Iterate over all keys, or over those with `prefix`.
+
+        >>> await db.update({"a": 1, "b": 2})
+        >>> [key async for key in db.keys()]
+        ['a', 'b']
+        """
+        async for item in self.scan_all(prefix, keys_only=True):
+            yield item.key
+
+    async def values(self, prefix: str | None = None) -> AsyncIterator[Any]:
+        """Iterate over the values of all keys, or of those with `prefix`.
+
+        >>> await db.update({"a": 1, "b": 2})
+        >>> [value async for value in db.values()]
+        [1, 2]
+        """
+        async for item in self.scan_all(prefix):
+            yield item.value
+
+    async def items(self, prefix: str | None = None) -> AsyncIterator[tuple[str, Any]]:
+        """Iterate over (key, value) pairs for all keys, or for those with `prefix`.
+
+        >>> await db.update({"a": 1, "b": 2})
+        >>> [item async for item in db.items()]
+        [('a', 1), ('b', 2)]
+        """
+        async for item in self.scan_all(prefix):
+            yield item.key, item.value
+
+    async def children(self, prefix: str = "") -> AsyncIterator[str]:
+        """Iterate over the names one level below the directory `prefix`. A name that ends with `/` has children of its
+        own.
+
+        >>> await db.update({"user/1/name": "Ada", "user/1/town": "Oslo", "user/2": "Bob"})
+        >>> [name async for name in db.children("user")]
+        ['1/', '2']
+        """
+        if prefix and not prefix.endswith("/"):
+            prefix += "/"
+        request = requests.ranged("scan", None, prefix, prefix_end(prefix), keys_only=True)
+        last = None
+        more = True
+        while more:
+            page = await self._ask(request, results.scan_result, None)
+            for item in page:
+                name, slash, _ = item.key[len(prefix) :].partition("/")
+                if name + slash != last:
+                    last = name + slash
+                    yield last
+                request["start"] = prefix + name + ("0" if slash else "\0")  # skip its children: 0 follows /
+            more = page.more
+
+    async def update(
+        self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, timeout_s: float | None = None
+    ) -> None:
+        """Put all items of `mapping` atomically.
+
+        >>> await db.update({"a": 1, "b": 2})
+        >>> await db.count()
+        2
+        """
+        ops = [{"op": "put", "key": key, "value": value} for key, value in dict(mapping).items()]
+        if ops:
+            await self.batch(ops, timeout_s=timeout_s)
+
+    async def setdefault(self, key: str, value: Any, *, timeout_s: float | None = None) -> Any:
+        """Return the value under `key`. If there is no such key, set it to `value` first.
+
+        >>> await db.setdefault("city", "Oslo"), await db.setdefault("city", "Rome")
+        ('Oslo', 'Oslo')
+        """
+        done = await self.put(key, value, if_={"exists": False}, timeout_s=timeout_s)
+        return value if done else done.value
+
+    async def pop(self, key: str, default: Any = None, *, timeout_s: float | None = None) -> Any:
+        """Delete `key` and return its value, or `default` if there is no such key.
+
+        >>> _ = await db.put("city", "Oslo")
+        >>> await db.pop("city"), await db.pop("city", "none")
+        ('Oslo', 'none')
+        """
+        done = await self.txn((), [{"op": "get", "key": key}, {"op": "delete", "key": key}], timeout_s=timeout_s)
+        return done.results[0]["value"] if done.results[0]["found"] else default
+
+    # ------------------------------------------------------------ leases
+
+    async def leases(self, *, timeout_s: float | None = None) -> tuple[LeaseInfo, ...]:
+        """List all leases of the cluster, except the spare ones that this program keeps for its next locks.
+
+        >>> async with db.lease(10) as lease:
+        ...     lease.id in [info.id for info in await db.leases()]
+        True
+        """
+        found: list[LeaseInfo] = []
+        more = True
+        left_s = countdown(self._connections.timeout_s if timeout_s is None else timeout_s)
+        while more:
+            request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
+            page, more = await self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
+            found += page
+        spares = spares_in(self._known.cluster)
+        return tuple(lease for lease in found if lease.keys or lease.id not in spares)
+
+    async def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
+        """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such
+        lease."""
+        request = {"op": "lease_keepalive", "lease": lease}
+        return await self._ask(request, lambda reply: float(reply["ttl"]), timeout_s)
+
+    async def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
+        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease."""
+        await self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
+
+    # ---------------------------------------------------------- cluster
+
+    async def ping(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
+        """Return the fields `node` and `time` from the server at the address `at`, or from any server."""
+        return await self.call({"op": "ping"}, at=at, timeout_s=timeout_s)
+
+    async def status(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
+        """Return the status of the server at the address `at`, or of any server. docs/protocol.md lists the fields.
+
+        >>> (await db.status())["role"]
+        'leader'
+        """
+        return await self.call({"op": "status"}, at=at, timeout_s=timeout_s)
+
+    async def members(self, *, timeout_s: float | None = None) -> tuple[MemberInfo, ...]:
+        """List the members of the cluster, as the leader sees them.
+
+        >>> [(member.name, member.role) for member in await db.members()]
+        [('n1', 'voter')]
+        """
+        return await self._ask({"op": "members"}, results.members, timeout_s)
+
+    async def member_remove(self, name: str, *, timeout_s: float | None = None) -> int:
+        """Permanently remove the member with this `name` or id. Returns the revision of the new configuration.
+
+        >>> await db.member_remove("nobody")
+        Traceback (most recent call last):
+        ddb.errors.BadRequest: ...
+        """
+        return await self._ask({"op": "member_remove", "name": name}, results.rev, timeout_s)
+
+    async def member_promote(self, name: str, *, timeout_s: float | None = None) -> int:
+        """Promote the learner `name` to a voter. Returns the revision of the new configuration.
+
+        >>> await db.member_promote("nobody")
+        Traceback (most recent call last):
+        ddb.errors.BadRequest: ...
+        """
+        return await self._ask({"op": "member_promote", "name": name}, results.rev, timeout_s)
+
+    async def transfer(self, to: str | None = None, *, timeout_s: float | None = None) -> str:
+        """Transfer leadership to the voter `to`, or to the most up-to-date voter. Returns the new leader's name."""
+        return await self._ask(given(op="transfer", to=to), lambda reply: str(reply["name"]), timeout_s)
+
+    async def snapshot(self, *, at: str | None = None, timeout_s: float | None = None) -> int:
+        """Tell the server at the address `at`, or any server, to write a snapshot to its disk. Returns the snapshot's
+        revision.
+
+        >>> (await db.put("city", "Oslo")).rev <= await db.snapshot()
+        True
+        """
+        return await self._ask({"op": "snapshot"}, results.rev, timeout_s, at)
+
+    async def log(
+        self,
+        from_: int | None = None,
+        limit: int | None = None,
+        *,
+        at: str | None = None,
+        timeout_s: float | None = None,
+    ) -> list[dict[str, Any]]:
+        """Return at most `limit` entries of the replicated log, starting at the index `from_`. They come from the
+        server at the address `at`, or from any server.
+
+        >>> rev = (await db.put("city", "Oslo")).rev
+        >>> (await db.log(rev, 1))[0]["command"]
+        ['put', 'city', 'Oslo']
+        """
+        request = given(op="log", limit=limit, **{"from": from_})
+        return await self._ask(request, lambda reply: list(reply["entries"]), timeout_s, at)
+
+
+def _check_repeat(repeat: bool, if_: Conditions | None) -> None:
+    """Raise BadRequest if a write with conditions asks to be retried. The retry would see the first attempt's
+    effect."""
+    if repeat and if_ is not None:
+        raise BadRequest("`repeat` can't be combined with `if_`; write in the block of a `session` instead.")

@@ -1,0 +1,356 @@
+"""Queues and counters, whose writes are applied exactly once. docs/recipes.md shows how to use them.
+
+An item is a key below `item/`. Its name is the priority, followed by a sequence number. A consumer claims an item by
+putting a key below `claim/` with a lease. The consumer that deletes the item's key owns the item.
+
+Invariants:
+- If `get` fails after it may have deleted an item, the item is put back once (undo.py), or a warning is logged.
+- The block of `take` never begins with a claim that is known to be lost.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Self, TypeVar
+
+from ddb.client import requests, results
+from ddb.client.aio.core import Core
+from ddb.client.aio.leases import Lease
+from ddb.client.aio.locks import Recipe
+from ddb.client.aio.numbering import Numbered, Request, end
+from ddb.client.recipe_keys import is_numbered
+from ddb.client.requests import Condition, HasId
+from ddb.client.results import Event, Item
+from ddb.client.runtime.aio import INTERRUPTS, Background, surely
+from ddb.client.transport.timeouts import Deadline
+from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
+
+_log = logging.getLogger("ddb.client")
+T = TypeVar("T")
+PAGE: Final = 16
+PRIORITY: Final = 100
+
+
+class Sessional(Recipe):
+    """A recipe whose writes are applied exactly once, in the session of the block around it or in one of the client's.
+    Tasks may share it. It works in an `async with` statement, but needs no closing."""
+
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self.client: Final = db
+
+    async def close(self) -> None:
+        """Does nothing, because the sessions belong to the client, which closes them."""
+
+    async def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
+        """Apply the write `request` exactly once, and `read` the reply."""
+        try:
+            reply = await self._db.call_once(request)
+        except BadRequest as error:
+            requests.explain(error)
+            raise
+        return results.read(request, read, reply)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        pass
+
+
+@dataclass(slots=True, eq=False)
+class _Removal:
+    """How far `Queue.get` has got with deleting an `item`: the attempts that have `begun`, and the `reply`. If it
+    fails, `put` is the write that puts the item back."""
+
+    item: Item | None = None
+    begun: list[Request] = field(default_factory=list)
+    reply: dict[str, Any] | None = None
+    put: Numbered | None = None
+
+
+class Queue(Sessional):
+    """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
+
+    kind = "queue"
+
+    async def put(self, value: Any, *, priority: int = PRIORITY) -> int:
+        """Add `value` at the end, exactly once. Returns a number that grows from item to item.
+
+        Items with a lower `priority`, from 0 to 255, are taken first.
+
+        >>> async with db.queue("letters") as queue:
+        ...     await queue.put("to Ada") < await queue.put("to Bob", priority=1)
+        ...     await queue.get()
+        True
+        'to Bob'
+        """
+        return await self.put_all([value], priority=priority)
+
+    async def put_all(self, values: Sequence[Any], *, priority: int = PRIORITY) -> int:
+        """Append all `values` atomically. Returns the number of the last one."""
+        if not isinstance(priority, int) or not 0 <= priority <= 255:
+            raise BadRequest("`priority` must be a whole number from 0 to 255. Lower ones come first.")
+        values = requests.listed(values, "`values` must be a list")
+        if not values:
+            raise BadRequest("`values` must contain at least one item.")
+        # The numbers are drawn first, so that the items have the order of their puts.
+        last = (await self._once(requests.incr(f"{self.prefix}tickets", len(values)), results.incr_result)).value
+        puts = [
+            {"op": "put", "key": f"{self.prefix}item/{priority:02x}{number:014x}", "value": value}
+            for number, value in enumerate(values, last - len(values) + 1)
+        ]
+        await self._once(requests.batch(puts), results.rev)
+        return last
+
+    async def get(self, wait_s: float | None = None) -> Any:
+        """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
+        consumer then dies, the item is lost; `take` prevents that."""
+        removal = _Removal()
+        try:
+            return (await self._first(lambda item: self._remove(item, removal), Deadline(wait_s), wait_s)).value
+        except (DdbError, *INTERRUPTS) as error:
+            try:
+                putting = self._clean_up(removal, error)
+            except INTERRUPTS:  # such as a second Ctrl-C
+                self._clean_up(removal, error)
+                raise
+            if putting is not None and not isinstance(error, DdbError):  # else this call has no time left
+                await putting.wait(self._db.timeout_s)
+            raise
+
+    async def _remove(self, item: Item, removal: _Removal) -> bool:
+        """Delete `item`, unless somebody else has it. Notes each step in `removal`."""
+        free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": self._claim(item), "exists": False}]
+        delete = requests.txn(free, requests.delete(item.key), ())  # a delete with conditions may reply with the value
+        removal.begun = []
+        removal.reply = None
+        removal.item = item
+        self._db._begin_risk(removal)
+        removal.reply = await self._db._send(delete, removal.begun, True, self._db.timeout_s)
+        self._db._end_risk(removal)
+        end(removal.begun)
+        return bool(removal.reply["succeeded"])
+
+    def _clean_up(self, removal: _Removal, error: BaseException) -> Background | None:
+        """End a `removal` that `error` has stopped. Returns the task that puts the item back, if there is one. Calling
+        this twice does no harm, because both tasks send the same numbered put."""
+        putting = None if getattr(error, "definite", False) else self._put_back(removal)
+        self._db._end_risk(removal)
+        if putting is None:
+            end(removal.begun)
+        return putting
+
+    def _put_back(self, removal: _Removal) -> Background | None:
+        """Put back the item that `removal` may have deleted, in a background task. Returns None if there is none."""
+        item = removal.item
+        if item is None or not removal.begun or (removal.reply and not removal.reply["succeeded"]):
+            return None
+        risk = f"the item {item.key} of the queue {self.name!r} may be lost"
+        delete = removal.begun[-1]
+        if not isinstance(delete, Numbered):
+            _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
+            return None
+        with delete.window.monitor.lock:
+            put = removal.put = removal.put or delete.window.number(requests.put(item.key, item.value))
+        if removal.reply:
+            end([delete])
+            return self._db._undo([put], risk)
+        # The session gives the first reply to the delete, however often it is asked.
+        return self._db._undo([delete, put], risk)
+
+    def take(self, wait_s: float | None = None, ttl_s: float = 10.0) -> Task:
+        """Return a `Task` for an `async with` block, which gets the first free item. Raises NotInTime if there is none
+        within `wait_s`.
+
+        The item is removed when the block ends. If the block raises an exception or the program dies, another consumer
+        gets the item within `ttl_s`. So work on an item may start more than once, but it completes only once.
+
+        >>> async with db.queue("letters") as queue:
+        ...     _ = await queue.put("to Ada")
+        ...     async with queue.take() as task:
+        ...         task.put("last letter", task.value)  # in the transaction that removes the item
+        ...     await queue.size(), (await db.get("last letter")).value
+        (0, 'to Ada')
+        """
+        return Task(self, wait_s, ttl_s)
+
+    async def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
+        """Remove an `item` that was claimed with `lease`, and apply `writes` in the same transaction, as the block of
+        `take` does at its end. Raises LockLost if the claim is gone."""
+        claim = self._claim(item)
+        mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
+        remove = [requests.delete(item.key), requests.delete(claim)]
+        if not await self._once(requests.txn(mine, [*remove, *writes], ()), results.txn_result):
+            raise LockLost(f"The claim on an item of the queue {self.name!r} ran out before it was done.")
+
+    async def size(self) -> int:
+        """Count the items, including those that a consumer has claimed."""
+        return await self._db.count(f"{self.prefix}item/")
+
+    async def _first(self, take: Callable[[Item], Awaitable[bool]], deadline: Deadline, wait_s: float | None) -> Item:
+        """Offer free items to `take`, until it has got one. Raises NotInTime."""
+
+        def offers(event: Event) -> bool:
+            return event.kind == ("put" if event.key.startswith(f"{self.prefix}item/") else "delete")
+
+        while True:
+            items, rev = await self._unclaimed()
+            for item in _in_turn(items):
+                if await take(item):
+                    return item
+            if not items:  # else others were faster, and there may be more
+                if not deadline.wait_s:
+                    raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
+                await self._until(offers, rev, deadline)
+
+    async def _unclaimed(self) -> tuple[list[Item], int]:
+        """Return the first free items, and the revision from which to wait if there are none."""
+        claims, rev = await self._line("claim/")
+        claimed = {claim.key[-16:] for claim in claims}
+        prefix = f"{self.prefix}item/"
+        wanted = requests.ranged("scan", prefix, limit=PAGE + 2 * len(claimed))
+        async for page in self._db._pages(wanted, self._db.timeout_s):  # large items fill one, and all may be claimed
+            free = [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]
+            if free:
+                return free, rev
+        return [], rev
+
+    def _claim(self, item: Item) -> str:
+        """The key that exists while somebody works on `item`."""
+        return f"{self.prefix}claim/{item.key[-16:]}"
+
+
+def _in_turn(items: Sequence[Item]) -> Iterator[Item]:
+    """The `items` in the order in which to try to get them: the first one, and then, because another consumer was
+    faster, one of the next 3, 9, … with the same priority. So consumers soon try different ones."""
+    left = list(items)
+    spread = 1
+    while left:
+        equal = sum(item.key[-16:-14] == left[0].key[-16:-14] for item in left)
+        yield left.pop(random.randrange(min(spread, equal)))
+        spread *= 3
+
+
+class Task:
+    """An item of a queue on which this program works. Made by `Queue.take`."""
+
+    def __init__(self, queue: Queue, wait_s: float | None, ttl_s: float) -> None:
+        self._queue = queue
+        self._db = queue._db
+        self._wait_s = wait_s
+        self._ttl_s = ttl_s
+        self._claimed: tuple[Item, Lease, int] | None = None
+        self._writes: list[Mapping[str, Any]] = []
+
+    @property
+    def _claim(self) -> tuple[Item, Lease, int]:
+        if self._claimed is None:
+            raise BadRequest("Take an item in an `async with` statement, and use it within.")
+        return self._claimed
+
+    @property
+    def value(self) -> Any:
+        """The value of the item. Raises BadRequest outside of the block."""
+        return self._claim[0].value
+
+    @property
+    def token(self) -> int:
+        """The fencing token: a revision, higher than that of any earlier claim on this item."""
+        return self._claim[2]
+
+    @property
+    def lost(self) -> bool:
+        """Whether another consumer may have claimed the item by now."""
+        return self._claim[1].lost
+
+    @property
+    def guard(self) -> Condition:
+        """A condition for `if_`. A write with it is applied only while this claim lasts."""
+        item, lease, _ = self._claim
+        return {"key": self._queue._claim(item), "value": lease.id}
+
+    def put(self, key: str, value: Any, *, lease: int | HasId | None = None) -> None:
+        """Set `key` at the end of the block, in the transaction that removes the item."""
+        self._writes.append({"op": "put", "key": key, "value": value, **requests.leased(lease)})
+
+    def delete(self, key: str) -> None:
+        """Delete `key` at the end of the block, in the transaction that removes the item."""
+        self._writes.append({"op": "delete", "key": key})
+
+    async def __aenter__(self) -> Task:
+        deadline = Deadline(self._wait_s)
+
+        async def claim(lease: Lease) -> bool:
+            lease._on_lost = lambda: self._lost(lease)
+            lease.keep()
+            await self._queue._first(lambda item: self._take(item, lease), deadline, self._wait_s)
+            return True
+
+        await self._queue._with_lease(self._ttl_s, deadline, claim)
+        return self
+
+    async def _take(self, item: Item, lease: Lease) -> bool:
+        """Claim `item`, unless another consumer was faster. Raises LockLost if the lease may have ended."""
+        key = self._queue._claim(item)
+        self._check(lease)
+        done = await self._queue._put_own(key, lease.id, lease)
+        if not done and done.value != lease.id:
+            return False
+        claimed = await self._db.get(item.key, timeout_s=self._db.timeout_s)  # with a new `rev` if it was put back
+        if claimed is None:  # it was done meanwhile
+            unclaim = requests.delete(key, {"value": lease.id})  # a repetition must not delete another's claim
+            await self._db.call(unclaim, repeat=True, timeout_s=self._db.timeout_s)
+            return False
+        self._check(lease)
+        self._claimed = (claimed, lease, done.rev)
+        return True
+
+    def _check(self, lease: Lease) -> None:
+        if lease.lost:
+            raise LockLost(f"The lease for an item of the queue {self._queue.name!r} ran out; give it more `ttl_s`.")
+
+    def _lost(self, lease: Lease) -> None:
+        """Log the loss of a claim. A lease that is lost while it waits for an item is just replaced."""
+        claimed = self._claimed
+        if claimed is not None and claimed[1] is lease:
+            _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed[0].key)
+
+    def _taken(self) -> object:
+        return self._claimed
+
+    @surely
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        item, lease, _token = self._claim
+        try:
+            if kind is None:
+                if lease._is_parents:
+                    raise LockLost("This item was taken by the process from which this one was forked.")
+                await self._queue.finish(item, lease.id, self._writes)
+        finally:
+            ending = lease._give_back()
+            self._writes = []
+            self._claimed = None
+            await ending.wait()
+
+
+class Counter(Sessional):
+    """A counter, made by `Client.counter`. Each increment is applied exactly once."""
+
+    kind = "counter"
+
+    @property
+    def key(self) -> str:
+        """The key that stores the value."""
+        return f"{self.prefix}value"
+
+    async def get(self) -> int:
+        """Return the value."""
+        return int(await self._db.get(self.key, 0))
+
+    async def incr(self, by: int = 1) -> int:
+        """Add `by`, exactly once. Returns the new value."""
+        return (await self._once(requests.incr(self.key, by), results.incr_result)).value

@@ -1,0 +1,254 @@
+"""Replicated objects: a program's own class as a replicated state machine. docs/embedding.md shows how to use them.
+
+The cluster only orders the calls, and never runs a command. Each program applies them to a copy of its own whenever it
+uses the object, so there is no background work. The parts, from the bottom:
+
+- replicated/typed_json.py turns values into JSON. replicated/declared_classes.py finds the program's classes for that.
+- replicated/sorted_sets.py and replicated/isolation.py see to it that a command does the same in every program.
+- replicated/user_class.py runs commands.
+- replicated/local_copy.py applies calls to a snapshot.
+- replicated_log.py keeps the calls and the snapshot in keys.
+- replicated_follower.py keeps a copy up to date with those.
+
+Invariants:
+- An error of `call` is `definite` only if the call is not in the log, and never will be.
+- A snapshot is computed from the previous one and the log, never from a copy that a program has used.
+- Results share nothing with the copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from copy import deepcopy
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
+
+from ddb.client.aio.core import Core
+from ddb.client.aio.locks import LOOK_AGAIN_S, outlast_outage
+from ddb.client.aio.replicated_follower import Attempts, Follower
+from ddb.client.aio.replicated_log import Call, CallLog, Check, End, Head, View
+from ddb.client.recipe_keys import at_least_one
+from ddb.client.replicated.isolation import raise_if_from_signal
+from ddb.client.replicated.local_copy import STATE_BYTES_PER_CALL, Copy, Snapshot
+from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
+from ddb.client.requests import listed
+from ddb.client.runtime.aio import Monitor
+from ddb.client.transport.timeouts import Deadline, seconds
+from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, ResultLost
+from ddb.util.clock import now
+
+_log = logging.getLogger("ddb.client")
+S = TypeVar("S")
+T = TypeVar("T")
+P = ParamSpec("P")
+
+FRESH_S: Final = 1.0
+"""An older copy catches up before a call. So the history still has the calls between the copy and the new call."""
+LARGE_BYTES: Final = 1 << 20
+"""A larger state takes long to copy. So a command gets only one trial run, and its first call no check."""
+SMALL_BYTES: Final = 100_000
+CHECKED_CALLS: Final = 5
+"""So many first calls of a program carry a check, if the state is small. Later ones do as often as its size allows."""
+
+
+class Replicated(Generic[S]):
+    """An object of a program's own class that all programs share. Made by `Client.replicated`. Keep it, because it
+    holds a copy of the state. Any number of tasks may use it."""
+
+    def __init__(
+        self, db: Core, name: str, cls: type[S], version: int, migrations: Sequence[Migration], timeout_s: float
+    ) -> None:
+        self.name = name
+        self.version = at_least_one(version, "version", "it counts the changes to the class")
+        self._db = db
+        self._kind = ReplicatedClass(cls)
+        self._log = CallLog(db, name, seconds(timeout_s, "timeout_s"))
+        self.prefix = self._log.prefix
+        self._follower = Follower(self._log, self._kind, version, _by_version(migrations, version), self._keep_outcome)
+        self._outcomes: dict[str, Outcome | None] = {}  # of this program's calls that are under way, by key
+        self._tried: set[str] = set()  # the commands that have passed a trial
+        self._calls = 0  # of this program
+        self._monitor = Monitor()
+        self._turn: tuple[int, object] | None = None  # the process and the task that use the follower now
+
+    async def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Apply `command` to the object, exactly once. Returns a copy of its result, or raises its exception. A command
+        that raises keeps the changes that it has made. The arguments may have the types that the state may hold.
+
+        A `definite` DdbError means that the call was not done. OutcomeUnknown means that it may have been done, and
+        ResultLost that it was.
+        """
+        name = self._kind.name_of(command)
+        text = self._kind.encode_call(name, args, kwargs)
+        since_s = now() - FRESH_S
+        attempts = Attempts(self._log)
+        outcome = None
+        while outcome is None:
+            await attempts.next()
+            if prepared := await self._in_turn(self._prepare, name, text, since_s):
+                outcome = await self._append(*prepared)
+            since_s = now()
+        if outcome.error is not None:
+            raise outcome.error
+        result: T = outcome.result
+        return result
+
+    @overload
+    async def read(self) -> S: ...
+
+    @overload
+    async def read(self, function: Callable[[S], T]) -> T: ...
+
+    async def read(self, function: Callable[[S], Any] = lambda state: state) -> Any:
+        """Return a copy of the result of `function(state)`, or of the whole state. The state has every call that was
+        done before the read began. `function` must not change it."""
+        return await self._in_turn(self._read, function, now())
+
+    async def wait_for(self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
+        """Wait until `condition(state)` is true, and return a copy of that result. Raises NotInTime after `wait_s`. The
+        condition sees only the latest state, so it may miss one that lasts briefly."""
+        deadline = Deadline(wait_s)
+        result = await self.read(condition)
+        while not result and deadline.wait_s:
+            with contextlib.suppress(Compacted):  # the watch has fallen behind, so open another one
+                async with self._db.watch(self._log.count_key, timeout_s=self._log.timeout_s) as watch:
+                    while not (result := await self.read(condition)) and deadline.wait_s:
+                        if await watch.wait(min(deadline.wait_s, LOOK_AGAIN_S)) is None:
+                            await outlast_outage(self._db, self.prefix, deadline)
+                        while await watch.wait(0):  # one read covers all of these changes
+                            pass
+        if not result:
+            raise NotInTime(f"The object {self.name!r} did not meet the condition within {wait_s} s.")
+        return result
+
+    async def reset(self, state: S | None = None) -> None:
+        """Replace the object's state by `state`, or by the initial one, for all programs. This works whatever version
+        the object has, and also if it can't be read."""
+        text = self._kind.initial_text() if state is None else self._kind.encode(state)
+        await self._log.begin_epoch(self._kind, self.version, text, None)
+
+    async def delete(self) -> None:
+        """Delete the object's keys. A later call starts again from the initial state."""
+        await self._log.delete()
+
+    def __repr__(self) -> str:
+        return f"<Replicated {self._kind.name} {self.name!r}, version {self.version}>"
+
+    # --- the steps of a call ------------------------------------------------------------------------------------
+
+    async def _prepare(self, name: str, text: str, since_s: float) -> tuple[Head, View, Call] | None:
+        """Make sure that the object exists, and that the call `text` does it no harm. Returns the object's view and
+        the call to append, or None if the head had to change first."""
+        copy = await self._follower.sync(since_s, create=True)
+        view = self._follower.view
+        assert view.head is not None, "it was created"
+        if view.head.is_from_5_1:
+            text = self._kind.for_object_of_5_1(text)
+        after = None
+        # Without snapshots the log would grow for ever. So a state that can't be stored takes only calls that mend it.
+        if name not in self._tried or not copy.is_storable:
+            after = self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
+        if not await self._follower.admit(text):
+            return None
+        self._tried.add(name)
+        return view.head, view, Call(self._log.new_key(view.head, self._check(copy, after)), text)
+
+    def _check(self, copy: Copy[S], after: str | None) -> Check:
+        """The check for a call on `copy`. `after` is the state that its trial has left, if it had one."""
+        self._calls += 1
+        last = copy.encoded or copy.snapshot
+        size = len(last.text)
+        is_early = (after is not None and size < LARGE_BYTES) or (self._calls <= CHECKED_CALLS and size < SMALL_BYTES)
+        is_due = copy.calls - last.calls >= size // STATE_BYTES_PER_CALL
+        before = copy.digest() if is_early or is_due else None
+        predicted = Snapshot(copy.calls + 1, after).digest if before and after else ""
+        return Check(copy.calls, self._follower.last_id, before or "", predicted)
+
+    async def _append(self, head: Head, view: View, call: Call) -> Outcome | None:
+        """Append `call`, and return its outcome. Returns None if the log has refused it."""
+        self._outcomes[call.key] = None  # another task may apply it before this one gets the reply
+        try:
+            sent_s = now()
+            appended = await self._log.append(view, call)
+            if appended is None:
+                return None
+            try:
+                is_checkpoint = await self._in_turn(self._apply, head, call, *appended, sent_s)
+            except DdbError as error:
+                raise self._result_lost(error.message) from error
+            outcome = self._outcomes[call.key]
+        finally:
+            del self._outcomes[call.key]
+        if outcome is None:
+            raise self._result_lost("A snapshot replaced the call before this program could apply it.")
+        if is_checkpoint:
+            try:
+                await self._log.compact(head.epoch, self._kind)
+            except DdbError as error:  # the next checkpoint makes up for it
+                _log.warning("no snapshot of the object %r was stored: %s", self.name, error)
+        return outcome
+
+    async def _apply(self, head: Head, call: Call, previous_rev: int, end: End, sent_s: float) -> bool:
+        """Apply the log up to `call`. Returns whether it has reached a checkpoint, which its caller must store."""
+        if self._outcomes[call.key] is None:
+            await self._follower.sync_to(head, call, previous_rev, end, sent_s)
+        copy = self._follower.copy
+        return copy is not None and end.calls in copy.digests
+
+    def _keep_outcome(self, key: str, outcome: Outcome) -> None:
+        """Copy the `outcome` of a call of this program, before the next call changes the state."""
+        if key in self._outcomes:
+            try:
+                self._outcomes[key] = outcome._replace(result=_copied(outcome.result))
+            except BadRequest as error:
+                self._outcomes[key] = Outcome(error=self._result_lost(error.message))
+
+    def _result_lost(self, reason: str) -> ResultLost:
+        return ResultLost(f"The call on {self.name!r} was done, so don't repeat it. But its result is lost. {reason}")
+
+    # --- the copy -----------------------------------------------------------------------------------------------
+
+    async def _read(self, function: Callable[[S], T], since_s: float) -> T:
+        copy = await self._follower.sync(since_s)
+        with self._kind.reading(copy.state):
+            return _copied(function(copy.state))
+
+    async def _in_turn(self, work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Do `work` while no other task uses the follower. Raises Overloaded if one keeps it for too long."""
+        mine = (os.getpid(), object())
+        try:
+            with self._monitor.lock:
+                if not await self._monitor.wait_for(self._is_free, self._log.timeout_s):
+                    raise Overloaded(
+                        f"The object {self.name!r} was busy in this program for {self._log.timeout_s:g} s. The cluster "
+                        "does not answer, or a command or a read hangs or uses the object itself."
+                    )
+                self._turn = mine
+            return await work(*args, **kwargs)
+        finally:
+            with self._monitor.lock:
+                if self._turn is mine:
+                    self._turn = None
+                self._monitor.notify(1)
+
+    def _is_free(self) -> bool:
+        return self._turn is None or self._turn[0] != os.getpid()  # a fork leaves the other tasks behind
+
+
+def _copied(result: T) -> T:
+    """A deep copy of `result`. Raises BadRequest."""
+    try:
+        return deepcopy(result)
+    except Exception as error:
+        raise_if_from_signal(error)
+        raise BadRequest(f"The result can't be copied ({error}). Return plain data, such as a list.") from error
+
+
+def _by_version(migrations: Sequence[Migration], version: int) -> dict[int, Migration]:
+    """Check the argument `migrations`. Raises BadRequest."""
+    migrations = listed(migrations, "`migrations` must be a list of ddb.Migration")
+    if not all(isinstance(one, Migration) and one.version in range(1, version) for one in migrations):
+        raise BadRequest(f"Each of `migrations` must be a ddb.Migration from a version before {version}.")
+    return {one.version: one for one in migrations}

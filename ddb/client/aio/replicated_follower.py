@@ -1,0 +1,280 @@
+"""Keeps a program's copy of a replicated object up to date with the log, and creates or migrates the object if needed.
+
+One task at a time may use a `Follower`.
+
+Invariants:
+- The copy gets the calls in the order of the log, and each of them once.
+- The copy is dropped if anything interrupts a command, because the command may have done half of its work.
+- No call is lost in a migration. The new state is stored only if the log has not grown since it was replayed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Generic, TypeVar
+
+from ddb.client.aio.replicated_log import NO_CALL, TYPED, Call, CallLog, End, Head, View
+from ddb.client.replicated.isolation import InputSpy
+from ddb.client.replicated.local_copy import Copy, Snapshot
+from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
+from ddb.client.runtime.aio import sleep
+from ddb.errors import Conflict, DdbError, Diverged, Forbidden, Unreachable, WrongVersion
+from ddb.util.clock import now
+
+S = TypeVar("S")
+
+PROMPT_ATTEMPTS: Final = 3
+PAUSE_S: Final = 0.02
+COMPARED_MAX: Final = 2  # of the checks in the calls that are applied together, because each encodes the state
+SPIED_MAX: Final = 10  # of the last calls, when a program loads the object
+
+
+class Follower(Generic[S]):
+    """A copy of the object in `log`, whose class is `kind` at `version`. `on_applied` gets the key and the outcome of
+    each call that it applies."""
+
+    def __init__(
+        self,
+        log: CallLog,
+        kind: ReplicatedClass[S],
+        version: int,
+        migrations: Mapping[int, Migration],
+        on_applied: Callable[[str, Outcome], None],
+    ) -> None:
+        self.copy: Copy[S] | None = None
+        self.view = View(None, 0, End(0, 0, 0))  # the object as the copy has it
+        self.last_id = NO_CALL  # of the calls that the copy has applied
+        self._synced_s = -math.inf  # the copy has every call that was done before this time
+        self._reported = ("", 0)  # an epoch, and up to which of its calls this program has raised Diverged
+        self._log = log
+        self._kind = kind
+        self._version = version
+        self._migrations = migrations
+        self._on_applied = on_applied
+
+    async def sync(self, since_s: float, create: bool = False) -> Copy[S]:
+        """Return the copy, with every call that was done before the time `since_s`. An object that does not exist has
+        the initial state, and `create` stores that."""
+        if self.copy is not None and self._synced_s > since_s and (self.view.head is not None or not create):
+            return self.copy
+        attempts = Attempts(self._log)
+        copy = None
+        while copy is None:
+            await attempts.next()
+            asked_s = now()
+            view = await self._log.view()
+            head = view.head
+            if head is None and not create:
+                copy = self._apply(Copy(self._kind, Snapshot(0, self._kind.initial_text())), [], view, asked_s)
+            elif head is None or head.version != self._version:
+                await self._set_up(view)
+            else:
+                copy = await self._catch_up(head, view, asked_s)
+        return copy
+
+    async def sync_to(self, head: Head, call: Call, previous_rev: int, end: End, sent_s: float) -> None:
+        """Apply the log up to `call`, which this program has appended. The other arguments describe that append."""
+        copy = self._copy_of(head)
+        start = self.view.end
+        is_next = (start.calls + 1, start.call_rev) == (end.calls, previous_rev)  # this saves a round trip
+        calls = [call] if is_next else await self._log.between(head, start, end)
+        if copy is None or calls is None:
+            await self.sync(now())
+        else:
+            self._apply(copy, calls, self.view._replace(end=end), sent_s)
+
+    async def _catch_up(self, head: Head, view: View, asked_s: float) -> Copy[S] | None:
+        """Bring the copy up to `view`, or load a new one. Returns None if the head has changed meanwhile."""
+        self._check_class(head)
+        copy = self._copy_of(head)
+        calls = None if copy is None else await self._log.between(head, self.view.end, view.end)
+        is_loading = copy is None or calls is None
+        if copy is None or calls is None:
+            contents = await self._log.load(head, view)
+            if contents is None:
+                return None
+            copy = Copy(self._kind, contents.snapshot)
+            calls = contents.calls
+        self._apply(copy, calls, view, asked_s, SPIED_MAX if is_loading else 0)
+        if not copy.agrees_with(head.calls, head.digest):
+            raise self._diverged(view, self._differs(head.calls, "the snapshot"))
+        return copy
+
+    def _copy_of(self, head: Head) -> Copy[S] | None:
+        """The copy, if it belongs to the epoch of `head`."""
+        known = self.view.head
+        return self.copy if known is not None and known.epoch == head.epoch else None
+
+    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_s: float, spied: int = 0) -> Copy[S]:
+        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_s`. The last
+        `spied` calls are watched as in a trial, because a trial sees only one way through a command."""
+        last_id = self.last_id if copy is self.copy else NO_CALL
+        self.copy = None  # in case a command is interrupted
+        epoch, reported = self._reported
+        reported = reported if view.head is not None and view.head.epoch == epoch else 0
+        expected = _expected_digests(calls, copy.calls, last_id, reported)
+        spied_from = max(view.end.calls - spied, reported)
+
+        def compare() -> None:
+            if copy.calls in expected and not (copy.digest() or "").startswith(expected[copy.calls]):
+                raise self._diverged(view, self._differs(copy.calls, "that of a caller"))
+
+        def apply() -> None:
+            compare()
+            for call in calls:
+                if copy.calls < spied_from or call.is_from_5_1:
+                    outcome = copy.apply(call.text, call.is_from_5_1)
+                else:
+                    outcome = self._apply_spied(copy, call, view)
+                compare()
+                self._on_applied(call.key, outcome)
+
+        if calls:
+            self._kind.undisturbed(apply)
+        copy.sort_sets()
+        self.view = view
+        self.last_id = calls[-1].id if calls else last_id
+        self._synced_s = asked_s
+        self.copy = copy
+        return copy
+
+    def _apply_spied(self, copy: Copy[S], call: Call, view: View) -> Outcome:
+        with InputSpy() as spy:
+            outcome = copy.apply(call.text)
+        if spy.found:
+            raise self._diverged(view, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
+        return outcome
+
+    def _differs(self, calls: int, other: str) -> str:
+        return (
+            f"After {calls:,} calls, this program's copy of {self._log.name!r} differed from {other}. If a command "
+            "or a nested class has changed, raise `version` and add a ddb.Migration. Else a read has changed the "
+            "state, or a command depends on the clock, `hash`, the environment, or the order of a set that it has "
+            "just built."
+        )
+
+    def _diverged(self, view: View, reason: str) -> Diverged:
+        """Drop the copy, and don't report the calls of `view` again."""
+        self.copy = None
+        self._reported = (view.head.epoch if view.head else "", view.end.calls)
+        return Diverged(f"{reason} The next use of the object starts from its snapshot.")
+
+    # --- versions -----------------------------------------------------------------------------------------------
+
+    def _check_class(self, head: Head) -> None:
+        """Raise WrongVersion if a class with other commands or attributes has made the object."""
+        missing = _missing(head, self._kind)
+        added = {*self._kind.commands, *self._kind.attributes}.difference(head.commands, head.attributes)
+        if missing or added:
+            migration = f"{head.version}, OldClass, convert" if missing else head.version
+            raise WrongVersion(
+                f"{self._kind.name} differs from version {head.version} of the object {self._log.name!r} in "
+                f"{', '.join(sorted(missing | added))}. If the class is newer, pass version={head.version + 1} and "
+                f"migrations=[ddb.Migration({migration})]. To discard the state, `reset` the object."
+            )
+
+    async def admit(self, text: str) -> bool:
+        """Return whether the head admits the call `text`. If not, change the head, and let the caller begin again."""
+        head = self.view.head
+        if head is None or (typed := head.admitting(text)) is head:
+            return True
+        await self._set_up(self.view, typed)
+        return False
+
+    async def _set_up(self, view: View, typed: Head | None = None) -> None:
+        """Create the object of `view`, give it a `typed` head, or migrate it, unless another program is faster."""
+        try:
+            if typed is not None:
+                await self._log.replace_head(view, typed)
+            elif view.head is None:
+                await self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), view)
+            else:
+                await self._migrate(view.head, view)
+        except Forbidden as error:
+            if view.head is None or typed is not None:
+                raise
+            raise Forbidden(
+                f"The object {self._log.name!r} still has version {view.head.version}. A user who may write below "
+                f"{self._log.prefix} must use version {self._version} first, which migrates it."
+            ) from error
+        except DdbError as error:
+            if error.definite:
+                raise
+            # The program asks about its call, and there is no doubt about that.
+            raise Unreachable(f"Setting up {self._log.name!r} got no answer, so nothing was called.") from error
+
+    async def _migrate(self, head: Head, view: View) -> None:
+        """Replay the log with the old class, convert the state, and begin an epoch with it."""
+        migration = self._migrations.get(head.version)
+        if migration is None:
+            is_newer = head.version > self._version
+            cure = "Update this program" if is_newer else f"Add ddb.Migration({head.version}) to `migrations`"
+            raise WrongVersion(
+                f"The object {self._log.name!r} has version {head.version}, and this program {self._version}. {cure}."
+            )
+        old = ReplicatedClass(migration.old or self._kind.cls, head.attributes)
+        if missing := _missing(head, old):
+            raise WrongVersion(
+                f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't apply the calls "
+                f"on {self._log.name!r}. Give the ddb.Migration the class of that version as `old`."
+            )
+        if migration.convert is None and (dropped := set(head.attributes).difference(self._kind.attributes, [TYPED])):
+            raise WrongVersion(
+                f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Give the ddb.Migration a "
+                "function `convert`, so that no data is lost by mistake."
+            )
+        # Without the pause, the calls of older programs could overtake every attempt.
+        lease = await self._log.pause_lease()
+        try:
+            await self._log.pause(view, lease)
+            view = await self._log.view()
+            contents = await self._log.load(head, view) if view.head == head else None
+            if contents is None:
+                return
+            state = contents.replay(old).state
+            state = self._kind.take_over(old, state) if migration.convert is None else migration.convert(state)
+            is_from_5_1 = head.is_from_5_1 and migration.convert is None
+            await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view, is_from_5_1)
+        finally:
+            await lease.give_back()
+
+
+def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:
+    """The commands and attributes of the stored object that `kind` lacks."""
+    return {*head.commands, *head.attributes}.difference(kind.commands, kind.attributes, [TYPED])
+
+
+def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reported: int) -> dict[int, str]:
+    """The last digests that the checks in `calls` tell, by their number of calls. The `calls` come after the first
+    `applied` ones, of which the last has `last_id`. Those among the first `reported` ones don't count."""
+    ids = {applied: last_id}
+    expected = {}
+    for number, call in enumerate(calls, applied + 1):
+        check = call.check
+        own_id = ids.get(check.calls) if check else None
+        ids[number] = call.id
+        if check is None or own_id is None or number <= reported:
+            continue
+        if check.last == own_id or NO_CALL in (check.last, own_id):  # else the caller's copy is from before a restore
+            expected[check.calls] = check.before
+            if check.after and check.calls + 1 == number:  # no other call has come between the trial and this one
+                expected[number] = check.after
+    return dict(sorted(expected.items())[-COMPARED_MAX:])
+
+
+class Attempts:
+    """Limits the attempts at something that fails if another program changes the head of `log` meanwhile."""
+
+    def __init__(self, log: CallLog) -> None:
+        self._name = log.name
+        self._end_s = now() + log.timeout_s
+        self._count = 0
+
+    async def next(self) -> None:
+        """Wait until the next attempt is due. Raises Conflict if there is no time for it."""
+        self._count += 1
+        if self._count > PROMPT_ATTEMPTS:
+            if now() >= self._end_s:
+                raise Conflict(f"Another program is migrating or replacing {self._name!r}, so nothing was called.")
+            await sleep(PAUSE_S)

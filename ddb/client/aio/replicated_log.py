@@ -1,0 +1,321 @@
+"""The log of a replicated object: how its calls and its snapshot are kept in keys below `ddb/object/NAME/`.
+
+    info/head      the object's epoch and version, and which calls its snapshot covers
+    info/count     the number of calls in this epoch
+    info/pause     exists while a program migrates the object
+    log/EPOCH/ID   a call that the snapshot does not cover; revisions give the order
+    state          the snapshot
+
+An ID is random. From 5.2.0 on, it ends with a `Check`, which 5.1.0 ignores.
+
+An *epoch* begins whenever a state is put in place of the old one: at creation, at a reset and at a migration.
+
+Invariants:
+- A call is appended only if the head is still the one that its caller knows.
+- One transaction puts a call and counts it. One transaction stores a snapshot and deletes the calls that it covers. So
+  the count tells a reader whether it has every call.
+- The head is typed before any call or snapshot is. That locks out programs of 5.1.0, which would misread those.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ddb.client import requests
+from ddb.client.aio.core import Core
+from ddb.client.aio.leases import Lease
+from ddb.client.recipe_keys import call_order, prefix_of
+from ddb.client.replicated.isolation import without_signals
+from ddb.client.replicated.local_copy import Copy, Snapshot
+from ddb.client.replicated.typed_json import is_typed
+from ddb.client.replicated.user_class import ReplicatedClass
+from ddb.client.requests import Condition
+from ddb.client.results import Event, Item
+from ddb.errors import BadRequest, Compacted, DdbError, Diverged, OutcomeUnknown
+
+S = TypeVar("S")
+
+PAGE_CHANGES: Final = 1000
+PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program has died
+PAUSE_ROUND_TRIPS: Final = 20  # or for so many round trips, if that is longer
+COVERED_MAX: Final = 9000
+"""A new snapshot covers at most this many more calls, because its transaction must delete each."""
+TYPED: Final = "types that need ddb 5.2.0"
+"""A typed head lists this among its attributes. So 5.1.0 raises WrongVersion, and its message quotes these words."""
+RANDOM_DIGITS: Final = 24
+NO_CALL: Final = "0" * 12  # in place of an id, if a copy has applied no call since its snapshot
+
+
+class Head(NamedTuple):
+    """The value of `info/head`. The snapshot is the state after the first `calls` calls, and has this `digest`."""
+
+    epoch: str
+    version: int
+    commands: list[str]
+    attributes: list[str]
+    calls: int
+    digest: str
+
+    @property
+    def is_typed(self) -> bool:
+        """Whether the object may hold types that 5.1.0 can't read."""
+        return TYPED in self.attributes
+
+    @property
+    def is_from_5_1(self) -> bool:
+        """Whether 5.1.0 has begun this state. It drops other fields of a head, so later epochs have longer names."""
+        return len(self.epoch) <= 12
+
+    def admitting(self, text: str) -> Head:
+        """This head, but typed if the call or snapshot `text` is."""
+        return self._replace(attributes=[*self.attributes, TYPED]) if is_typed(text) and not self.is_typed else self
+
+
+class End(NamedTuple):
+    """The end of the log as of the revision `rev`: it has `calls` calls, and the last one came at `call_rev`."""
+
+    calls: int
+    call_rev: int
+    rev: int
+
+
+class View(NamedTuple):
+    """The object at one revision. `head` is None if there is no such object."""
+
+    head: Head | None
+    head_rev: int
+    end: End
+
+
+class Check(NamedTuple):
+    """A caller's copy, for others to compare with theirs. It had applied so many `calls`, of which the `last` had this
+    `Call.id`. Its digest began with `before`, and a trial of the new call gave `after`. The caller may leave out the
+    second digest, or both."""
+
+    calls: int
+    last: str
+    before: str = ""
+    after: str = ""
+
+
+class Call(NamedTuple):
+    """A call in the log."""
+
+    key: str
+    text: str
+
+    @property
+    def id(self) -> str:
+        """A number that tells it from the call in the same place of a log that a restore has replaced."""
+        return self.key.rpartition("/")[2][:12]
+
+    @property
+    def is_from_5_1(self) -> bool:
+        """Whether a program of 5.1.0 has made it."""
+        return "/" in self.key[-RANDOM_DIGITS - 1 :]
+
+    @property
+    def check(self) -> Check | None:
+        """The check in its key, if that has a digest."""
+        digits = self.key.rpartition("/")[2][RANDOM_DIGITS:]
+        return Check(int(digits[:12], 16), digits[12:24], digits[24:36], digits[36:]) if digits[24:] else None
+
+
+class Contents(NamedTuple):
+    """A snapshot, and the calls after it."""
+
+    snapshot: Snapshot
+    calls: list[Call]
+
+    def replay(self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
+        """Apply the calls, or the first `calls_max` of them, to a new copy. No signal can touch that, so it may be
+        stored."""
+
+        def replay() -> Copy[S]:
+            copy = Copy(kind, self.snapshot)
+            for call in self.calls[:calls_max]:
+                copy.apply(call.text, call.is_from_5_1)
+            copy.sort_sets()
+            return copy
+
+        return without_signals(replay)
+
+
+class CallLog:
+    """The log of the object called `name`. Each request may take `timeout_s`."""
+
+    def __init__(self, db: Core, name: str, timeout_s: float) -> None:
+        prefix = prefix_of("object", name)
+        self.name = name
+        self.prefix = prefix
+        self.timeout_s = timeout_s
+        self.count_key = f"{prefix}info/count"
+        self._head_key = f"{prefix}info/head"
+        self._pause_key = f"{prefix}info/pause"
+        self._state_key = f"{prefix}state"
+        self._db = db
+
+    # --- read ---------------------------------------------------------------------------------------------------
+
+    async def view(self) -> View:
+        """Read the head and the end of the log. Raises Diverged if they are damaged."""
+        page = await self._db.scan(f"{self.prefix}info/", timeout_s=self.timeout_s)
+        items = {item.key: item for item in page}
+        head = items.get(self._head_key)
+        count = items.get(self.count_key)
+        if head is None and count is None:
+            return View(None, 0, End(0, 0, page.rev))
+        if head is None or count is None:
+            raise self._damaged()
+        try:
+            fields = {name: head.value[name] for name in Head._fields}  # a later release may add more
+            return View(Head(**fields), head.rev, End(int(count.value), count.rev, page.rev))
+        except (KeyError, TypeError, ValueError):
+            raise self._damaged() from None
+
+    async def load(self, head: Head, view: View) -> Contents | None:
+        """Read the snapshot of `view`, and the calls after it. Returns None if the head has changed meanwhile. Raises
+        Diverged if something is missing."""
+        text = await self._db.get(self._state_key, "", timeout_s=self.timeout_s)
+        snapshot = Snapshot(head.calls, str(text))
+        items, _ = await self._db._read(self._calls_prefix(head.epoch), self.timeout_s)
+        try:
+            calls = _calls_of(sorted((item for item in items if item.rev <= view.end.rev), key=call_order))
+        except (LookupError, TypeError):
+            raise self._damaged() from None
+        if snapshot.digest == head.digest and head.calls + len(calls) == view.end.calls:
+            return Contents(snapshot, calls)
+        if (await self.view()).head_rev == view.head_rev:
+            raise self._damaged()
+        return None
+
+    async def between(self, head: Head, start: End, end: End) -> list[Call] | None:
+        """Read the calls after `start` up to `end` from the history, which also has those that a snapshot has deleted.
+        Returns None if it does not lead from one to the other, because it was compacted, or a backup was restored."""
+        if (start.calls, start.call_rev) == (end.calls, end.call_rev):
+            return []
+        puts: list[Event] = []
+        rev = start.rev
+        while rev < end.rev:
+            try:
+                page = await self._db.history(
+                    prefix=self._calls_prefix(head.epoch),
+                    from_rev=rev + 1,
+                    to_rev=end.rev,
+                    limit=PAGE_CHANGES,
+                    timeout_s=self.timeout_s,
+                )
+            except Compacted:
+                return None
+            puts += [change for change in page if change.kind == "put"]
+            rev = page.changes[-1].rev if page.more else end.rev
+        is_whole = puts and start.calls + len(puts) == end.calls and puts[-1].rev == end.call_rev
+        is_copied = any(len(put.value) > 1 for put in puts)  # an import writes them in another order
+        return _calls_of(puts) if is_whole and not is_copied else None
+
+    # --- write --------------------------------------------------------------------------------------------------
+
+    def new_key(self, head: Head, check: Check) -> str:
+        """A key for a call that no other call has. Exports recognise it by its hexadecimal digits."""
+        digits = f"{check.calls:012x}{check.last}{check.before[:12]}{check.after[:12]}"
+        return self._calls_prefix(head.epoch) + os.urandom(RANDOM_DIGITS // 2).hex() + digits
+
+    async def replace_head(self, view: View, head: Head) -> None:
+        """Put `head` in place of that of `view`, unless that has changed."""
+        await self._write([self._has_head(view)], [requests.put(self._head_key, head._asdict())])
+
+    async def append(self, view: View, call: Call) -> tuple[int, End] | None:
+        """Append `call`, exactly once. Returns the revision of the call before it, and the new end of the log. Returns
+        None, and does nothing, if the head is not that of `view` any more, or the object is paused. Raises
+        OutcomeUnknown, or a `definite` error."""
+        is_open: list[Condition] = [self._has_head(view), {"key": self._pause_key, "exists": False}]
+        writes = [requests.get(self.count_key), requests.incr(self.count_key), requests.put(call.key, [call.text])]
+        try:
+            reply = await self._write(is_open, writes)
+        except DdbError as error:
+            if error.definite:
+                raise
+            raise OutcomeUnknown(f"The call on {self.name!r} may or may not have been done. {error}") from error
+        if not reply["succeeded"]:
+            return None
+        before, count, _ = reply["results"]
+        return before["rev"], End(count["value"], reply["rev"], reply["rev"])
+
+    async def compact(self, epoch: str, kind: ReplicatedClass[Any]) -> None:
+        """Replay the log of `epoch`, store its last checkpoint, and delete the calls that this covers. Does nothing if
+        the head changes meanwhile."""
+        view = await self.view()
+        head = view.head
+        if head is None or head.epoch != epoch or (contents := await self.load(head, view)) is None:
+            return
+        snapshot = contents.replay(kind, COVERED_MAX).snapshot
+        if deletes := [requests.delete(call.key) for call in contents.calls[: snapshot.calls - head.calls]]:
+            new_head = head._replace(calls=snapshot.calls, digest=snapshot.digest)
+            await self._write([self._has_head(view)], [*self._puts(new_head, snapshot), *deletes])
+
+    async def pause_lease(self) -> Lease:
+        """A lease for `pause`, which is kept alive."""
+        ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._known.round_trip_s())
+        return (await self._db.lease(ttl_s, timeout_s=self.timeout_s)).keep()
+
+    async def pause(self, view: View, lease: Lease) -> None:
+        """Refuse calls, unless the head has changed. The pause ends with `lease`, or with the epoch."""
+        try:
+            await self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
+        except BadRequest as error:
+            if "lease" not in error.fields:  # else the pause has ended before it began, which loses no call
+                raise
+
+    async def begin_epoch(
+        self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None, is_from_5_1: bool = False
+    ) -> None:
+        """Put the state `text` in place of the object. With a `view`, only if the object is still exactly that."""
+        snapshot = Snapshot(0, text)
+        head = Head(
+            os.urandom(6 if is_from_5_1 else 7).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest
+        )
+        unchanged: list[Condition] = []
+        if view is not None:
+            unchanged = [self._has_head(view), {"key": self.count_key, "rev": view.end.call_rev}]
+        await self._end_epoch(unchanged, [*self._puts(head, snapshot), requests.put(self.count_key, 0)])
+
+    async def delete(self) -> None:
+        """Delete the object."""
+        await self._end_epoch([], [requests.delete(key) for key in (self._head_key, self.count_key, self._state_key)])
+
+    async def _end_epoch(self, conditions: list[Condition], writes: list[dict[str, Any]]) -> None:
+        """Replace or delete the head with `writes`. Then delete the old calls, which may be too many for one step."""
+        reply = await self._write(conditions, [requests.get(self._head_key), requests.delete(self._pause_key), *writes])
+        old = reply["results"][0]["value"] if reply["succeeded"] else None
+        if isinstance(old, dict) and "epoch" in old:
+            with contextlib.suppress(DdbError):  # nobody reads them any more
+                await self._db.delete_prefix(self._calls_prefix(old["epoch"]), timeout_s=self.timeout_s)
+
+    async def _write(self, conditions: list[Condition], writes: list[dict[str, Any]]) -> dict[str, Any]:
+        request = {"op": "txn", "if": conditions, "then": writes}
+        return await self._db.call_once(request, timeout_s=self.timeout_s)
+
+    def _puts(self, head: Head, snapshot: Snapshot) -> list[dict[str, Any]]:
+        return [
+            requests.put(self._head_key, head.admitting(snapshot.text)._asdict()),
+            requests.put(self._state_key, snapshot.text),
+        ]
+
+    def _has_head(self, view: View) -> Condition:
+        return {"key": self._head_key, "rev": view.head_rev}
+
+    def _calls_prefix(self, epoch: str) -> str:
+        return f"{self.prefix}log/{epoch}/"
+
+    def _damaged(self) -> Diverged:
+        return Diverged(
+            f"The keys below {self.prefix} don't fit together, because something else has changed them. Restore them "
+            "from a backup or an export, or discard the state with `reset`."
+        )
+
+
+def _calls_of(puts: Iterable[Item | Event]) -> list[Call]:
+    return [Call(put.key, put.value[0]) for put in puts]

@@ -1,0 +1,349 @@
+"""Pipelines, and transactions that read, compute and write.
+
+A pipeline collects calls and sends them together. Each succeeds or fails on its own.
+
+A transaction is repeated on a conflict (optimistic concurrency control). An attempt remembers the revisions of the keys
+and ranges that it read, and buffers its writes. The commit is one `txn`, on the condition that these are unchanged. If
+they are not, the attempt is repeated after a random pause that grows.
+
+Invariants:
+- A committed transaction appears to happen at a single instant.
+- It sees its own writes. Nobody else sees them before the commit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from typing import Any, Final, Generic, TypeVar
+
+from ddb.client import requests, results
+from ddb.client.aio.core import Core
+from ddb.client.aio.operations import Operations
+from ddb.client.requests import Condition, Conditions, HasId
+from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
+from ddb.client.runtime.aio import Subscripts, sleep
+from ddb.client.transport.failover import Outcome
+from ddb.client.transport.timeouts import seconds
+from ddb.errors import BadRequest, Conflict, DdbError, TooLarge
+from ddb.util.plural import plural
+
+_log = logging.getLogger("ddb.client")
+T = TypeVar("T")
+
+PAUSE_FIRST_S: Final = 0.002
+PAUSE_MAX_S: Final = 0.25
+MISSING: Final = object()
+"""Stands for the value of a key that is not there."""
+
+
+class Later(Generic[T]):
+    """The result of a call in a pipeline, once it is known."""
+
+    def __init__(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> None:
+        self.request = request
+        self._read = read
+        self._outcome: Outcome | None = None
+
+    @property
+    def result(self) -> T:
+        """The call's result. Raises the call's error, or BadRequest if the pipeline has not been sent yet."""
+        if self._outcome is None:
+            raise BadRequest("This pipeline has not been sent yet; its block must end first.")
+        if isinstance(self._outcome, DdbError):
+            raise self._outcome
+        return results.read(self.request, self._read, self._outcome)
+
+    @property
+    def error(self) -> DdbError | None:
+        """The error, if the call failed."""
+        return self._outcome if isinstance(self._outcome, DdbError) else None
+
+
+class Pipeline:
+    """Collects calls, and sends them when its `async with` block ends. If the block raises an exception, nothing is
+    sent. Made by `Client.pipeline`. Its methods are those of the client."""
+
+    def __init__(self, db: Core, timeout_s: float | None) -> None:
+        self._db = db
+        self._timeout_s = timeout_s
+        self.calls: list[Later[Any]] = []  # collected, and not yet sent
+
+    def put(
+        self, key: str, value: Any, *, if_: Conditions | None = None, lease: int | HasId | None = None
+    ) -> Later[PutResult]:
+        return self._add(requests.put(key, value, if_, lease), results.put_result)
+
+    def get(self, key: str) -> Later[Item | None]:
+        return self._add(requests.get(key), results.found_item)
+
+    def delete(self, key: str, *, if_: Conditions | None = None) -> Later[DeleteResult]:
+        return self._add(requests.delete(key, if_), results.delete_result)
+
+    def incr(self, key: str, by: int = 1) -> Later[IncrResult]:
+        return self._add(requests.incr(key, by), results.incr_result)
+
+    def scan(self, prefix: str | None = None, *, limit: int | None = None) -> Later[ScanResult]:
+        return self._add(requests.ranged("scan", prefix, limit=limit), results.scan_result)
+
+    def count(self, prefix: str | None = None) -> Later[int]:
+        return self._add(requests.ranged("count", prefix), lambda reply: int(reply["count"]))
+
+    def txn(
+        self,
+        if_: Conditions = (),
+        then: requests.Operations = (),
+        else_: requests.Operations = (),
+    ) -> Later[TxnResult]:
+        return self._add(requests.txn(if_, then, else_), results.txn_result)
+
+    def _add(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
+        call = Later(request, read)
+        self.calls.append(call)
+        return call
+
+    async def send(self) -> None:
+        """Send the collected calls now. Raises the first error. Each call still has its own result or error.
+
+        >>> pipe = db.pipeline()
+        >>> visits = pipe.incr("visits")
+        >>> await pipe.send()
+        >>> visits.result.value
+        1
+        """
+        calls = self.calls
+        self.calls = []
+        if not calls:
+            return
+        outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
+        for call, outcome in zip(calls, outcomes, strict=True):
+            call._outcome = outcome
+        for call in calls:
+            if call.error is not None:
+                raise call.error
+
+    async def __aenter__(self) -> Pipeline:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            await self.send()
+
+
+class Attempt(Subscripts):
+    """One attempt at a transaction, for an `async with` block. It remembers what it reads, and writes when the block
+    ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its
+    `txn`."""
+
+    def __init__(self, db: Operations, deadline_s: float) -> None:
+        self.committed: TxnResult | None = None
+        self._db = db
+        self._deadline_s = deadline_s
+        self._allowed_s = self._left_s()
+        self._reads: list[Condition] = []
+        self._writes: dict[str, dict[str, Any]] = {}
+        self._anew: dict[str, dict[str, Any]] = {}  # the deletes that come before the writes
+        self._items: dict[str, Item | None] = {}  # as they were read
+        self._values: dict[str, Any] = {}  # the same after this attempt's writes
+        self._ranges: list[str] = []  # prefixes of which all keys were read
+
+    async def get(self, key: str, default: Any = None) -> Any:
+        """Return the value under `key`, or `default` if there is no such key."""
+        if key not in self._values:
+            await self.item(key)
+        value = self._values.get(key, MISSING)
+        return default if value is MISSING else value
+
+    async def item(self, key: str) -> Item | None:
+        """Return the item under `key` with its revisions, or None if there is no such key. It is the item that this
+        attempt has read, or reads now. The attempt's own writes don't show, because they have no revision yet.
+
+        >>> rev = (await db.put("city", "Oslo")).rev
+        >>> async for attempt in db.transaction():
+        ...     async with attempt as tx:
+        ...         tx.put("city", "Rome")
+        ...         before = await tx.item("city")
+        >>> before.value, before.rev == rev
+        ('Oslo', True)
+        """
+        if key not in self._items and not self._knows(key):
+            with self._explaining():
+                item = await self._db.get(key, timeout_s=self._left_s())
+            self._reads.append({"key": key, "rev": item.rev if item is not None else 0})
+            self._remember(key, item)
+        return self._items.get(key)
+
+    async def items(self, prefix: str) -> AsyncIterator[tuple[str, Any]]:
+        """Iterate over the keys with `prefix` and their values. If another client adds, changes or deletes such a key,
+        the transaction is retried. One transaction can read 20 prefixes, with 20,000 keys and 16 MiB of values in all.
+
+        >>> await db.update({"seat/1": "Ada", "seat/2": "Bob"})
+        >>> async for attempt in db.transaction():
+        ...     async with attempt as tx:
+        ...         tx.put("here", [name async for _, name in tx.items("seat/")])
+        >>> (await db.get("here")).value
+        ['Ada', 'Bob']
+        """
+        if not self._knows(prefix):
+            with self._explaining():
+                items, rev = await self._db._read(prefix, self._left_s())
+            self._reads += [{"prefix": prefix, "op": "<", "rev": rev + 1}, {"prefix": prefix, "count": len(items)}]
+            self._ranges.append(prefix)
+            for item in items:
+                self._remember(item.key, item)
+        for key in sorted(key for key in self._values if key.startswith(prefix)):
+            if self._values[key] is not MISSING:
+                yield key, self._values[key]
+
+    def put(self, key: str, value: Any, *, lease: int | HasId | None = None, anew: bool = False) -> None:
+        """Set `key` when the block ends.
+
+        Only the last write to a key is sent, so a `delete` and a `put` merely change it. With `anew`, the key is
+        deleted and created again. Its `created` and `version` then start over, and watchers see both changes.
+
+        >>> async for attempt in db.transaction():
+        ...     async with attempt as tx:
+        ...         tx.put("city", "Oslo")
+        ...         await tx.get("city"), await db.get("city")
+        ('Oslo', None)
+        """
+        self._write({"op": "put", "key": key, "value": value, **requests.leased(lease)}, value)
+        if anew:
+            self._anew[key] = {"op": "delete", "key": key}
+
+    def delete(self, key: str) -> None:
+        """Delete `key` when the block ends."""
+        self._write({"op": "delete", "key": key}, MISSING)
+
+    async def pop(self, key: str, default: Any = None) -> Any:
+        """Delete `key` when the block ends. Returns its value, or `default` if there is no such key.
+
+        >>> async for attempt in db.transaction():
+        ...     async with attempt as tx:
+        ...         print(await tx.pop("city", "none"))
+        none
+        """
+        value = await self.get(key, MISSING)
+        if value is MISSING:
+            return default
+        self.delete(key)
+        return value
+
+    def succeeded(self) -> bool:
+        """Whether this attempt was committed. Raises BadRequest if its block has not run to its end."""
+        if self.committed is None:
+            raise BadRequest("Use each attempt in an `async with` statement to its end. Catch errors outside the loop.")
+        return self.committed.succeeded
+
+    @property
+    def commit_rev(self) -> int:
+        """The revision of the commit: that of its writes, at which all that it read was still unchanged. It is 0 if the
+        attempt neither read nor wrote. Raises BadRequest unless the attempt was committed.
+
+        >>> async def move(tx):
+        ...     tx.put("city", "Rome")
+        ...     return tx
+        >>> (await db.transact(move)).commit_rev == (await db.get("city")).rev
+        True
+        """
+        if not self.committed:
+            raise BadRequest("This attempt has no revision, because it was not committed. Ask after the transaction.")
+        return self.committed.rev
+
+    def _remember(self, key: str, item: Item | None) -> None:
+        """Note that `item` was read. An earlier read of `key` stays, and so does a write."""
+        self._items.setdefault(key, item)
+        self._values.setdefault(key, item.value if item is not None else MISSING)
+
+    @contextlib.contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """If a request fails at a limit of size or time, let the error say how large the transaction has become."""
+        is_late = self._left_s() < self._allowed_s / 2  # else this request alone used the time
+        try:
+            yield
+        except DdbError as error:
+            singles = len(self._reads) - 2 * len(self._ranges)
+            if isinstance(error, TooLarge):
+                in_ranges = sum(read.get("count", 0) for read in self._reads)
+                error.message += (
+                    f" This transaction has {plural(len(self._writes), 'write')}. It read {plural(singles, 'key')} "
+                    f"with `get` (one condition each), and {plural(in_ranges, 'key')} in "
+                    f"{plural(len(self._ranges), 'range')} with `items` (two conditions for each range)."
+                )
+            elif singles and is_late and (error.retry or not error.definite):
+                error.message += (
+                    f" This transaction had read {plural(singles, 'key')} with `get`, and used most of its "
+                    "`timeout_s`. Raise that, or read many keys at once with `items`."
+                )
+            error.args = (error.message,)
+            raise
+
+    def _write(self, request: dict[str, Any], value: Any) -> None:
+        if self.committed is not None:
+            raise BadRequest("This transaction has ended; write within its block.")
+        self._writes[request["key"]] = request
+        self._values[request["key"]] = value
+
+    def _knows(self, key: str) -> bool:
+        return any(key.startswith(prefix) for prefix in self._ranges)
+
+    def _left_s(self) -> float:
+        return max(self._deadline_s - time.monotonic(), 0.0)
+
+    async def __aenter__(self) -> Attempt:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None:
+            return
+        committed = TxnResult(True, (), 0)
+        if self._reads or self._writes:
+            writes = [*self._anew.values(), *self._writes.values()]
+            with self._explaining():
+                committed = await self._db.txn(self._reads, writes, timeout_s=self._left_s())
+        self.committed = committed
+
+
+class Attempts:
+    """The attempts at a transaction, made by `Client.transaction`. Each loop over it is a transaction of its own."""
+
+    def __init__(self, db: Operations, timeout_s: float) -> None:
+        self._db = db
+        self._timeout_s = timeout_s
+        self._latest = _attempts(db, timeout_s)
+
+    def __aiter__(self) -> AsyncIterator[Attempt]:
+        self._latest = _attempts(self._db, self._timeout_s)
+        return self._latest
+
+    async def __anext__(self) -> Attempt:
+        return await anext(self._latest)
+
+    async def aclose(self) -> None:
+        """Make no more attempts in the current loop."""
+        await self._latest.aclose()
+
+
+async def _attempts(db: Operations, timeout_s: float) -> AsyncGenerator[Attempt, None]:
+    """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
+    timeout_s = seconds(timeout_s, "timeout_s")
+    deadline_s = time.monotonic() + timeout_s
+    pause_s = 0.0
+    while True:
+        attempt = Attempt(db, deadline_s)
+        try:
+            yield attempt
+        except GeneratorExit:
+            if attempt.committed is not None and not attempt.committed:
+                _log.warning("a transaction was left after an attempt that was overtaken: it did nothing")
+            raise
+        if attempt.succeeded():
+            return
+        wait_s = random.uniform(0, pause_s)
+        if time.monotonic() + wait_s >= deadline_s - timeout_s / 10:  # a later attempt could hardly end in time
+            raise Conflict("Others changed what this transaction read, each time that it was tried; it did nothing.")
+        await sleep(wait_s)
+        pause_s = min(max(2 * pause_s, PAUSE_FIRST_S), PAUSE_MAX_S)

@@ -1,0 +1,92 @@
+"""Spare leases: a client that takes one lock after another gets each lease together with the release before it.
+
+That saves a round trip, and each hold still has a lease of its own. Nothing here does I/O or reads a clock.
+
+Invariants:
+- A spare is used once, and only by the process that asked for it.
+- Nobody renews a spare. It is used only long before its first keep-alive is due.
+- A program does not find its spares in `leases()`, with any of its clients, because it has not asked for them.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import weakref
+from dataclasses import dataclass
+from typing import Final
+
+from ddb.client.runtime.threads import Monitor
+
+SERIES_MIN: Final = 3  # locks in quick succession, from which on another is expected
+SPARES_MAX: Final = 16
+YOUNG_SHARE: Final = 0.1  # of its ttl, for which a spare may be used
+YOUNG_MAX_S: Final = 1.0
+
+
+@dataclass(eq=False)
+class Spare:
+    """The lease `id` in the `cluster`, which has no keys. The `process` asked for it just after `asked_s`."""
+
+    id: int
+    cluster: object
+    ttl_s: float
+    asked_s: float
+    process: int
+
+
+_of_program: Final[weakref.WeakSet[Spare]] = weakref.WeakSet()
+_of_program_lock: Final = Monitor()
+
+
+def spares_in(cluster: object) -> set[int]:
+    """The ids of the spares that the clients of this program keep in `cluster`."""
+    with _of_program_lock.lock:
+        return {spare.id for spare in _of_program if spare.cluster == cluster}
+
+
+class Spares:
+    """The spares of one client. Only one task at a time may call it."""
+
+    def __init__(self) -> None:
+        self._spares: list[Spare] = []
+        self._ttl_s: float | None = None  # of the last lock that was released
+        self._released_s = -math.inf
+        self._series = 0  # how many locks were asked for, each soon after a release
+
+    def take(self, ttl_s: float, now_s: float) -> Spare | None:
+        """Note that a lock needs a lease. Returns a spare for it, if there is one."""
+        follows = ttl_s == self._ttl_s and _is_young(ttl_s, now_s - self._released_s)
+        self._series = self._series + 1 if follows else 1
+        for spare in self._own():
+            if spare.ttl_s == ttl_s and _is_young(ttl_s, now_s - spare.asked_s):
+                self._spares.remove(spare)
+                return spare
+        return None
+
+    def release(self, ttl_s: float, now_s: float) -> bool:
+        """Note that a lock is released. Returns whether to ask for a spare."""
+        self._ttl_s = ttl_s
+        self._released_s = now_s
+        return self._series >= SERIES_MIN and len(self._spares) < SPARES_MAX
+
+    def add(self, lease: int, cluster: object, ttl_s: float, asked_s: float) -> None:
+        """Keep a lease that was granted."""
+        spare = Spare(lease, cluster, ttl_s, asked_s, os.getpid())
+        self._spares.append(spare)
+        with _of_program_lock.lock:
+            _of_program.add(spare)
+
+    def remove(self, now_s: float, young_too: bool = False) -> list[Spare]:
+        """Forget the spares that are too old to be used. Returns those that have not expired, to be revoked."""
+        removed = [one for one in self._own() if young_too or not _is_young(one.ttl_s, now_s - one.asked_s)]
+        self._spares = [one for one in self._own() if one not in removed]
+        return [one for one in removed if now_s < one.asked_s + one.ttl_s]
+
+    def _own(self) -> list[Spare]:
+        """A forked process leaves the others to its parent."""
+        return [spare for spare in self._spares if spare.process == os.getpid()]
+
+
+def _is_young(ttl_s: float, age_s: float) -> bool:
+    return age_s < min(YOUNG_SHARE * ttl_s, YOUNG_MAX_S)

@@ -1,0 +1,136 @@
+"""A program's copy of a replicated object: a snapshot, and the calls after it applied in order.
+
+From time to time a copy reaches a *checkpoint*, where it encodes its state. Only a checkpoint is ever stored as a
+snapshot. Checkpoints depend on nothing but the log, so all programs reach the same ones, and each can compare the
+digest of a new snapshot with its own. Clients of all releases must agree on them, so these constants never change.
+
+Invariant: an exception counts as a command's own only if a second replay has raised it at the same place. One from
+outside, such as a time limit, comes only once.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import traceback
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from ddb.client.replicated.user_class import Outcome, ReplicatedClass
+from ddb.errors import BadRequest, TooLarge
+
+S = TypeVar("S")
+
+# A larger state takes longer to encode, so its checkpoints are further apart.
+CALLS_MIN: Final = 200
+CALLS_MAX: Final = 2000
+STATE_BYTES_PER_CALL: Final = 500
+LOG_BYTES_MIN: Final = 1 << 20
+
+
+class Snapshot(NamedTuple):
+    """The state after the first `calls` calls, as JSON."""
+
+    calls: int
+    text: str
+
+    @property
+    def digest(self) -> str:
+        """A fingerprint of the state."""
+        return hashlib.sha256(self.text.encode(errors="replace")).hexdigest()
+
+
+class Copy(Generic[S]):
+    """The `state` after the first `calls` calls. It starts from `snapshot`, which is then its latest checkpoint."""
+
+    def __init__(self, kind: ReplicatedClass[S], snapshot: Snapshot) -> None:
+        self.state = kind.decode(snapshot.text)
+        self.calls = snapshot.calls
+        self.snapshot = snapshot
+        self.digests = {snapshot.calls: snapshot.digest}  # of the checkpoints, by their number of calls
+        self.is_storable = True  # whether the state could be encoded at the last checkpoint
+        self.encoded: Snapshot | None = None  # the latest state that `digest` or a checkpoint has encoded
+        self._kind = kind
+        self._has_sorted_sets = False
+        self._applied: list[tuple[str, bool]] = []  # since `snapshot`: each call, and whether the sets were sorted
+        self._calls_since = 0  # the last checkpoint
+        self._bytes_since = 0
+
+    def sort_sets(self) -> None:
+        """From now on, keep the sets of the state sorted."""
+        if not self._has_sorted_sets:
+            self._kind.sort_sets(self.state)
+            self._has_sorted_sets = True
+
+    def apply(self, text: str, is_from_5_1: bool = False) -> Outcome:
+        """Apply the next call. If this raises an exception, the copy is of no use any more.
+
+        A call that `is_from_5_1` ran on ordinary sets. If they held numbers, it gives the same result on those again.
+        """
+        outcome = self._run(text, is_from_5_1)
+        if outcome.error is not None:
+            self._confirm(outcome.error)
+        self.calls += 1
+        self._calls_since += 1
+        self._bytes_since += len(text)
+        state_bytes = len(self.snapshot.text)
+        interval = min(max(state_bytes // STATE_BYTES_PER_CALL, CALLS_MIN), CALLS_MAX)
+        if self._calls_since >= interval or self._bytes_since >= max(state_bytes, LOG_BYTES_MIN):
+            self._checkpoint()
+        return outcome
+
+    def _run(self, text: str, keeps_sets: bool) -> Outcome:
+        if not keeps_sets:
+            self.sort_sets()
+        outcome = self._kind.run(self.state, text)
+        if self._has_sorted_sets:
+            self._kind.sort_sets(self.state, after_command=True)
+        self._applied.append((text, not self._has_sorted_sets))
+        return outcome
+
+    def _confirm(self, error: Exception) -> None:
+        """Raise the `error` of the last call unless it is the command's own. Each place is checked only once."""
+        place = _place_of(error)
+        if place in self._kind.own_errors:
+            return
+        second = Copy(self._kind, self.snapshot)
+        again = None
+        for text, keeps_sets in self._applied:
+            again = second._run(text, keeps_sets).error
+        if again is None or _place_of(again) != place:
+            error.add_note(f"This interrupted a command of {self._kind.name}, which did not raise it a second time.")
+            raise error
+        self._kind.own_errors.add(place)
+
+    def digest(self) -> str | None:
+        """The digest of the state as it is now, or None if that can't be stored."""
+        if self.encoded is None or self.encoded.calls != self.calls:
+            self.sort_sets()  # `__getstate__` may list one
+            if not self._encode():
+                return None
+        assert self.encoded is not None
+        return self.encoded.digest
+
+    def _encode(self) -> bool:
+        try:
+            self.encoded = Snapshot(self.calls, self._kind.encode(self.state))
+        except (BadRequest, TooLarge):
+            return False
+        return True
+
+    def _checkpoint(self) -> None:
+        self._calls_since = 0
+        self._bytes_since = 0
+        self.is_storable = self._encode()
+        if self.is_storable and self.encoded is not None:
+            self.snapshot = self.encoded
+            self.digests[self.calls] = self.snapshot.digest
+            self._applied = []
+
+    def agrees_with(self, calls: int, digest: str) -> bool:
+        """Whether this copy had the stored snapshot's `digest` after that many `calls`. Forgets earlier checkpoints."""
+        self.digests = {at: own for at, own in self.digests.items() if at >= calls}
+        return self.digests.get(calls) == digest
+
+
+def _place_of(error: Exception) -> object:
+    """The type of `error`, and the lines through which it has come."""
+    return type(error), *((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))

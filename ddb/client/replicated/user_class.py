@@ -1,0 +1,341 @@
+"""A program's own class as a state machine: its commands, and its state as JSON text. Nothing here does I/O.
+
+Only methods marked with `command` run, whatever the log says.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import functools
+import inspect
+import logging
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+
+from ddb.client.replicated.attributes import attributes_of, by_name, set_attributes
+from ddb.client.replicated.declared_classes import Shape, has_own_form
+from ddb.client.replicated.isolation import InputSpy, raise_if_from_signal, without_signals
+from ddb.client.replicated.sorted_sets import SetSorter
+from ddb.client.replicated.typed_json import (
+    DEFINED_AGAIN,
+    Attributes,
+    NotStorable,
+    Types,
+    as_plain_json,
+    cached_properties,
+    is_typed,
+)
+from ddb.errors import BadRequest, TooLarge
+
+_log = logging.getLogger("ddb.client")
+S = TypeVar("S")
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+TEXT_BYTES_MAX: Final = 8_000_000
+"""Of a state or a call. As a JSON string it takes at most twice as much, so it fits into one write."""
+_MARK: Final = "_is_ddb_command"
+_CONTAINERS: Final = (dict, list, set, deque)
+
+
+def command(method: F) -> F:
+    """Mark a method of a replicated class as one that changes its state. `Replicated.call` runs it in every program.
+
+    A command must be deterministic and have no other effects: no clock, no random numbers, no I/O.
+    """
+    is_lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+    if not inspect.isfunction(method) or any(test(method) for test in is_lazy):
+        raise BadRequest("A command must be a plain method: not static, not a coroutine and not a generator.")
+    setattr(method, _MARK, True)
+    return method
+
+
+@dataclass(frozen=True, slots=True)
+class Migration:
+    """How an object of the earlier `version` becomes one of the current class.
+
+    `old` is the class of that version, which applies the calls since its last snapshot. Leave it out if the current
+    class has all those commands and attributes, unchanged. `convert` gets the old state and returns the new one.
+    Without it, the attributes are kept, and new ones have their initial values.
+    """
+
+    version: int
+    old: type[Any] | None = None
+    convert: Callable[[Any], Any] | None = None
+
+
+class Outcome(NamedTuple):
+    """The result of a command, or the exception that it raised."""
+
+    result: Any = None
+    error: Exception | None = None
+
+
+class ReplicatedClass(Generic[S]):
+    """A class whose objects can be replicated. Raises BadRequest if `cls` is not one.
+
+    In a migration, it reads the states of an earlier class, which had only the `stored` attributes.
+    """
+
+    def __init__(self, cls: type[S], stored: Collection[str] | None = None) -> None:
+        if not isinstance(cls, type):
+            raise BadRequest(f"Pass the class to replicate, not an object of type {type(cls).__name__}.")
+        if issubclass(cls, _CONTAINERS):
+            raise BadRequest(f"{cls.__name__} must keep its state in attributes, and not extend a container.")
+        self.cls = cls
+        self.name = cls.__name__
+        members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+        self._commands = {name: member for name, member in members.items() if _is_command(member)}
+        self._signatures = {name: inspect.signature(method) for name, method in self._commands.items()}
+        if not self._commands:
+            raise BadRequest(f"{self.name} has no commands. Mark the methods that change it with @ddb.command.")
+        initial = self.new()
+        for name, member in members.items():
+            if isinstance(member, _CONTAINERS) and getattr(initial, name) is member and not _is_constant(cls, name):
+                raise BadRequest(
+                    f"{self.name}.{name} belongs to the class, so it would not be replicated. Set it in __init__, or "
+                    "write its name in capitals if it is a constant."
+                )
+        self._shape = Shape(cls, self._commands)
+        self._cached = cached_properties(cast(Any, cls))
+        self._types = Types(self._shape.classes, may_be_renamed=stored is not None)
+        self.runs_on_5_1 = not is_typed(self.encode(initial))
+        self._warned: set[tuple[str, str]] = set()  # the commands and parameters whose arguments were converted
+        self.attributes = sorted(attributes_of(initial))
+        self._stored = self.attributes if stored is None else stored
+        self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
+        self.own_errors: set[object] = set()  # where its commands are known to raise exceptions (local_copy.py)
+
+    # --- states -------------------------------------------------------------------------------------------------
+
+    def new(self) -> S:
+        """The initial state."""
+        try:
+            return self.cls()
+        except (TypeError, ValueError) as error:
+            raise_if_from_signal(error)
+            raise BadRequest(
+                f"{self.name}() must work without arguments, so give each field a default: {error}."
+            ) from error
+
+    def initial_text(self) -> str:
+        """The initial state as JSON."""
+        return self.encode(self.new())
+
+    def encode(self, state: S, may_be_list: bool = True) -> str:
+        """Return `state` as JSON. Raises BadRequest or TooLarge if it can't be stored.
+
+        A frozen dataclass with slots lists its fields without their names, if it `may_be_list`.
+        """
+        if type(state) is not self.cls:
+            hint = f" If it was defined again, {DEFINED_AGAIN}" if type(state).__name__ == self.name else ""
+            raise BadRequest(f"The state must be of type {self.name}, not {type(state).__name__}.{hint}")
+        if has_own_form(self.cls) or (may_be_list and hasattr(state, "__setstate__")):
+            return self._text_of(state.__getstate__(), f"The state of {self.name}", f"{self.name}.__getstate__()")
+        data = attributes_of(state) if hasattr(state, "__setstate__") else by_name(state.__getstate__())
+        return self._text_of(Attributes(data), f"The state of {self.name}", self.name)
+
+    def decode(self, text: str) -> S:
+        """The state that `encode` gave `text` for. Attributes that are new in this class have their initial values."""
+        state = self.new()
+        initial = dict(attributes_of(state))
+        data = self._types.loads(text)
+        if has_own_form(self.cls):
+            cast(Any, state).__setstate__(data)  # it may replace all attributes, as pydantic's does
+            lost = initial.keys() - attributes_of(state).keys() - {*self._stored}
+            set_attributes(state, {name: value for name, value in initial.items() if name in lost})
+        elif isinstance(data, list):
+            names = [field.name for field in dataclasses.fields(cast(Any, state)) if field.name in self._stored]
+            set_attributes(state, dict(zip(names, data, strict=False)))
+        elif self.cls.__getstate__ is object.__getstate__:
+            for name in initial.keys() & {*self._stored}:  # a command may have deleted one
+                vars(state).pop(name) if name in getattr(state, "__dict__", ()) else object.__delattr__(state, name)
+            set_attributes(state, data)
+        else:  # its `__getstate__` may leave out attributes, and name properties
+            for name, value in data.items():
+                object.__setattr__(state, name, value)
+        return state
+
+    def take_over(self, old: ReplicatedClass[Any], state: Any) -> S:
+        """A state of this class with the attributes of a `state` of the class `old`."""
+        return ReplicatedClass(self.cls, old.attributes).decode(old.encode(state, may_be_list=False))
+
+    def sort_sets(self, state: S, after_command: bool = False) -> None:
+        """Replace the sets in `state` by sorted ones. `after_command`, look only where that may have left one."""
+        if after_command and not self._shape.may_have_sets:
+            return
+        attributes = attributes_of(state)
+        if after_command:
+            attributes = {name: value for name, value in attributes.items() if self._shape.may_hold_set(name)}
+        with contextlib.suppress(RecursionError):  # such a state can't be stored, but a command may still mend it
+            SetSorter(self._shape.is_own).sort_attributes(state, attributes)
+
+    @contextlib.contextmanager
+    def reading(self, state: S) -> Iterator[None]:
+        """Surrounds a read. It must not fill a cached property, because other programs would lack that attribute."""
+        empty = [name for name in self._cached if name not in vars(state)]
+        try:
+            yield
+        finally:
+            for name in empty:
+                vars(state).pop(name, None)
+
+    # --- calls --------------------------------------------------------------------------------------------------
+
+    def name_of(self, method: Callable[..., Any]) -> str:
+        """The name of the command `method`, which may be that of a base class. Raises BadRequest if it is none."""
+        for base in self.cls.__mro__:
+            for name in self._commands:
+                if name in vars(base) and vars(base)[name] is method:
+                    return name
+        shown = getattr(method, "__qualname__", None) or repr(method)
+        for own in self._commands.values():
+            if _is_command(method) and (method.__module__, shown) == (own.__module__, own.__qualname__):
+                raise BadRequest(
+                    f"{shown} is of another class than this object's. If it was defined again, {DEFINED_AGAIN}"
+                )
+        known = ", ".join(f"{self.name}.{name}" for name in self._commands)
+        raise BadRequest(
+            f"{shown:.80} is not a command of the class. Pass one of {known}, or mark the method with @ddb.command."
+        )
+
+    def encode_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], keeps_tuples: bool = True) -> str:
+        """Return a call of the command `name` as JSON. Raises BadRequest or TooLarge."""
+        subject = f"The call of {self.name}.{name}"
+        try:
+            bound = self._signatures[name].bind(None, *args, **kwargs)
+        except TypeError as error:
+            raise_if_from_signal(error)
+            raise BadRequest(f"The arguments don't fit {self.name}.{name}: {error}.") from None
+        with contextlib.suppress(BadRequest):  # the loop below names the argument
+            text = self._text_of([name, [*args], {**kwargs}], subject, "", may_share=True)
+            if not (is_typed(text) and self.runs_on_5_1):
+                return text
+        for parameter, value in bound.arguments.items():
+            if bound.signature.parameters[parameter].kind is inspect.Parameter.VAR_POSITIONAL:
+                value = [*value]
+            if self.runs_on_5_1:
+                value = bound.arguments[parameter] = self._as_sent(name, parameter, value, keeps_tuples)
+            self._text_of(value, subject, f"In the call of {self.name}.{name}, {parameter}", may_share=True)
+        return self._text_of([name, [*bound.args[1:]], bound.kwargs], subject, "", may_share=True)
+
+    def for_object_of_5_1(self, text: str) -> str:
+        """The call `text` with lists for its tuples. Such an object has stored lists, and no tuple equals those."""
+        if not (is_typed(text) and self.runs_on_5_1):
+            return text
+        name, args, kwargs = self._types.loads(text)
+        return self.encode_call(name, args, kwargs, keeps_tuples=False)
+
+    def _as_sent(self, name: str, parameter: str, value: Any, keeps_tuples: bool) -> Any:
+        """The argument that the command gets for `value`.
+
+        5.1.0 turned a tuple into a list, and a StrEnum into a string. A class that ran there may rely on that. So that
+        goes on, with a warning, unless an annotation asks for the type.
+        """
+        try:
+            plain = as_plain_json(value)
+            tags = self._types.tags_of(value)
+        except (TypeError, ValueError, RecursionError, BadRequest) as error:
+            raise_if_from_signal(error)
+            return value
+        named = self._shape.parameters[name].get(parameter, ())
+        is_asked_for = keeps_tuples and any(issubclass(cls, tuple | Counter | OrderedDict) for cls in named)
+        if tags is not None and (is_asked_for or tags <= {"$enum"}):
+            return value
+        if (name, parameter) not in self._warned:
+            self._warned.add((name, parameter))
+            cure = "name them in the annotation of this parameter"
+            if not keeps_tuples:
+                cure = "migrate this object of ddb 5.1.0 with a function `convert`, which gives the state those types"
+            message = "%s.%s gets %s as plain JSON, %.60r, and not as %.60r. To keep its types, %s."
+            _log.warning(message, self.name, name, parameter, plain, value, cure)
+        return plain
+
+    def run(self, state: S, text: str) -> Outcome:
+        """Apply the call `text` to `state`. If that raises an exception, the state is of no use any more."""
+        name, args, kwargs = self._types.loads(text)
+        method = self._commands[name]
+        try:
+            return Outcome(method(state, *args, **kwargs))
+        except MemoryError:
+            raise  # other programs go on with the command
+        except Exception as error:
+            raise_if_from_signal(error)
+            return Outcome(error=error)
+
+    def undisturbed(self, work: Callable[[], T]) -> T:
+        """Do `work`, which runs commands. If those catch exceptions, they would hide one from a signal's handler."""
+        return without_signals(work) if self._shape.catches_exceptions else work()
+
+    def try_out(self, state: S, name: str, text: str, times: int = 2) -> str | None:
+        """Run the call `text` on copies of `state`, and return the state after it as JSON. Raises BadRequest or
+        TooLarge if the command is not deterministic, or if that state can't be stored. But a state that is too large
+        may shrink step by step: then this returns None."""
+        refused = f"{self.name}.{name} was not called, because"
+        advice = "Pass it times, random numbers and ids as arguments."
+        states = set()
+        errors: list[Exception] = []
+        for _ in range(times):
+            trial = copy.deepcopy(state)
+            self.sort_sets(trial)
+            found, error = self.undisturbed(functools.partial(self._spy_on, trial, text))
+            errors += [] if error is None else [error]
+            if found:
+                raise BadRequest(f"{refused} it is not deterministic: it {found}. {advice}")
+            self.sort_sets(trial, after_command=True)
+            try:
+                states.add(self.encode(trial))
+            except (BadRequest, TooLarge) as cause:
+                if isinstance(cause, TooLarge) and cause.fields["bytes"] < self._bytes_if_too_large(state):
+                    return None
+                raise type(cause)(
+                    f"{refused} the state could not be stored after it. {cause} If the state is like that already, "
+                    "pass a mended copy of `read()` to `reset`."
+                ) from None
+        if 0 < len(errors) < times:  # it has come from outside, because a command's own would come each time
+            raise errors[0]
+        if len(states) > 1:
+            raise BadRequest(f"{refused} it is not deterministic: two trial runs left different states. {advice}")
+        return states.pop()
+
+    def _spy_on(self, state: S, text: str) -> tuple[str, Exception | None]:
+        with InputSpy() as spy:
+            error = self.run(state, text).error
+        return spy.found, error
+
+    def _bytes_if_too_large(self, state: S) -> int:
+        """The size of `state` if that is why it can't be stored, or else 0."""
+        try:
+            self.encode(state)
+        except (BadRequest, TooLarge) as error:
+            return int(error.fields.get("bytes", 0))
+        return 0
+
+    def _text_of(self, value: Any, subject: str, root: str, may_share: bool = False) -> str:
+        """`value` as JSON. An error begins with `subject`, or with the path from `root` to the part that is wrong."""
+        try:
+            text = self._types.dumps(value, may_share)
+        except NotStorable as error:
+            raise BadRequest(f"{root}{error.path} {error}") from None
+        except RecursionError:
+            raise BadRequest(f"{subject} contains itself, or is nested too deeply.") from None
+        except ValueError as error:
+            raise_if_from_signal(error)
+            raise BadRequest(f"{subject} is not JSON: {error}. For infinity, use None or a Decimal.") from None
+        if len(text) > TEXT_BYTES_MAX:
+            message = f"{subject} takes {len(text):,} bytes as JSON, and the limit is {TEXT_BYTES_MAX:,}."
+            raise TooLarge(message, bytes=len(text))
+        return text
+
+
+def _is_command(member: object) -> bool:
+    return inspect.isfunction(member) and hasattr(member, _MARK)
+
+
+def _is_constant(cls: type, name: str) -> bool:
+    """Whether a member of `cls` is no state, judging by its `name`. pydantic keeps its own under `model_…`."""
+    return name.isupper() or name.startswith("__") or (name.startswith("model_") and hasattr(cls, "model_dump"))

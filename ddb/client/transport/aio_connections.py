@@ -1,0 +1,526 @@
+"""The asyncio client's connections. connections.py has the same names for threads.
+
+failover.py decides what a call does next. Many calls share a few connections: a call takes an idle one, or opens
+another, up to LINKS_MAX for each server, or waits behind the fewest others.
+
+Invariants:
+- The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
+- A request counts as sent, unless the server surely did not receive the whole of it.
+- A connection on which a reply did not come in time takes no new requests.
+- At most UNDER_WAY_MAX calls are under way, and the urgent ones (protocol/operations.py). The others wait for their
+  turn.
+- Connections belong to one event loop. When that has ended, the client opens new ones in another loop.
+- A forked process does not touch its parent's connections. Even closing one would take it from the parent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import random
+import socket
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from ddb import wire
+from ddb.client.transport.connecting import FIRST_LOOK, Choice, Tries, reason_of
+from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
+from ddb.client.transport.deadlines import Expiry
+from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
+from ddb.client.transport.failover import (
+    LATE,
+    Answer,
+    Call,
+    Exchange,
+    Failed,
+    Outcome,
+    Steps,
+    is_success,
+    outwait_interrupted,
+    run_together,
+    unconnected,
+)
+from ddb.client.transport.handshake import Handshake
+from ddb.client.transport.servers import Knowledge, is_local
+from ddb.client.transport.timeouts import seconds
+from ddb.errors import BadRequest, DdbError, Overloaded
+from ddb.net.unix_socket import short_name
+from ddb.protocol.operations import HEARTBEAT, properties
+from ddb.security.credentials import Credentials
+
+T = TypeVar("T")
+LINKS_MAX: Final = 8  # to one server
+UNDER_WAY_MAX: Final = 512
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """A request that was sent. `end` is its end in the stream of sent bytes."""
+
+    answer: asyncio.Future[Answer]
+    end: int
+    timeout_s: float
+    end_s: float
+    silence_s: float | None
+    unsent: int  # bytes of the connection, when this was last looked at
+    moved_s: float  # when bytes had last come or gone by then
+    expiry: Expiry | None  # of a write that travels alone
+    alarm: asyncio.TimerHandle | None = None
+
+
+async def dial(protocol: asyncio.BaseProtocol, address: str, credentials: Credentials | None) -> asyncio.Transport:
+    """Connect a `protocol` of the caller's own to `address`, with TLS if there are `credentials`. Raises OSError."""
+    known = Knowledge([address], credentials=credentials)
+    try:
+        return await _dial(protocol, known, address, known.unreachable_s, math.inf)
+    except Failed as failure:
+        raise ConnectionError(failure.reason) from None
+
+
+async def _dial(
+    protocol: asyncio.BaseProtocol, known: Knowledge, address: str, patience_s: float, end_s: float
+) -> asyncio.Transport:
+    """Connect `protocol` to `address`, with TLS if the client has credentials. Raises Failed."""
+    loop = asyncio.get_running_loop()
+    credentials = known.credentials_for(address)
+    deadline_s = min(time.monotonic() + patience_s, end_s)
+    try:
+        if is_local(address):
+            with short_name(address) as name:
+                async with asyncio.timeout(deadline_s - time.monotonic()):
+                    return (await loop.create_unix_connection(lambda: protocol, name))[0]
+        host = wire.parse_address(address)[0]
+        tls: Any = {} if credentials is None else {"ssl": credentials.context(), "server_hostname": host}
+        tries = Tries(known, address, numeric(address) or await _look_up(address, deadline_s), deadline_s)
+        for target, timeout_s in tries:
+            try:
+                sock = await _connected(target, timeout_s)
+                async with asyncio.timeout(min(patience_s, end_s - time.monotonic()) if tls else None):
+                    return (await loop.create_connection(lambda: protocol, sock=sock, **tls))[0]
+            except OSError as error:
+                tries.failed(target, error)
+    except (OSError, UnicodeError) as error:
+        raise unconnected(reason_of(error)) from None
+    raise tries.failure()
+
+
+async def _look_up(address: str, deadline_s: float) -> list[Target]:
+    """The targets of a name. Raises Failed, OSError and UnicodeError."""
+    with looking_up(address) as future:
+        try:
+            async with asyncio.timeout(deadline_s - time.monotonic()):
+                return await asyncio.wrap_future(future)
+        except TimeoutError:
+            raise unconnected(LOOK_UP_LATE) from None
+
+
+async def _connected(target: Target, timeout_s: float) -> socket.socket:
+    """A socket that is connected to `target`. Raises OSError."""
+    sock = socket.socket(target.family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # so asyncio sets TCP_NODELAY
+    try:
+        sock.setblocking(False)
+        async with asyncio.timeout(timeout_s):
+            await asyncio.get_running_loop().sock_connect(sock, target.address)
+        return sock
+    except BaseException:
+        sock.close()
+        raise
+
+
+class Link(asyncio.Protocol):
+    """A connection in the frames dialect, with any number of requests under way."""
+
+    opening: asyncio.Task[None]  # connects it, if calls share it
+    end_s: float  # by which that ends
+
+    def __init__(self, known: Knowledge, address: str) -> None:
+        self.handshake = Handshake(known, address)
+        self.calls = 0  # that use it, or wait for it
+        self.waiting: deque[Request] = deque()
+        self.retired = False  # takes no new requests
+        self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
+        self._transport: Any = None  # once it is connected: an asyncio.Transport, or uvloop's, which has its methods
+        self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+        self._choice: Choice | None = None  # once it is connected
+        self._offered = 0  # bytes given to the transport so far
+        self._received_s = 0.0
+        self._reason = "it closed the connection"
+
+    async def connect(self, known: Knowledge, address: str, patience_s: float, end_s: float) -> None:
+        """Connect. TCP and TLS may each take `patience_s`, until `end_s`. Raises Failed."""
+        try:
+            await _dial(self, known, address, patience_s, end_s)
+        except BaseException:
+            self.retired = True
+            raise
+        self._choice = Choice(known, address)
+
+    async def shake_hands(
+        self, questions: Sequence[bytes], riding: Sequence[bytes], patience_s: float, end_s: float
+    ) -> list[Answer]:
+        """Ask the `questions` of the handshake, and the requests `riding` behind them. Returns the answers to those.
+        Else retires, and raises Failed or the server's refusal."""
+        asked_at = time.monotonic()
+        answers = [self.request(payload, patience_s, end_s) for payload in (*questions, *riding)]
+        try:
+            first = [await answer for answer in answers[: len(questions)]]
+            if not (riding and isinstance(first[0], Failed)):  # else they have failed in the same way
+                self.handshake.learn(questions, first, asked_at, time.monotonic())
+        except BaseException:
+            for answer in answers:
+                answer.cancel()
+            self.retire()
+            raise
+        return [await answer for answer in answers[len(questions) :]]
+
+    @property
+    def usable(self) -> bool:
+        """Whether it takes another request. If it is idle, the server must not have closed it, which the event loop may
+        not have noticed yet."""
+        idle = self._transport is not None and not self.waiting and not self.retired
+        if idle and ready(self._transport.get_extra_info("socket"), False, 0)[0]:
+            self.close()
+        elif self._choice is not None and self._choice.has_failed:
+            self.retire()
+        return not self.retired
+
+    def request(
+        self,
+        payload: bytes,
+        timeout_s: float,
+        end_s: float,
+        silence_s: float | None = None,
+        expiry: Expiry | None = None,
+    ) -> asyncio.Future[Answer]:
+        """Send a request, and return a future for the answer. Give up if no byte comes or goes for `timeout_s`.
+        `Exchange` explains the other arguments."""
+        answer: asyncio.Future[Answer] = self._loop.create_future()
+        if self.retired:
+            answer.set_result(Failed("it closed the connection", sent=False))
+            return answer
+        self._send(payload)
+        now_s = time.monotonic()
+        unsent = self._transport.get_write_buffer_size()
+        request = Request(answer, self._offered, timeout_s, end_s, silence_s, unsent, now_s, expiry)
+        self._look_later(request, now_s, FIRST_LOOK * self._patience_s(request), False)
+        self.waiting.append(request)
+        return answer
+
+    def _send(self, payload: bytes) -> None:
+        frame = wire.frame(payload)
+        self._offered += len(frame)
+        self._transport.write(frame)
+
+    def _patience_s(self, request: Request) -> float:
+        """How long `request` waits while no byte comes or goes."""
+        if request.silence_s is not None and self.handshake.has_heartbeats:
+            return request.silence_s
+        return request.timeout_s
+
+    def _look_later(self, request: Request, now_s: float, wait_s: float, is_last: bool) -> None:
+        request.alarm = self._loop.call_later(min(wait_s, request.end_s - now_s), self._look, request, is_last)
+
+    def _look(self, request: Request, is_last: bool) -> None:
+        """Fail a request if its time is over, or if this `is_last` and no byte has come or gone since the last look."""
+        now_s = time.monotonic()
+        before = request.unsent
+        request.unsent = self._transport.get_write_buffer_size()
+        # The kernel takes bytes for a frozen node, too. A node with heartbeats says itself that they arrive.
+        has_sent = request.unsent < before and not self.handshake.has_heartbeats
+        moved_s = now_s if has_sent else max(self._received_s, request.moved_s)
+        has_moved = moved_s > request.moved_s
+        request.moved_s = moved_s
+        patience_s = self._patience_s(request)
+        if has_moved and now_s < request.end_s:
+            self._look_later(request, now_s, moved_s + FIRST_LOOK * patience_s - now_s, False)
+        elif not is_last and now_s < request.end_s:
+            self._look_later(request, now_s, (1 - FIRST_LOOK) * patience_s, True)
+        else:
+            secured = self._transport.get_extra_info("sslcontext") is not None  # then `unsent` counts encrypted bytes
+            sent = secured or request.end <= self._offered - request.unsent
+            self._settle(request, Failed(LATE, sent=sent))
+            self.retire()
+            if not sent:
+                self.close()  # so that the rest of it never goes out
+
+    def retire(self) -> None:
+        """Take no new requests, and close when no reply is awaited."""
+        self.retired = True
+        if all(request.answer.done() for request in self.waiting):
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection, even if replies are awaited. Safe to call more than once."""
+        self.retired = True
+        if self._transport is not None and not self._loop.is_closed() and self._process == os.getpid():
+            self._transport.abort()
+
+    # what asyncio calls
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Connected."""
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        """Give each complete reply to its request."""
+        self._received_s = time.monotonic()
+        for payload in self._parser.feed(data):
+            if payload == HEARTBEAT:
+                continue
+            if self.waiting:
+                self._settle(self.waiting.popleft(), payload)
+            else:
+                self.told(payload)
+        if self._parser.error is not None:
+            self._reason = "it does not speak ddb's protocol"
+            self.close()
+        elif self.retired:
+            self.retire()
+
+    def told(self, payload: bytes) -> None:
+        """A message came that answers no request."""
+        self._reason = "it answered what nobody asked"
+        self.close()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Fail all requests that have no reply."""
+        self.retired = True
+        if isinstance(error, OSError):
+            self._reason = reason_of(error)
+        while self.waiting:
+            self._settle(self.waiting.popleft(), Failed(self._reason, sent=True))
+
+    def _settle(self, request: Request, answer: Answer) -> None:
+        if request.alarm is not None:
+            request.alarm.cancel()
+        if not request.answer.done():
+            request.answer.set_result(answer)
+        elif request.expiry is not None and is_success(answer):
+            request.expiry.at = -math.inf  # its task was cancelled, but the write is done, so no other must wait for it
+
+
+class Stream(Link):
+    """A connection that tells the changes of a watch. It reads no more before the program has taken what came."""
+
+    def __init__(self, known: Knowledge, address: str) -> None:
+        super().__init__(known, address)
+        self._payloads: list[bytes] = []
+        self._changed = asyncio.Event()
+
+    @staticmethod
+    async def open(known: Knowledge, address: str, payload: bytes, patience_s: float) -> Stream:
+        """Connect to `address`, and send the request `payload`. Each step may take `patience_s`. Raises Failed, or the
+        server's refusal."""
+        stream = Stream(known, address)
+        await stream.connect(known, address, patience_s, math.inf)
+        questions = stream.handshake.questions(known.is_learnt(address), False, time.monotonic())
+        await stream.shake_hands(questions, (), patience_s, math.inf)
+        stream._send(payload)
+        return stream
+
+    async def receive(self, timeout_s: float) -> list[bytes]:
+        """Return the payloads of the next messages, at least one. Raises Failed if no byte comes for `timeout_s`."""
+        while not self._payloads:
+            if self.retired:
+                raise Failed(self._reason, sent=True)
+            self._changed.clear()
+            self._transport.resume_reading()
+            for share in (FIRST_LOOK, 1 - FIRST_LOOK):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(share * timeout_s):
+                        await self._changed.wait()
+                    break
+            if not self._changed.is_set():
+                raise Failed(LATE, sent=True)
+        payloads = self._payloads
+        self._payloads = []
+        return payloads
+
+    def told(self, payload: bytes) -> None:
+        """Keep a message for `receive`."""
+        self._payloads.append(payload)
+        self._transport.pause_reading()
+
+    def data_received(self, data: bytes) -> None:
+        """Let `receive` look, or wait for more."""
+        super().data_received(data)
+        self._changed.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Let `receive` fail."""
+        super().connection_lost(error)
+        self._changed.set()
+
+    def interrupt(self) -> None:
+        """Let the task that receives fail."""
+        self.close()
+
+
+class Connections:
+    """All connections of one client."""
+
+    def __init__(self, known: Knowledge, timeout_s: float) -> None:
+        self.known = known
+        self.timeout_s = timeout_s  # for a call that doesn't say otherwise
+        self.links: dict[str, list[Link]] = {}
+        self._rng = random.Random()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._process = os.getpid()
+        self._turns = asyncio.Semaphore(UNDER_WAY_MAX)
+        self._served = 0
+
+    async def call(
+        self, request: Mapping[str, Any], at: str | None, timeout_s: float | None, repeat: bool = False
+    ) -> dict[str, Any]:
+        """Send `request` to the leader, or only to the address `at`, until it is served or `timeout_s` is over. Returns
+        the reply. Raises a DdbError. A write is sent again after an unknown outcome only if `repeat` allows that."""
+        turns, left_s = await self._turn([request], timeout_s)
+        try:
+            return await self._drive(Call(self.known, request, at, left_s, time.monotonic, self._rng, repeat).run())
+        finally:
+            turns.release()
+
+    async def call_many(
+        self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None, optional: int = 0
+    ) -> list[Outcome]:
+        """Send all `requests` together. Returns the outcome of each. The first `optional` ones are never retried."""
+        turns, left_s = await self._turn(requests[optional:], timeout_s)
+        try:
+            calls = [Call(self.known, request, None, left_s, time.monotonic, self._rng) for request in requests]
+            return await self._drive(run_together(calls, optional))
+        finally:
+            turns.release()
+
+    async def close(self) -> None:
+        """Close all connections, once no interrupted write can begin any more. Calls under way fail. Safe to call more
+        than once."""
+        self.known.closed = True
+        try:
+            await self._drive(outwait_interrupted(self.known, time.monotonic))  # its reply may end that wait early
+        finally:
+            self._close_all()
+        await asyncio.sleep(0)  # for the connections to notice
+
+    def _notice_fork(self) -> None:
+        """After a fork, leave all connections and their loop to the parent, and pause for other times than it does."""
+        if self._process != os.getpid():
+            self._process = os.getpid()
+            self._loop = None
+            self.links = {}
+            self._rng.seed()
+
+    def _close_all(self) -> None:
+        self._notice_fork()
+        for links in self.links.values():
+            for link in links:
+                link.close()
+                if not link.opening.done():
+                    link.opening.cancel()
+        self.links.clear()
+
+    async def _turn(
+        self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None
+    ) -> tuple[asyncio.Semaphore, float]:
+        """Wait until few enough calls are under way. Returns what to release after this one, and for how long it may
+        take.
+
+        A `timeout_s` of the call's own includes the wait. Else the wait ends only if no other call was served for the
+        client's time-out.
+        """
+        loop = asyncio.get_running_loop()
+        self._notice_fork()
+        if loop is not self._loop:
+            if self._loop is not None and self._loop.is_running():
+                raise BadRequest("This client is in use in another event loop; connect once in each.")
+            self._turns = asyncio.Semaphore(UNDER_WAY_MAX)
+            self._loop = loop
+            self._close_all()
+        left_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        are_urgent = all(properties(request.get("op")).urgent for request in requests)
+        turns = asyncio.Semaphore() if are_urgent else self._turns
+        if not turns.locked():
+            await turns.acquire()
+            return turns, left_s
+        began_s = time.monotonic()
+        while True:
+            served = self._served
+            try:
+                async with asyncio.timeout(left_s):
+                    await turns.acquire()
+                return turns, left_s if timeout_s is None else max(began_s + left_s - time.monotonic(), 0)
+            except TimeoutError:
+                if timeout_s is not None or served == self._served:
+                    raise Overloaded(f"{UNDER_WAY_MAX} calls of this client are waiting for their replies.") from None
+
+    async def _drive(self, steps: Steps[T]) -> T:
+        """Carry out the `steps` of a call, and return its result."""
+        answers: list[Answer] | None = None
+        try:
+            while True:
+                step = steps.send(answers)
+                if isinstance(step, Exchange):
+                    answers = await self._exchange(step)
+                else:
+                    await asyncio.sleep(step.seconds)
+        except StopIteration as end:
+            self._served += 1
+            done: T = end.value
+            return done
+        finally:
+            steps.close()
+
+    async def _exchange(self, step: Exchange) -> list[Answer]:
+        """Return the answer to each request."""
+        now_s = time.monotonic()
+        timeout_s = step.deadline_s - now_s
+        connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
+        link = self._link(step.address, connect_s, step.end_s)
+        link.calls += 1
+        try:
+            if not link.opening.done():
+                left_s = step.end_s - time.monotonic() if step.end_s < link.end_s else None
+                await asyncio.wait([link.opening], timeout=left_s)  # it goes on for others if this call ends
+                if not link.opening.done():
+                    raise unconnected(LATE)
+                if link.opening.cancelled():
+                    raise Failed("this client was closed", sent=False)
+                link.opening.result()
+            if questions := link.handshake.questions(step.check, step.expiry is not None, now_s):
+                if step.ride:
+                    return await link.shake_hands(questions, step.payloads, connect_s, step.end_s)
+                await link.shake_hands(questions, (), connect_s, step.end_s)
+            payloads = link.handshake.dated(step.payloads, step.expiry, time.monotonic())
+            expiry = step.expiry if len(payloads) == 1 else None
+            answers = [link.request(payload, timeout_s, step.end_s, step.silence_s, expiry) for payload in payloads]
+            return [await answer for answer in answers]
+        except (Failed, DdbError) as error:
+            return [error] * len(step.payloads)
+        finally:
+            link.calls -= 1
+
+    def _link(self, address: str, patience_s: float, end_s: float) -> Link:
+        """Return an idle connection to `address`, or a new one, or that with the fewest calls."""
+        links = self.links.setdefault(address, [])
+        while links:
+            best = min(links, key=lambda link: link.calls)
+            if best.calls and len(links) < LINKS_MAX:
+                break
+            if best.usable:
+                return best
+            links.remove(best)
+            self.known.learn_due = self.known.discover  # the node may be back from a restore
+        for unknown in [other for other in self.links if other != address and not self.known.is_known(other)]:
+            for link in self.links.pop(unknown):
+                link.retire()
+        link = Link(self.known, address)
+        link.end_s = end_s
+        link.opening = asyncio.create_task(link.connect(self.known, address, patience_s, end_s))
+        link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # perhaps nobody waits then
+        links.append(link)
+        return link

@@ -1,0 +1,389 @@
+"""The blocking client's connections. aio_connections.py has the same names for asyncio.
+
+failover.py decides what a call does next, and yields one step after another. `Connections` carries them out. Each call
+borrows a connection of its own, so any number of threads may call at the same time.
+
+Invariants:
+- A request counts as sent, unless the server can't have received the whole of it.
+- A connection on which a reply is missing is never used again, for example after Ctrl-C.
+- No step takes longer than its deadline, which moves on while bytes come and go.
+- A forked process shares no connection with its parent, because each would read the other's replies. That holds
+  for green threads, too, which go on after a fork.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import math
+import os
+import random
+import select
+import socket
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from ddb import wire
+from ddb.client.runtime.threads import renewed_after_fork
+from ddb.client.transport.connecting import FIRST_LOOK, Choice, Tries, reason_of
+from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
+from ddb.client.transport.failover import (
+    Answer,
+    Call,
+    Exchange,
+    Failed,
+    Outcome,
+    Steps,
+    outwait_interrupted,
+    run_together,
+    unconnected,
+)
+from ddb.client.transport.handshake import Handshake
+from ddb.client.transport.servers import Knowledge, is_local
+from ddb.client.transport.timeouts import seconds
+from ddb.errors import DdbError
+from ddb.net.unix_socket import short_name
+from ddb.protocol.operations import HEARTBEAT
+
+if TYPE_CHECKING:
+    from ddb.client.transport.tls import Encryption
+
+T = TypeVar("T")
+REPLY_BYTES_MAX: Final = 1 << 30
+IDLE_MAX: Final = 16  # connections kept open to one server
+RECEIVE_BYTES: Final = 1 << 16
+
+
+class Link:
+    """A connection in the frames dialect."""
+
+    def __init__(self, known: Knowledge, address: str, patience_s: float, end_s: float) -> None:
+        """Connect. TCP and TLS may each take `patience_s`, until `end_s`. Raises Failed."""
+        self.idle = True  # no reply is missing
+        self.handshake = Handshake(known, address)
+        self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
+        self._process = os.getpid()
+        try:
+            self._socket, self._encryption = _dial(known, address, patience_s, end_s)
+        except (OSError, UnicodeError) as error:
+            raise unconnected(reason_of(error)) from None
+        self._choice = Choice(known, address)
+        self._socket.setblocking(False)
+        self._poll = select.poll() if hasattr(select, "poll") else None
+        if self._poll is not None:
+            self._poll.register(self._socket, select.POLLIN)
+
+    def shake_hands(
+        self, questions: Sequence[bytes], riding: Sequence[bytes], patience_s: float, end_s: float
+    ) -> list[Answer]:
+        """Ask the `questions` of the handshake, and the requests `riding` behind them. Returns the answers to those.
+        Else closes, and raises Failed or the server's refusal."""
+        asked_at = time.monotonic()
+        answers = self.exchange([*questions, *riding], patience_s, end_s)
+        try:
+            first = list(itertools.islice(answers, len(questions)))
+            if not (riding and isinstance(first[0], Failed)):  # else they have failed in the same way
+                self.handshake.learn(questions, first, asked_at, time.monotonic())
+            return list(answers)
+        except BaseException:
+            self.close()
+            raise
+
+    def usable(self) -> bool:
+        """Whether a new request may be sent: no reply is missing, and the server has neither sent anything nor closed
+        the connection."""
+        return self.idle and self._process == os.getpid() and not self._choice.has_failed and not self._readable(0)
+
+    def _readable(self, timeout_s: float) -> bool:
+        """Wait until there is something to read. Returns whether there is. Faster than `ready`."""
+        if self._poll is None:
+            return ready(self._socket, False, timeout_s)[0]
+        return bool(self._poll.poll(math.ceil(max(timeout_s, 0) * 1000)))
+
+    def _wait(self, writing: bool, patience_s: float, end_s: float) -> tuple[bool, bool]:
+        """Like `ready`, but raises TimeoutError after `patience_s`, or at `end_s`."""
+        for share in (FIRST_LOOK, 1 - FIRST_LOOK):
+            wait_s = min(share * patience_s, end_s - time.monotonic())
+            readable, writable = ready(self._socket, True, wait_s) if writing else (self._readable(wait_s), False)
+            if readable or writable:
+                return readable, writable
+        raise TimeoutError
+
+    def exchange(
+        self, payloads: Sequence[bytes], timeout_s: float, end_s: float, silence_s: float | None = None
+    ) -> Iterator[Answer]:
+        """Send all `payloads`, each as a frame, and yield the answer to each. Give up if no byte comes or goes for
+        `timeout_s`. `Exchange` explains the other times.
+
+        It reads while it writes, because the server stops reading if nobody takes its replies.
+        """
+        frames = [self._framed(payload) for payload in payloads]
+        unsent = memoryview(b"".join(frames))
+        missing = len(frames)
+        self.idle = False
+        try:
+            unsent = unsent[self._send(unsent) :]  # nearly always all
+            while missing > 0:
+                patience_s = silence_s if silence_s is not None and self.handshake.has_heartbeats else timeout_s
+                readable, writable = self._wait(bool(unsent), patience_s, end_s)
+                if writable:
+                    self._check_process()
+                    unsent = unsent[self._send(unsent) :]
+                if readable:
+                    received = self._receive()
+                    yield from received[:missing]
+                    missing -= len(received)
+        except OSError as error:
+            sent_bytes = sum(map(len, frames)) - len(unsent)
+            ends = list(itertools.accumulate(map(len, frames)))
+            yield from [Failed(reason_of(error), sent=end <= sent_bytes) for end in ends[-missing:]]
+        else:
+            self.idle = not missing and not unsent and not self._parser  # nobody asked for more
+
+    def _framed(self, payload: bytes) -> bytes:
+        """The bytes to send for `payload`."""
+        return wire.frame(payload) if self._encryption is None else self._encryption.encrypt(wire.frame(payload))
+
+    def _check_process(self) -> None:
+        """Raise OSError if the process was forked while this green thread waited."""
+        if self._process != os.getpid():
+            raise ConnectionAbortedError("the connection is that of the parent process")
+
+    def _send(self, data: bytes | memoryview) -> int:
+        """Send as much as the socket accepts, and return how much that was."""
+        try:
+            return self._socket.send(data)
+        except BlockingIOError:
+            return 0
+
+    def _receive(self) -> list[bytes]:
+        """Read once, and return the payloads that are complete."""
+        self._check_process()
+        try:
+            data = self._socket.recv(RECEIVE_BYTES)
+        except BlockingIOError:
+            return []
+        if not data:
+            raise ConnectionResetError("it closed the connection")
+        payloads = self._parser.feed(data if self._encryption is None else self._encryption.decrypt(data))
+        if self._parser.error is not None:
+            raise ConnectionAbortedError("it does not speak ddb's protocol")
+        return [payload for payload in payloads if payload != HEARTBEAT] if HEARTBEAT in payloads else payloads
+
+    def close(self) -> None:
+        """Close the socket."""
+        self.idle = False
+        self._socket.close()
+
+
+class Stream(Link):
+    """A connection that tells the changes of a watch."""
+
+    @classmethod
+    def open(cls, known: Knowledge, address: str, payload: bytes, patience_s: float) -> Stream:
+        """Connect to `address`, and send the request `payload`. Each step may take `patience_s`. Raises Failed, or the
+        server's refusal."""
+        stream = cls(known, address, patience_s, math.inf)
+        questions = stream.handshake.questions(known.is_learnt(address), False, time.monotonic())
+        stream.shake_hands(questions, (), patience_s, math.inf)
+        frame = stream._framed(payload)
+        try:
+            if stream._send(frame) < len(frame):
+                raise ConnectionError("it takes no request")
+        except OSError as error:
+            stream.close()
+            raise Failed(reason_of(error), sent=False) from None
+        return stream
+
+    def receive(self, timeout_s: float) -> list[bytes]:
+        """Return the payloads of the next messages, at least one. Raises Failed if no byte comes for `timeout_s`."""
+        payloads: list[bytes] = []
+        try:
+            while not payloads:
+                self._wait(False, timeout_s, math.inf)
+                payloads = self._receive()
+        except OSError as error:
+            raise Failed(reason_of(error), sent=True) from None
+        return payloads
+
+    def interrupt(self) -> None:
+        """Let the thread that receives fail. A forked process leaves the connection to its parent."""
+        with contextlib.suppress(OSError):  # it was over by itself
+            self._check_process()
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+
+def _dial(known: Knowledge, address: str, patience_s: float, end_s: float) -> tuple[socket.socket, Encryption | None]:
+    """Connect to `address`, with TLS if the client has credentials. Raises Failed, OSError and UnicodeError."""
+    credentials = known.credentials_for(address)
+    deadline_s = min(time.monotonic() + patience_s, end_s)
+    if is_local(address):
+        with short_name(address) as name:
+            return _connected(socket.AF_UNIX, name, max(deadline_s - time.monotonic(), 0.001)), None
+    context = None if credentials is None else credentials.context()
+    tries = Tries(known, address, numeric(address) or _look_up(address, deadline_s), deadline_s)
+    for target, timeout_s in tries:
+        with contextlib.ExitStack() as unless_used:
+            try:
+                sock = unless_used.enter_context(_connected(*target, timeout_s))
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                encryption = None
+                if context is not None:
+                    encryption = _encryption_class()(context, wire.parse_address(address)[0])
+                    encryption.shake_hands(sock, min(time.monotonic() + patience_s, end_s))
+            except OSError as error:
+                tries.failed(target, error)
+            else:
+                unless_used.pop_all()
+                return sock, encryption
+    raise tries.failure()
+
+
+@functools.cache
+def _encryption_class() -> type[Encryption]:
+    """Cached, because nothing can be imported at the end of the program."""
+    from ddb.client.transport.tls import Encryption  # others need no ssl, which takes long to import
+
+    return Encryption
+
+
+def _look_up(address: str, deadline_s: float) -> list[Target]:
+    """The targets of a name. Raises Failed, OSError and UnicodeError."""
+    with looking_up(address) as future:
+        try:
+            return future.result(deadline_s - time.monotonic())
+        except TimeoutError:
+            raise unconnected(LOOK_UP_LATE) from None
+
+
+def _connected(family: int, address: Any, timeout_s: float) -> socket.socket:
+    """A socket that is connected to `address`. Raises OSError."""
+    sock = socket.socket(family)
+    try:
+        sock.settimeout(timeout_s)
+        sock.connect(address)
+        return sock
+    except BaseException:
+        sock.close()
+        raise
+
+
+def ready(sock: socket.socket, writing: bool, timeout_s: float) -> tuple[bool, bool]:
+    """Wait until there is something to read, or buffer space to write if `writing`. Returns which."""
+    timeout_s = max(timeout_s, 0)
+    if not hasattr(select, "poll"):
+        readable, writable, _ = select.select([sock], [sock] if writing else [], [], timeout_s)
+        return bool(readable), bool(writable)
+    poll = select.poll()
+    poll.register(sock, select.POLLIN | select.POLLOUT if writing else select.POLLIN)
+    happened = sum(event for _, event in poll.poll(math.ceil(timeout_s * 1000)))
+    return bool(happened & ~select.POLLOUT), bool(happened & select.POLLOUT)
+
+
+class Connections:
+    """All connections of one client, for any number of threads."""
+
+    def __init__(self, known: Knowledge, timeout_s: float) -> None:
+        self.known = known
+        self.timeout_s = timeout_s  # for a call that doesn't say otherwise
+        self.idle: dict[str, list[Link]] = {}
+        self._rng = random.Random()
+        renewed_after_fork.add(self)
+
+    def call(
+        self, request: Mapping[str, Any], at: str | None, timeout_s: float | None, repeat: bool = False
+    ) -> dict[str, Any]:
+        """Send `request` to the leader, or only to the address `at`, until it is served or `timeout_s` is over. Returns
+        the reply. Raises a DdbError. A write is sent again after an unknown outcome only if `repeat` allows that."""
+        timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        return self._drive(Call(self.known, request, at, timeout_s, time.monotonic, self._rng, repeat).run())
+
+    def call_many(
+        self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None, optional: int = 0
+    ) -> list[Outcome]:
+        """Send all `requests` together. Returns the outcome of each. The first `optional` ones are never retried."""
+        timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
+        calls = [Call(self.known, request, None, timeout_s, time.monotonic, self._rng) for request in requests]
+        return self._drive(run_together(calls, optional))
+
+    def close(self) -> None:
+        """Close all idle connections, and wait until no interrupted write can begin any more. Calls that other threads
+        have under way still end normally."""
+        self.known.closed = True
+        self._forget(list(self.idle))
+        self._drive(outwait_interrupted(self.known, time.monotonic))
+
+    def _renew(self) -> None:
+        """After a fork, leave all connections to the parent, and pause for other times than it does."""
+        self._forget(list(self.idle))
+        self._rng.seed()
+
+    def _drive(self, steps: Steps[T]) -> T:
+        """Carry out the `steps` of a call, and return its result."""
+        answers: list[Answer] | None = None
+        try:
+            while True:
+                step = steps.send(answers)
+                if isinstance(step, Exchange):
+                    answers = self._exchange(step)
+                else:
+                    time.sleep(step.seconds)
+        except StopIteration as end:
+            done: T = end.value
+            return done
+        finally:
+            steps.close()
+
+    def _exchange(self, step: Exchange) -> list[Answer]:
+        """Return the answer to each request."""
+        now_s = time.monotonic()
+        timeout_s = step.deadline_s - now_s
+        connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
+        link = None
+        try:
+            link = self._borrow(step.address, connect_s, step.end_s)
+            if questions := link.handshake.questions(step.check, step.expiry is not None, now_s):
+                if step.ride:
+                    return link.shake_hands(questions, step.payloads, connect_s, step.end_s)
+                link.shake_hands(questions, (), connect_s, step.end_s)
+                now_s = time.monotonic()
+            payloads = link.handshake.dated(step.payloads, step.expiry, now_s)
+            return list(link.exchange(payloads, timeout_s, step.end_s, step.silence_s))
+        except (Failed, DdbError) as error:
+            return [error] * len(step.payloads)
+        finally:
+            if link is not None:
+                self._give_back(step.address, link)
+
+    def _borrow(self, address: str, patience_s: float, end_s: float) -> Link:
+        """Take an idle connection to `address`, or open one. `list.pop` is atomic and needs no lock."""
+        idle = self.idle.get(address)
+        while idle:
+            try:
+                link = idle.pop()
+            except IndexError:
+                break  # another thread was faster
+            if link.usable():
+                return link
+            link.close()
+            self.known.learn_due = self.known.discover  # the node may be back from a restore
+        self._forget([other for other in list(self.idle) if not self.known.is_known(other)])
+        return Link(self.known, address, patience_s, end_s)
+
+    def _give_back(self, address: str, link: Link) -> None:
+        """Keep `link` for the next call, unless a reply is missing on it, as after an error or Ctrl-C."""
+        idle = self.idle.setdefault(address, [])
+        if link.idle and len(idle) < IDLE_MAX:
+            idle.append(link)
+        else:
+            link.close()
+        if self.known.closed:
+            self._forget(list(self.idle))
+
+    def _forget(self, addresses: Sequence[str]) -> None:
+        """Close idle connections to `addresses`."""
+        for address in addresses:
+            for link in self.idle.pop(address, []):
+                link.close()

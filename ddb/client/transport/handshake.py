@@ -1,0 +1,112 @@
+"""The handshake: what a client asks on a connection before it trusts that with a request. It takes one round trip.
+
+- `auth` says who the client is, if it has a token.
+- `ping` asks for heartbeats, which tell a busy node from a silent one (docs/protocol.md, "Heartbeats"). Its reply shows
+  the node's clock, for the deadlines of writes (deadlines.py), and how long a round trip takes.
+- `status` tells the node's cluster, if the user did not give its address (servers.py).
+
+Each connection has its own, because one address may lead to several nodes. A node of 5.1.0 shows no clock. A node of
+5.0.0 also sends no heartbeats, so its silence proves nothing.
+
+Nothing here does I/O or reads a clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.transport.deadlines import Expiry
+from ddb.client.transport.failover import Answer, Failed, decoded, error_of, unconnected
+from ddb.client.transport.servers import Knowledge
+from ddb.errors import Overloaded, Unauthorized
+
+PING: Final = wire.encode({"op": "ping", "heartbeats": True})
+WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
+UNKNOWN: Final = object()
+READING_FRESH_S: Final = 30.0  # then the node's clock is read again, because two clocks drift apart
+SLOWEST_MS_PER_S: Final = 999  # a node's clock is taken to advance at least so much in a second of the client's
+
+
+class Handshake:
+    """The handshake of one connection to `address`, and the answers that the client keeps from it."""
+
+    def __init__(self, known: Knowledge, address: str) -> None:
+        self.has_heartbeats = False
+        self._known = known
+        self._address = address
+        self._cluster: object = UNKNOWN
+        self._clock_ms: int | None = None
+        self._read_at = 0.0  # by then, the node's clock had shown `_clock_ms`
+        self._unanswered = [PING]
+        credentials = known.credentials_for(address)
+        if credentials is not None:  # only users may ping
+            self._unanswered = [credentials.introduction, PING] if credentials.token else []
+
+    def questions(self, check: bool, writes: bool, now: float) -> list[bytes]:
+        """The requests whose answers `learn` must have first. Nearly always there are none. With `check`, the node must
+        be of the client's cluster. `writes` need its clock."""
+        questions = self._unanswered
+        has_clock = writes and self._clock_ms is not None
+        if has_clock and (self._read_at < now - READING_FRESH_S or self._read_at < self._known.refused_late_at):
+            questions = [PING]
+        if check and self._cluster not in self._known.ids:
+            questions = [*questions, WHICH_CLUSTER]
+        return questions
+
+    def learn(self, questions: Sequence[bytes], answers: Sequence[Answer], asked_at: float, now: float) -> None:
+        """Read the `answers` to `questions`. Raises Failed, or the error with which the server refuses the client."""
+        for question, answer in zip(questions, answers, strict=True):
+            try:
+                reply = decoded(answer)
+            except Failed as failure:
+                raise Failed(failure.reason, sent=False) from None  # as far as the caller's own request is concerned
+            is_ok = isinstance(reply, dict) and reply.get("ok") is True
+            if question is PING:
+                self._read_pong(reply if isinstance(reply, dict) else {}, now)
+            elif question is WHICH_CLUSTER:
+                self._cluster = self._read_status(reply, is_ok)
+            elif not is_ok:
+                raise error_of(self._address, reply)
+        if self._unanswered:  # on a new connection, the questions have waited behind no other request
+            self._known.round_trips_s[self._address] = now - asked_at
+            self._unanswered = []
+
+    def _read_pong(self, reply: dict[str, Any], now: float) -> None:
+        if reply.get("error") in (Unauthorized.code, Overloaded.code):  # the server refuses the whole connection
+            raise error_of(self._address, reply)
+        if reply.get("heartbeats") is True:
+            self.has_heartbeats = True
+            self._known.introduce(self._address, reply)
+        if type(reply.get("clock")) is int:
+            self._clock_ms = reply["clock"]
+            self._read_at = now
+
+    def _read_status(self, reply: Any, is_ok: bool) -> object:
+        """Returns the id of the cluster, or that of a node which waits to join one. Raises Failed unless the client
+        knows that id, or the error of a server that can't serve now."""
+        if not is_ok:
+            error = error_of(self._address, reply)
+            if error.retry:
+                raise error
+            raise unconnected(f"it does not say which cluster it is of: {error.message.rstrip('.')}")
+        cluster = reply.get("cluster")
+        id: object = cluster or reply.get("id")
+        if id not in self._known.ids:
+            raise unconnected("a node of another cluster answers there" if cluster else "it is in no cluster")
+        return id
+
+    def dated(self, payloads: Sequence[bytes], expiry: Expiry | None, now: float) -> Sequence[bytes]:
+        """`payloads`, which are sent `now`, with their deadline.
+
+        The node's clock had shown its reading before that arrived here. So the deadline passes there a little earlier
+        than at `expiry.at`, and never later.
+        """
+        if expiry is None or self._clock_ms is None:
+            return payloads
+        expiry.sent_at = now
+        expiry.at = min(now + expiry.window_s, expiry.latest_at)
+        deadline_ms = self._clock_ms + int(SLOWEST_MS_PER_S * (expiry.at - self._read_at))
+        end = b'%b,"deadline":%d}' % (expiry.fields, deadline_ms)
+        return [payload[:-1] + end for payload in payloads]

@@ -1,0 +1,156 @@
+"""How a node founds a cluster. discovery/founder_grant.py is the registry's side of this.
+
+A node without a cluster asks the registry whether it may found one. Without a registry, it founds one at once. A
+restored node founds a new cluster on the data of the old one.
+
+`founding` in identity.json says what is being founded. It is written first, and removed when all is done, so a node
+that crashes in between founds the same cluster again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from ddb.cluster import upgrades
+from ddb.cluster.identity import NodeIdentity
+from ddb.config import NodeSettings
+from ddb.discovery.registration import Discovery
+from ddb.errors import DdbError, StartupError
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Configuration, Member, Role
+from ddb.raft import Raft
+
+log = logging.getLogger(__name__)
+
+ASK_EVERY_S: Final = 0.1
+FINISH_TIMEOUT_S: Final = 5.0  # for each of the last steps
+
+
+class Founder:
+    """Founds a cluster if that is up to this node. `discovery` is its connection to the registry, if it has one.
+
+    `ensure_administrator` and `propose_config` are those of `Application` (cluster.py).
+    """
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        raft: Raft,
+        discovery: Discovery | None,
+        settings: NodeSettings,
+        system: OperatingSystem,
+        ensure_administrator: Callable[[str, float], bool],
+        propose_config: Callable[[Configuration, float], None],
+    ) -> None:
+        self._identity = identity
+        self._data = identity.data
+        self._raft = raft
+        self._discovery = discovery
+        self._election = settings.election
+        self._expect = settings.expect
+        self._new_id = system.new_id
+        self._wall_ms = system.wall_ms
+        self._ensure_administrator = ensure_administrator
+        self._propose_config = propose_config
+        self._ask_at = 0.0
+        self._finish_at = 0.0
+        self._has_warned = False
+
+    def start(self) -> None:
+        """Found the cluster now, if no registry has to agree."""
+        raft = self._raft
+        founding = self._data.identity.founding
+        if founding is not None and "former" in founding:  # `ddb restore` and `ddb recover`
+            if raft.config.cluster != self._identity.cluster_id:
+                config = Configuration.from_json(founding).with_member(self._identity.as_voter())
+                is_secured = config.secured or self._identity.has_certificate  # the old cluster may have been open
+                raft.bootstrap(replace(config, secured=is_secured), founding["at"], founding["last"])
+        elif founding is not None and raft.log.last_index == 0:
+            raft.bootstrap(Configuration.from_json(founding), founding["at"])
+        elif self._identity.cluster_id is None and self._discovery is None:
+            self._found(self._new_id(), [])
+
+    def tick(self, now: float) -> None:
+        """Ask the registry as long as this node has no cluster. Finish founding once it has one."""
+        if self._identity.cluster_id is None and now >= self._ask_at:
+            self._ask_registry(now)
+        founding = self._data.identity.founding
+        if founding is not None and self._is_established and now >= self._finish_at:
+            self._finish(founding.get("admin"), now)
+
+    # --- found ----------------------------------------------------------------------------------------------------
+
+    def _ask_registry(self, now: float) -> None:
+        if self._discovery is None or not self._discovery.registered:
+            return
+        self._ask_at = now + ASK_EVERY_S
+        request: dict[str, Any] = {"op": "bootstrap", "id": self._identity.id, "cluster": self._new_id()}
+        if self._expect > 1:
+            request["expect"] = self._expect
+        self._discovery.ask(request, self._on_reply)
+
+    def _on_reply(self, reply: dict[str, Any]) -> None:
+        if self._identity.cluster_id is not None:
+            return
+        if reply.get("granted") is True and type(reply.get("cluster")) is str:
+            self._found(reply["cluster"], reply.get("nodes") or [], reply.get("admin"))
+            if self._discovery is not None:
+                self._discovery.register()
+        elif type(reply.get("warning")) is str and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s", reply["warning"])
+
+    def _found(self, cluster: str, nodes: list[dict[str, Any]], admin: str | None = None) -> None:
+        """Found `cluster`, with these `nodes` as its first voters, or with this one alone. `admin` is the hash of its
+        first administrator's token."""
+        identity = self._identity
+        listed = [Member(str(node["id"]), str(node["name"]), str(node["address"]), voter=True) for node in nodes]
+        members = [member for member in listed if member.id != identity.id] + [identity.as_voter()]
+        members.sort(key=lambda member: member.id)
+        config = Configuration(
+            cluster, self._election, tuple(members), secured=identity.has_certificate, level=upgrades.LEVELS[-1]
+        )
+        log.info("%r: founds cluster %s of %d", self._raft, cluster, len(members))
+        # After a crash between these two steps, the node founds the same cluster again, with the same first entry to
+        # the byte. Others may hold that entry, though it is not in this node's log.
+        at_ms = self._wall_ms()
+        self._data.change(cluster=cluster, founding={**config.to_json(), "at": at_ms, "admin": admin})
+        self._raft.bootstrap(config, at_ms)
+
+    # --- finish ---------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_established(self) -> bool:
+        """Whether the committed log has the new cluster. If that replaces another, the registry must have it, too."""
+        replaces = "former" in (self._data.identity.founding or ())
+        if replaces and self._discovery is not None and not self._discovery.registered:
+            return False
+        config = self._raft.config_at(self._raft.commit)
+        return bool(config.members) and config.cluster == self._identity.cluster_id
+
+    def _finish(self, admin: str | None, now: float) -> None:
+        """Add the administrator whose token has the hash `admin`, and repeat old removals. Then forget `founding`."""
+        deadline = now + FINISH_TIMEOUT_S
+        self._finish_at = deadline
+        if admin is not None and not self._ensure_administrator(admin, deadline):
+            self._finish_at = now + ASK_EVERY_S
+        elif removed := self._missing_removals():
+            if self._raft.role is Role.LEADER:
+                config = self._raft.config
+                with contextlib.suppress(DdbError):  # another change is under way
+                    self._propose_config(replace(config, removed=(*config.removed, *removed)), deadline)
+                self._finish_at = now + ASK_EVERY_S
+        else:
+            try:
+                self._data.change(founding=None)
+            except StartupError as error:
+                log.warning("%s", error.message)
+
+    def _missing_removals(self) -> list[str]:
+        """The removals that only the registry knows of, because the backup is older than they are."""
+        known = self._discovery.removed if self._discovery is not None else ()
+        return sorted(set(known).difference(self._raft.config.removed))

@@ -1,0 +1,572 @@
+"""Migration of a data directory of ddb 4.0.0, which has a log of format 1 and a snapshot of format 3.
+
+1. Write the new log and snapshot into the folder `migration-from-4.0.0/`. The old files are only read.
+2. Verify them: every checksum, and that the new log leads to the states that 4.0.0 had acknowledged.
+3. Replace identity.json. This one rename decides: until then 4.0.0 opens the directory, and afterwards it refuses to.
+4. Move the old files into `set-aside-4.0.0/`, and the new ones into their place.
+
+If the migration is interrupted before step 3, the next start begins again. After it, the next start does step 4.
+
+Invariants:
+- No old file is deleted. `set-aside-4.0.0/` is a data directory that 4.0.0 can open.
+- Each entry keeps its index, its term and its effect. So nodes that migrate different parts of one log agree.
+- The snapshot stays at its index. A node does not know which later entries are committed, so they stay in the log.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import shutil
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from itertools import count, islice
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+from ddb import wire
+from ddb.errors import BadRequest, CorruptLog, CorruptStore, Overloaded, ReadOnly, StartupError, TooLarge
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.messages import Batch, Command, Configuration, HardState
+from ddb.state import kv
+from ddb.state.commands import READS
+from ddb.state.history import Extract, Page, Record
+from ddb.state.kv import StateMachine
+from ddb.state.system_records import record_checksum
+from ddb.state.table import DIGEST_MASK, Row, checksum
+from ddb.storage import log_record, sqlite_history, sqlite_snapshot
+from ddb.storage.data_directory import Identity, encode_identity, lock_directory
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, read_file, replace_durably
+from ddb.storage.log import Log
+from ddb.storage.sqlite_history import Kept
+from ddb.storage.sqlite_rows import RowWriter
+from ddb.storage.sqlite_snapshot import NOT_WRITTEN, Meta, corrupt
+from ddb.store import Store
+
+log = logging.getLogger(__name__)
+
+WORK: Final = "migration-from-4.0.0"
+OLD: Final = "set-aside-4.0.0"
+WHY: Final = "These files of ddb 4.0.0 were migrated. Only 4.0.0 needs them, if you go back to it.\n"
+IDENTITY_FIELDS: Final = frozenset({"id", "cluster", "founding", "born", "members"})
+ROWS_AT_ONCE: Final = 64  # in memory, with values that may be large
+UNCERTAIN_SHOWN: Final = 20
+GROUP_BYTES: Final = 4 << 20  # of the new log, for one fdatasync
+
+
+def migrate(directory: Path, disk: Disk | None = None) -> None:
+    """Bring `directory` to today's formats if 4.0.0 wrote it. Raises StartupError."""
+    disk = disk or Disk()
+    if not _is_old(_identity(directory, disk)) and not os.path.exists(directory / WORK):
+        return
+    lock = lock_directory(directory, disk, "identity.json")
+    try:
+        identity = _identity(directory, disk)  # another process may have migrated it meanwhile
+        if _is_old(identity):
+            _write_new_files(directory, disk, identity["born"])
+            _replace_identity(directory, disk, identity)
+        if "format" in _identity(directory, disk) and disk.exists(directory / WORK):
+            _finish(directory, disk)
+    except (CorruptLog, CorruptStore) as error:
+        raise StartupError(
+            f"{error.message} So the data of ddb 4.0.0 in {directory} was not migrated, and is as it was. If the other "
+            "members have a majority without this node, move the whole directory away, and start the node again: it "
+            "joins as a new member. If not, run `ddb recover` on the data of another member. If there is no other one, "
+            "start 4.0.0 once with --repair, which gives up what is damaged."
+        ) from error
+    except (OSError, ReadOnly) as error:
+        origin = error.__cause__ if isinstance(error, ReadOnly) else error
+        if getattr(origin, "errno", None) in NO_SPACE or getattr(origin, "sqlite_errorcode", None) in NOT_WRITTEN:
+            cause = "The disk is full, and a migration needs up to twice as much free space as the data takes"
+        else:
+            cause = str(error).rstrip(".")
+        raise StartupError(
+            f"The data of ddb 4.0.0 in {directory} can't be migrated now. {cause}. Nothing is lost: the next start "
+            "tries again."
+        ) from error
+    finally:
+        if _is_old(_identity(directory, disk)):  # it failed, and 4.0.0 may need the space
+            shutil.rmtree(directory / WORK, ignore_errors=True)
+        disk.close(lock)
+
+
+def _identity(directory: Path, disk: Disk) -> dict[str, Any]:
+    """The fields of identity.json, or none if it can't be read. The node's start then says what is wrong with it."""
+    try:
+        fields = json.loads(read_file(disk, directory / "identity.json"))
+    except (OSError, ValueError):
+        return {}
+    return fields if type(fields) is dict else {}
+
+
+def _is_old(identity: dict[str, Any]) -> bool:
+    return identity.keys() == IDENTITY_FIELDS
+
+
+# ------------------------------------------------------------------- the steps
+
+
+def _write_new_files(directory: Path, disk: Disk, has_log: bool) -> None:
+    """Steps 1 and 2. Raises CorruptLog and CorruptStore."""
+    log.info("migrating the data of ddb 4.0.0 in %s", directory)
+    if os.path.ismount(directory / "log"):
+        raise StartupError(f"The migration can't move {directory / 'log'}, a mount point. Make it a plain folder.")
+    work = directory / WORK
+    if disk.exists(work):  # of an interrupted migration
+        shutil.rmtree(work)
+    disk.make_directory(work)
+    old_log = _read_log(directory, disk, has_log)
+    meta = _write_snapshot(directory / "state.db", work / "state.db", disk, _Strings(old_log.batches))
+    batches = old_log.after(meta, directory / "state.db")
+    batches, states = _with_same_effects(batches, work / "state.db", disk)
+    _write_log(work / "log", disk, old_log.hard_state, meta, batches)
+    _verify(work, disk, old_log.hard_state, states)
+
+
+def _replace_identity(directory: Path, disk: Disk, identity: dict[str, Any]) -> None:
+    """Step 3. A copy of the old one waits among the new files."""
+    work = directory / WORK
+    disk.make_directory(work / OLD)
+    replace_durably(disk, work / OLD / "why.txt", WHY.encode())
+    replace_durably(disk, work / OLD / "identity.json", read_file(disk, directory / "identity.json"))
+    if disk.exists(directory / OLD):  # somebody went back to 4.0.0 with a copy of it
+        names = (directory / f"{OLD}-{number}" for number in count(1))
+        _move(disk, directory / OLD, next(name for name in names if not disk.exists(name)))
+    new = Identity(identity["id"], identity["cluster"], identity["founding"], born=True)
+    replace_durably(disk, directory / "identity.json", encode_identity(new))
+
+
+def _finish(directory: Path, disk: Disk) -> None:
+    """Step 4. The log goes last, because no version starts beside the old one or without any."""
+    work = directory / WORK
+    old = directory / OLD
+    fsync_directory(disk, directory)  # a crash may have come before the new identity.json was durable
+    if disk.exists(work / OLD):
+        _move(disk, work / OLD, old)
+    for name, suffixes in (("state.db", ("-wal", "-shm", "-journal", "")), ("log", ("",))):
+        if disk.exists(work / name):
+            for file in (name + suffix for suffix in suffixes):
+                if disk.exists(directory / file):
+                    _move(disk, directory / file, old / file)
+            _move(disk, work / name, directory / name)
+    shutil.rmtree(work)
+    fsync_directory(disk, directory)
+    log.info("%s is migrated. The old files are in %s; delete them when you are sure to stay.", directory, old)
+
+
+def _move(disk: Disk, old: Path, new: Path) -> None:
+    disk.rename(old, new)
+    fsync_directory(disk, new.parent)
+    fsync_directory(disk, old.parent)
+
+
+def _verify(work: Path, disk: Disk, hard_state: HardState, states: list[_State]) -> None:
+    """Read the new files as a node does. Raises StartupError unless they have this vote, and lead to these `states`."""
+    sqlite_snapshot.verify(disk, work / "state.db")
+    with Log(work / "log", disk) as new_log, _open(work / "state.db", disk) as store:
+        batches = (replace(batch, data=new_log.read(batch.first)) for batch in new_log.batches)
+        if new_log.hard_state != hard_state or _replay(StateMachine(store, store.meta.applied), batches) != states:
+            raise StartupError(f"The migrated data differs from that in {work.parent}, which stays as it was.")
+
+
+# --------------------------------------------------------------------- the log
+
+
+@dataclass
+class _OldLog:
+    """A log of format 1. Its lines are as today. Its records have two more words: `reset`, a `cut` of everything, and
+    `doubt`, which says that the node has lost the end of its log and that no leader has replaced that yet."""
+
+    hard_state: HardState = field(default_factory=HardState)
+    doubt: bool = False
+    base: tuple[int, int] | None = None
+    batches: list[Batch] = field(default_factory=list)
+
+    @property
+    def last(self) -> tuple[int, int] | None:
+        """The (index, term) of the last entry."""
+        return (self.batches[-1].last, self.batches[-1].term) if self.batches else self.base
+
+    def take(self, payload: bytes) -> None:
+        """Take in the next record. Raises ValueError if it doesn't follow from what precedes it."""
+        if payload.startswith(b'{"first":'):
+            batch = log_record.decode(payload)
+            if not isinstance(batch, Batch) or self.last is None or batch.first != self.last[0] + 1:
+                raise ValueError(f"this batch does not follow the entry {self.last}")
+            self.batches.append(replace(batch, data=payload))
+            return
+        match json.loads(payload):
+            case {"cut": {"index": index, "term": term}}:
+                while self.batches and self.batches[-1].last > index:
+                    self.batches.pop()
+                if not self.batches:
+                    self.base = index, term
+            case {"reset": {"index": index, "term": term}}:
+                self.batches.clear()
+                self.base = index, term
+            case {"term": term, "vote": vote, "doubt": doubt, **header} if header.get("ddb", 1) == 1:
+                self.hard_state = HardState(term, vote)
+                self.doubt = doubt
+                if header:
+                    self._begin_segment(header["after"])
+            case _:
+                raise ValueError("this is no record of format 1")
+
+    def _begin_segment(self, after: Any) -> None:
+        entry = after[0], after[1]
+        self.base = self.base or entry
+        if entry != self.last:
+            raise ValueError(f"it follows {entry}, the segment before ends with {self.last}")
+
+    def after(self, meta: Meta, snapshot: Path) -> list[Batch]:
+        """The batches that follow the snapshot `meta`. Raises CorruptStore if some are missing."""
+        base = self.base or (0, 0)
+        if meta.applied < base[0]:
+            raise CorruptStore(f"{snapshot} ends at {meta.applied}, but the log begins after {base[0]}.")
+        if (meta.applied, meta.term) not in {base, *((batch.last, batch.term) for batch in self.batches)}:
+            return []  # a leader's snapshot has replaced this log, and the node died before the log said so
+        return [batch for batch in self.batches if batch.first > meta.applied]
+
+
+def _read_log(directory: Path, disk: Disk, has_log: bool) -> _OldLog:
+    """The log in the data `directory`, without a write at its end that a crash tore. Raises CorruptLog."""
+    path = directory / "log"
+    names = disk.list(path) if disk.exists(path) else []
+    segments = sorted(name for name in names if re.fullmatch(r"[0-9]{8}\.log", name))
+    if has_log and not segments:
+        raise CorruptLog(f"The log of {directory} is missing.")
+    old_log = _OldLog()
+    for name in segments:
+        buffer = read_file(disk, path / name)
+        end = 0
+        try:
+            for line in log_record.lines(buffer):
+                old_log.take(line.payload)
+                end = line.end
+            is_torn = name == segments[-1] and all(line.group <= end for line in log_record.search(buffer, end))
+            if end == 0 or (buffer[end:].strip(log_record.FILL) and not is_torn):
+                raise ValueError("no valid record begins here")
+        except ValueError as error:
+            raise CorruptLog(f"The log is damaged: {path / name}, byte {end}: {error}.") from error
+    # A torn write raised doubt, too, but nobody had acknowledged that. Only `--repair` left files with this name.
+    if old_log.doubt and any(name.endswith(".damaged") for name in [*names, *disk.list(directory)]):
+        raise CorruptLog(f"The log in {path} was repaired, and no leader has replaced what it lost.")
+    return old_log
+
+
+def _write_log(path: Path, disk: Disk, hard_state: HardState, meta: Meta, batches: list[Batch]) -> None:
+    with Log(path, disk) as new_log:
+        new_log.write(hard_state, reset=(meta.applied, meta.term))
+        waiting_bytes = 0
+        for batch in batches:
+            new_log.write(None, [batch])
+            waiting_bytes += len(batch.data)
+            if waiting_bytes >= GROUP_BYTES:
+                new_log.sync()
+                waiting_bytes = 0
+        new_log.sync()
+
+
+# ------------------------------------------------------ the effects of entries
+
+_State = tuple[int, int, int]
+"""After a batch: its last index, the digest, and how many changes it made."""
+
+
+def _with_same_effects(batches: list[Batch], snapshot: Path, disk: Disk) -> tuple[list[Batch], list[_State]]:
+    """`batches` as entries that do today what they did in 4.0.0, and the states that they lead to from `snapshot`.
+
+    Most logs stay as they are. But today's state machine has more limits, and would refuse some writes that 4.0.0
+    acknowledged. It words some errors differently, which sessions keep. And it does not misread strings. In a log with
+    such an entry, each command whose effect depends on the data is replaced by its outcome.
+    """
+    with _open(snapshot, disk) as store:
+        machine = _OldStateMachine(store)
+        states = _replay(machine, batches)
+    if machine.uncertain:
+        log.warning(
+            "Conditions compared strings that 4.0.0 misread if it had restarted. They are decided correctly now, "
+            "which may not be what 4.0.0 answered. Check the keys and revisions (%d in all): %s",
+            len(machine.uncertain),
+            ", ".join(f"{key!r} at {rev}" for rev, key in islice(machine.uncertain.items(), UNCERTAIN_SHOWN)),
+        )
+    with _open(snapshot, disk) as store:
+        if _replay(StateMachine(store, store.meta.applied), batches) == states:
+            return batches, states
+    return [_with_outcomes(batch, machine.outcomes) for batch in batches], states
+
+
+def _with_outcomes(batch: Batch, outcomes: dict[int, Command]) -> Batch:
+    if batch.config is not None:
+        return batch
+    entries = []
+    for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
+        if rev in outcomes:
+            command = [*command[:3], outcomes[rev]] if command[0] == "once" else outcomes[rev]
+        entries.append(wire.encode(command))
+    return encode_batch(batch.first, batch.term, batch.at_ms, entries)
+
+
+def _replay(machine: StateMachine, batches: Iterable[Batch]) -> list[_State]:
+    counts: dict[int, int] = {}
+    machine.on_changes = lambda batch, changes: counts.update({batch.last: len(changes)})
+    states = []
+    for batch in batches:
+        machine.apply_batch(batch)
+        states.append((batch.last, machine.table.digest, counts.pop(batch.last, 0)))
+    return states
+
+
+def _open(snapshot: Path, disk: Disk) -> Store:
+    return Store.open(snapshot, disk=disk, cache_bytes_max=16 << 20, verified_at_open_bytes_max=0)
+
+
+class _OldStateMachine(StateMachine):
+    """Applies entries by the rules of 4.0.0, where those were different. `outcomes` has, by revision, what each command
+    did whose effect depends on the data. `uncertain` has the keys of conditions that 4.0.0 may have decided wrongly."""
+
+    def __init__(self, table: Store) -> None:
+        super().__init__(table, table.meta.applied)
+        self.outcomes: dict[int, Command] = {}
+        self.uncertain: dict[int, str] = {}
+        self._replied_bytes = 0  # by the long replies to this batch
+        self._rev = 0  # of the entry that is being applied
+        self._term = 0
+        self._term_began = 0  # at this revision; no leader restarts within its term
+
+    def apply_batch(self, batch: Batch) -> list[bytes]:
+        self._replied_bytes = 0
+        if batch.term != self._term:
+            self._term = batch.term
+            self._term_began = batch.first
+        return super().apply_batch(batch)
+
+    def _apply(self, rev: int, command: Command) -> bytes:
+        self._rev = rev
+        before = len(self._changes)
+        reply = super()._apply(rev, command)
+        if command[0] in ("put", "delete", "incr", "txn"):
+            writes = [self._write_of(key, row) for _, key, row, _, _ in self._changes[before:]]
+            self.outcomes[rev] = ["outcome", writes, reply.decode() if self._client else "{}"]
+        return reply
+
+    def _write_of(self, key: str, row: Row | None) -> Command:
+        if row is None:
+            return ["delete", key]
+        options = [{"lease": self.leases.of[key]}] if key in self.leases.of else []
+        return ["put", key, wire.decode_trusted(row[0]), *options]
+
+    def _charge_reply(self, op: str, reply: bytes) -> None:
+        """Only a long reply was refused when a batch had too many."""
+        if self._client:
+            super()._charge_reply(op, reply)
+        elif op != "once":
+            self._replied_bytes += len(reply)
+            if self._replied_bytes > 32 << 20:
+                raise Overloaded(kv.TOO_LONG)
+
+    def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
+        """Conditions compared any number of bytes."""
+        return all(kv.holds(self.table, self._as_meant(condition), kv._Values()) for condition in conditions)
+
+    def _as_meant(self, condition: dict[str, Any]) -> dict[str, Any]:
+        """A client may have read a damaged string (see `_Strings`) and made it the condition of a write, which 4.0.0
+        then acknowledged. So the damaged form of a string stands for the string."""
+        row = self.table.row(condition["key"]) if "value" in condition else None
+        if row is None or not _has_escapes(row[0]):
+            return condition
+        text = wire.decode_trusted(row[0])
+        with suppress(BadRequest):
+            if condition["value"] == wire.decode_trusted(b'"%b"' % text.encode()):
+                return {**condition, "value": text}
+        if row[1] < self._term_began and (condition["value"] == text or condition["op"] in ("<", ">")):
+            self.uncertain[self._rev] = condition["key"]
+        return condition
+
+    def _incr(self, rev: int, command: Command) -> bytes:
+        """A counter had any number of digits, and the error showed the key as Python does."""
+        _, key, by = command
+        old = self.table.row(key)
+        value = b"0" if old is None else old[0]
+        if not value.removeprefix(b"-").isdigit():
+            name = key if len(key) <= 60 else key[:57] + "…"
+            raise BadRequest(f"The value under {name!r} is not an integer, so it can't be incremented.")
+        row = self._write(rev, key, old, wire.encode(int(value) + by))
+        return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (row[0], rev, row[3])
+
+    def _txn(self, rev: int, command: Command) -> bytes:
+        """A transaction looked at any number of keys."""
+        _, conditions, then, otherwise = command
+        succeeded = self._all_hold(conditions)
+        results = []
+        bytes_left = 16 << 20
+        for part in then if succeeded else otherwise:
+            result = kv.answer(self.table, part, rev) if part[0] in READS else self._apply_by_op[part[0]](rev, part)
+            bytes_left -= len(result)
+            if bytes_left < 0:
+                raise TooLarge(f"The results of the transaction are over {16 << 20} bytes; read less in it.")
+            results.append(result)
+        return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (wire.encode(succeeded), b",".join(results), rev)
+
+
+# ---------------------------------------------------------------- the snapshot
+
+
+_ESCAPED: Final = re.compile(rb'[\x00-\x1f"\\]')
+
+
+class _Strings:
+    r"""Mends the strings that 4.0.0 damaged. When it replayed its log after a restart, it put quotes around a string
+    and escaped nothing. A later checkpoint saved that.
+
+    Most of these values are no JSON that ddb writes, which gives them away. But `"C:\temp\new"` is, with a tab and a
+    line feed. Only the entry that wrote it can tell, if the log still has that.
+    """
+
+    def __init__(self, batches: list[Batch]) -> None:
+        self._written: dict[tuple[int, str], bytes] = {}  # the strings that the log has, by revision and key
+        for batch in batches:
+            if batch.config is None and b"\\" in batch.data:
+                for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
+                    command = command[3] if command[0] == "once" else command
+                    for part in command[1] if command[0] == "batch" else [command]:  # a txn was replayed correctly
+                        if part[0] == "put" and type(part[2]) is str:
+                            self._written[rev, part[1]] = part[2].encode()
+
+    def row(self, key: str, value: bytes, rev: int, created: int, version: int) -> Row:
+        """The row with these fields, and with the value that was meant."""
+        if _has_escapes(value):
+            text = value[1:-1]
+            if text == self._written.get((rev, key)) or not _is_own_json(value):
+                value = wire.encode_string(text.decode())
+        return value, rev, created, version, checksum(key, value, rev, created, version)
+
+
+def _has_escapes(value: bytes) -> bool:
+    """Whether `value` is a string with characters that JSON escapes. 4.0.0 damaged no other."""
+    return value.startswith(b'"') and _ESCAPED.search(value, 1, len(value) - 1) is not None
+
+
+def _is_own_json(value: bytes) -> bool:
+    try:
+        return wire.encode(wire.decode_trusted(value)) == value
+    except BadRequest:
+        return False
+
+
+def _write_snapshot(old_path: Path, path: Path, disk: Disk, strings: _Strings) -> Meta:
+    """Write the state in the snapshot `old_path`, if there is one, to `path`. Raises CorruptStore."""
+    sqlite_snapshot.put_in_place(disk, sqlite_snapshot.make_new(disk, path), path)
+    if not disk.exists(old_path):
+        return Meta()
+    with (
+        sqlite_snapshot.errors(old_path),
+        closing(sqlite_snapshot.connect(disk, old_path)) as old,
+        closing(sqlite_snapshot.connect(disk, path)) as new,
+    ):
+        try:
+            meta = _read_meta(old, old_path)
+            new.execute("BEGIN")
+            digest = _copy_rows(old, old_path, meta, new, strings)
+            history = _read_history(old, old_path, meta, strings)
+        except (AttributeError, LookupError, TypeError) as error:
+            raise corrupt(old_path, "it holds something of the wrong type") from error
+        meta = replace(meta, digest=digest, kept=sqlite_history.write(new, history, Kept(), 0))
+        sqlite_snapshot.write_meta(new, meta)
+        new.execute("COMMIT")
+    return meta
+
+
+def _read_meta(old: sqlite3.Connection, path: Path) -> Meta:
+    texts = dict(old.execute("SELECT name, value FROM meta"))
+    crc = texts.pop("crc")
+    if int(crc, 16) != crc32("".join(f"{name} {texts[name]}\n" for name in sorted(texts)).encode()):
+        raise corrupt(path, "the checksum of its table meta is wrong")
+    if texts["format"] != "3":
+        raise StartupError(f"The snapshot {path} has format {texts['format']}, where ddb 4.0.0 wrote format 3.")
+    configuration = json.loads(texts["configuration"])
+    change_count, floor, total = map(int, re.findall("[0-9]+", texts["history"]))  # "7 changes after 12, 345"
+    return Meta(
+        applied=int(texts["applied"]),
+        term=int(texts["term"]),
+        configuration=configuration and Configuration.from_json(configuration),
+        digest=int(texts["digest"], 16),
+        count=int(texts["count"]),
+        kept=Kept(floor, change_count, total),
+    )
+
+
+def _copy_rows(old: sqlite3.Connection, path: Path, meta: Meta, new: sqlite3.Connection, strings: _Strings) -> int:
+    """Copy the keys, and the records of sessions and leases, which are as today. Returns their new digest."""
+    records = dict(sqlite_snapshot.select_records(old, path))
+    sqlite_snapshot.write_records(new, {**records})
+    old_digest = digest = sum(record_checksum(name, value) ** 2 for name, value in records.items())
+    writer = RowWriter(new)
+    found = old.execute("SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM kv ORDER BY key")
+    while some := list(islice(found, ROWS_AT_ONCE)):
+        rows = {}
+        for key, *fields, crc in some:
+            if checksum(key, *fields) != crc:
+                raise corrupt(path, f"the row of {key!r} is not what was written")
+            rows[key] = strings.row(key, *fields)
+            old_digest += crc**2
+            digest += rows[key][4] ** 2
+        writer.write(list(rows), rows)
+    if old_digest & DIGEST_MASK != meta.digest:
+        raise corrupt(path, f"its rows are not the {meta.count} that were written")
+    return digest & DIGEST_MASK
+
+
+# A row of the old table `history` has many changes, as lines of text:
+#
+#     @TERM AT                                      of the changes that follow
+#     REV CREATED VERSION CLIENT "KEY"<tab>VALUE    a put
+#     REV CLIENT "KEY"                              a deletion
+#
+# A damaged string may have line feeds of its own, so a line ends only where another one begins.
+_LINE_END: Final = re.compile(rb'\n(?=@[0-9]+ [0-9]+(?:\n|$)|(?:[0-9]+ [0-9]+ ){1,2}")')
+
+
+def _read_history(old: sqlite3.Connection, path: Path, meta: Meta, strings: _Strings) -> Extract:
+    floor = meta.kept.floor
+    pages = []
+    total = 0
+    query = "SELECT last, first, change_count, size_bytes, crc, CAST(changes AS BLOB) FROM history ORDER BY last"
+    for last, first, change_count, size_bytes, crc, text in old.execute(query):
+        if crc != crc32(text, crc32(f"{last} {first} {change_count} {size_bytes}\n".encode())):
+            raise corrupt(path, f"what it tells of the revisions {first} to {last} is not what was written")
+        total += crc
+        try:
+            records = tuple(_changes(text, strings))
+        except ValueError:
+            records = ()
+        if len(records) == change_count:
+            pages.append(Page(first, last, records, size_bytes))
+        else:  # a damaged string has lines that look like changes
+            log.warning("The history in %s is ambiguous up to revision %d, so it begins after that.", path, last)
+            floor = max(floor, last)
+    if total != meta.kept.sum:
+        raise corrupt(path, f"its history is not the {meta.kept.change_count} changes that were written")
+    return Extract(pages, floor, bytes_max=1 << 62)
+
+
+def _changes(text: bytes, strings: _Strings) -> Iterator[Record]:
+    term = at_ms = 0
+    for line in _LINE_END.split(text):
+        if line.startswith(b"@"):
+            term, at_ms = map(int, line[1:].split())
+            continue
+        head, is_put, value = line.partition(b"\t")
+        numbers = head[: head.index(b'"')]
+        key = json.loads(head[len(numbers) :])
+        if is_put:
+            rev, created, version, client = map(int, numbers.split())
+            yield rev, key, strings.row(key, value, rev, created, version), client, term, at_ms
+        else:
+            rev, client = map(int, numbers.split())
+            yield rev, key, None, client, term, at_ms

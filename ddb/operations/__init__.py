@@ -1,1 +1,0 @@
-"""For operators: `ddb up`, and the status of all members."""

@@ -1,0 +1,119 @@
+"""Standard error for servers: writing to it never waits, even if nobody reads the pipe, the journal or the terminal.
+
+A thread writes the lines. O_NONBLOCK would be simpler, but it changes the pipe or terminal for all who share it.
+
+Invariants:
+- At most WAITING_BYTES_MAX wait. Beyond that, the oldest lines are dropped, because the last ones say why a server
+  ended. Lines are written whole and in order, and a line in the place of each gap says how many are missing.
+- A process that ends writes what waits, but waits for its reader for ENDING_S at most.
+"""
+
+from __future__ import annotations
+
+import atexit
+import io
+import os
+import select
+import stat
+import sys
+import threading
+import time
+from collections import deque
+from typing import Final
+
+from ddb.util.plural import plural
+
+WAITING_BYTES_MAX: Final = 1 << 20
+PIECE_BYTES: Final = 4096  # a pipe on Linux takes so much at once, without mixing in what other processes write
+ENDING_S: Final = 3.0
+
+
+class LineWriter(io.TextIOBase):
+    """A text stream to the descriptor `handle` that drops lines rather than wait. `dropped` counts them."""
+
+    def __init__(self, handle: int, encoding: str = "utf-8") -> None:
+        self.dropped = 0
+        self._handle = handle
+        self._encoding = encoding
+        self._changed = threading.Condition()
+        self._begun = ""  # a line that lacks its end
+        self._lines: deque[bytes] = deque()
+        self._waiting_bytes = 0
+        self._untold = 0  # lines that were dropped before the first of `_lines`
+        self._is_writing = False
+        threading.Thread(target=self._work, name="stderr", daemon=True).start()
+
+    def fileno(self) -> int:
+        return self._handle
+
+    def write(self, text: str) -> int:
+        with self._changed:
+            *lines, self._begun = (self._begun + text).split("\n")
+            for line in lines:
+                self._lines.append(f"{line}\n".encode(self._encoding, "backslashreplace"))
+                self._waiting_bytes += len(self._lines[-1])
+            self._keep_last(WAITING_BYTES_MAX)
+            self._changed.notify_all()
+        return len(text)
+
+    def finish(self, timeout_s: float = ENDING_S) -> None:
+        """Wait until all is written, for `timeout_s` at most. After half of that, a slow reader gets only the end."""
+        with self._changed:
+            self.write("\n" if self._begun else "")
+            for _ in range(2):
+                self._changed.wait_for(lambda: not self._lines and not self._is_writing, timeout_s / 2)
+                self._keep_last(PIECE_BYTES)
+
+    def _keep_last(self, bytes_max: int) -> None:
+        while self._waiting_bytes > bytes_max and len(self._lines) > 1:
+            self._waiting_bytes -= len(self._lines.popleft())
+            self.dropped += 1
+            self._untold += 1
+
+    def _work(self) -> None:
+        while True:
+            with self._changed:
+                self._is_writing = False
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: self._lines)
+                self._is_writing = True
+                piece = self._next_piece()
+            while piece:
+                try:
+                    piece = piece[os.write(self._handle, piece) :]
+                except BlockingIOError:  # another process has set O_NONBLOCK
+                    select.select([], [self._handle], [])
+                except OSError:  # the reader has gone
+                    with self._changed:
+                        self.dropped += piece.count(b"\n")
+                    break
+
+    def _next_piece(self) -> bytes:
+        piece = b""
+        while self._lines and (not piece or len(piece) + len(self._lines[0]) <= PIECE_BYTES):
+            piece += self._lines.popleft()
+        self._waiting_bytes -= len(piece)
+        untold, self._untold = self._untold, 0
+        if not untold:
+            return piece
+        lines = plural(untold, "line", commas=False)
+        gap = f"{lines} of this log had to be dropped here, because standard error was not read in time"
+        return f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 WARNING {gap}\n".encode() + piece
+
+
+def never_wait() -> None:
+    """Replace `sys.stderr` with a LineWriter, for the log and for tracebacks. A file stays as it is: it has no reader
+    to wait for, and so it has every line even after SIGKILL."""
+    try:
+        handle = sys.stderr.fileno()
+        is_file = stat.S_ISREG(os.fstat(handle).st_mode)
+    except (AttributeError, OSError):  # it was closed before the start, or is no stream of the system
+        return
+    if not is_file and not isinstance(sys.stderr, LineWriter):
+        sys.stderr = writer = LineWriter(handle, sys.stderr.encoding)
+        atexit.register(writer.finish)
+
+
+def dropped_lines() -> int:
+    """How many lines of standard error were dropped since the start."""
+    return sys.stderr.dropped if isinstance(sys.stderr, LineWriter) else 0

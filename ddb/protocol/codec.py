@@ -1,0 +1,377 @@
+"""Batches of log entries, and the messages between members, as bytes.
+
+A message is a JSON object in one line: the fields of its dataclass, and under "m" what kind it is. `src` and `dst` are
+left out, because a connection belongs to one pair of members.
+
+The leader encodes a batch once. Its log, every `Append` and the logs of the followers hold these same bytes. So an
+`Append` is put together around them, and its reader cuts them out again: the batches come last, and `sizes` says how
+long each is.
+
+    {"m":"append","term":3,"prev":[11,2],"commit":11,"round":7,"sizes":[62],"batches":[{"first":12,…}]}
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import fields
+from typing import Any, Final
+
+from ddb import wire
+from ddb.errors import BadRequest
+from ddb.protocol.messages import (
+    Append,
+    AppendReply,
+    Batch,
+    Call,
+    CallReply,
+    Command,
+    Configuration,
+    Digest,
+    DiskFull,
+    ElectionReply,
+    ElectionRequest,
+    Forward,
+    ForwardReply,
+    InstallSnapshot,
+    Leaving,
+    Message,
+    Newcomer,
+    ReadReply,
+    ReadRequest,
+    SnapshotReply,
+    SnapshotRequest,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+
+WHOLE_MAX: Final = 1 << 62
+"""No term, index or time of a member reaches this. SQLite could not store a much larger one."""
+LARGE_BYTES: Final = 64 << 10
+LONG_ENTRY_BYTES: Final = 1 << 10
+
+_BOOLS: Final = {False: b"false", True: b"true"}
+_APPEND_REPLY: Final = (
+    b'{"m":"append_reply","term":%d,"ok":%b,"match":%d,"round":%d,"rejected":%d,"hint_index":%d,"hint_term":%d%b}'
+)
+
+# Nearly all messages are of two forms: an append with at most one batch, and its acknowledgement. A pattern reads and
+# checks their fields in one step. All other forms are decoded as JSON.
+_WHOLE: Final = b"(0|[1-9][0-9]{0,17})"  # below WHOLE_MAX
+_PLAIN_APPEND: Final = re.compile(
+    rb'\{"m":"append","term":%b,"prev":\[%b,%b\],"commit":%b,"round":%b,"sizes":\[([1-9][0-9]{0,17})?\],"batches":\['
+    % (5 * (_WHOLE,))
+)
+_PLAIN_REPLY: Final = re.compile(
+    rb'\{"m":"append_reply","term":%b,"ok":true,"match":%b,"round":%b,"rejected":0,"hint_index":0,"hint_term":0\}'
+    % (3 * (_WHOLE,))
+)
+
+
+# --- batches ------------------------------------------------------------------------------------------------------
+
+
+def encode_batch(
+    first: int, term: int, at_ms: int, entries: list[bytes], commands: list[Command] | None = None
+) -> Batch:
+    """The batch of `entries`, each already encoded, that begins at index `first`. `commands`: the same, decoded."""
+    last = first + len(entries) - 1
+    data = b'{"first":%d,"last":%d,"term":%d,"at":%d,"entries":[%b]}' % (first, last, term, at_ms, b",".join(entries))
+    return Batch(first, last, term, data, at_ms, commands)
+
+
+def encode_config(index: int, term: int, at_ms: int, config: Configuration, last: int = 0) -> Batch:
+    """The batch of one entry that makes `config` the cluster's configuration. The entry takes all indexes up to `last`
+    if that is higher: see `begins_cluster`."""
+    last = max(index, last)
+    text = wire.encode(config.to_json())
+    data = b'{"first":%d,"last":%d,"term":%d,"at":%d,"config":%b}' % (index, last, term, at_ms, text)
+    return Batch(index, last, term, data, at_ms, None, config)
+
+
+def begins_cluster(batch: Batch) -> bool:
+    """Whether a new cluster takes over the data at this batch.
+
+    Its single entry spans many indexes, so that no revision that the old cluster may have issued is used twice.
+    """
+    return batch.config is not None and batch.last > batch.first
+
+
+def decode_batch(data: bytes) -> Batch:
+    """The batch that `data` encodes, with its commands. Raises BadRequest if it is malformed."""
+    value = wire.decode_trusted(data)
+    try:
+        first = value["first"]
+        last = value["last"]
+        term = value["term"]
+        at_ms = value["at"]
+        config: Configuration | None = None
+        commands: list[Command] | None = None
+        if "config" in value:
+            config = Configuration.from_json(value["config"])
+            count = max(1, last - first + 1)
+        else:
+            commands = value["entries"]
+            count = len(value["entries"])
+            if count == 1 and len(data) > LARGE_BYTES:
+                commands = [with_text(commands[0], data[data.index(b'"entries":[') + 11 : -2])]
+            if len(data) > count * LONG_ENTRY_BYTES and wire.BACKSLASH not in data:
+                _quote_strings(commands)
+        if not (type(first) is type(last) is type(term) is type(at_ms) is int and count and last - first + 1 == count):
+            raise ValueError("its numbers don't fit together")
+        if not (first > 0 and last < WHOLE_MAX and 0 <= term < WHOLE_MAX and 0 <= at_ms < WHOLE_MAX):
+            raise ValueError("its numbers are out of bounds")
+    except (KeyError, TypeError, ValueError) as error:
+        raise BadRequest(f"this is not a batch of log entries: {_short(error)}") from None
+    return Batch(first, last, term, data, at_ms, commands, config)
+
+
+def with_text(command: Command, entry: bytes) -> Command:
+    """`command`, decoded from `entry`. If it puts a large value, that stays encoded: the state machine keeps values in
+    this form, and encoding this one again could take half a second."""
+    if len(entry) <= LARGE_BYTES:
+        return command
+    if command[0] in ("as", "once"):  # the last part is the write itself
+        head = wire.encode(command[:-1])[:-1] + b","
+        if entry.startswith(head):
+            return [*command[:-1], with_text(command[-1], entry[len(head) : -1])]
+    elif command[0] == "put" and len(command) == 3:
+        head = b'["put",%b,' % wire.encode_string(command[1])
+        if entry.startswith(head):
+            return ["put", command[1], entry[len(head) : -1]]
+    return command
+
+
+def _quote_strings(commands: list[Command]) -> None:
+    """Encode the strings that `commands` put. Their text has no backslash, so quotes are all that they need, and the
+    state machine does not have to search them for characters to escape."""
+    for command in commands:
+        match command:
+            case ["put", _, str(value), *_]:
+                command[2] = b'"%b"' % value.encode()
+            case ["as" | "once", *_, inner]:
+                _quote_strings([inner])
+
+
+# --- messages -----------------------------------------------------------------------------------------------------
+
+
+def encode_message(message: Message) -> bytes:
+    """`message` as a JSON object."""
+    if type(message) is Append:
+        return _encode_append(message)
+    if type(message) is AppendReply:  # as frequent as Append, and `_encode_fields` would take five times as long
+        return _APPEND_REPLY % (
+            message.term,
+            _BOOLS[message.ok],
+            message.match,
+            message.round,
+            message.rejected,
+            message.hint_index,
+            message.hint_term,
+            b"" if message.digest is None else b"," + _encode_digest(message.digest),
+        )
+    if type(message) is InstallSnapshot:
+        # The data come last, so that the reader finds them without decoding them as JSON. Hexadecimal is longer than
+        # base64, but Python decodes it five times as fast.
+        return b'%b,"data":"%b"}' % (_encode_fields(message)[:-1], binascii.hexlify(message.data))
+    if type(message) is Forward:
+        return b'{"m":"forward","term":%d,"ticket":%d,"deadlines":%b,%b}' % (
+            message.term,
+            message.ticket,
+            wire.encode(message.deadlines_ms),
+            _sized(b"entries", message.entries),
+        )
+    if type(message) is ForwardReply:
+        return b'{"m":"forwarded","ticket":%d,%b}' % (message.ticket, _sized(b"replies", message.replies))
+    return _encode_fields(message)
+
+
+def decode_message(payload: bytes, src: str, dst: str) -> Message:
+    """The message that member `src` sent to `dst` as `payload`. Raises BadRequest if it is malformed."""
+    if plain := _PLAIN_REPLY.fullmatch(payload):
+        return AppendReply(src, dst, int(plain[1]), True, int(plain[2]), int(plain[3]))
+    try:
+        if payload.startswith(b'{"m":"append",'):
+            return _decode_append(payload, src, dst)
+        if payload.startswith(b'{"m":"forward",'):
+            return _decode_forward(payload, src, dst)
+        if payload.startswith(b'{"m":"forwarded",'):
+            value, replies = _cut(payload, b"replies")
+            return ForwardReply(src, dst, _whole(value["ticket"]), replies)
+        if payload.startswith(b'{"m":"install",'):
+            head, _, data = payload.partition(b',"data":"')
+            if not data.endswith(b'"}'):
+                raise ValueError("it carries no data")
+            return _decode_fields(wire.decode_trusted(head + b"}"), src, dst, binascii.unhexlify(memoryview(data)[:-2]))
+        value = wire.decode_trusted(payload)
+        if type(value) is not dict:
+            raise ValueError("it is no JSON object")
+        return _decode_fields(value, src, dst)
+    except (KeyError, TypeError, ValueError, IndexError, AttributeError) as error:
+        raise BadRequest(f"a peer sent a message that can't be read: {_short(error)}") from None
+
+
+def _encode_append(m: Append) -> bytes:
+    extra = b""
+    if m.digest is not None:
+        extra += _encode_digest(m.digest) + b","
+    if m.acknowledged:
+        extra += b'"acknowledged":%d,"spare":%b,' % (m.acknowledged, _BOOLS[m.spare])
+    if m.prev_at_ms is not None:
+        extra += b'"prev_at":%d,' % m.prev_at_ms
+    texts = []
+    sizes = []
+    for batch in m.batches:
+        texts.append(batch.data)
+        sizes.append(b"%d" % len(batch.data))
+    # `_sized` would copy the batches once more, and they may be large.
+    return b'{"m":"append","term":%d,"prev":[%d,%d],"commit":%d,"round":%d,%b"sizes":[%b],"batches":[%b]}' % (
+        m.term,
+        m.prev_index,
+        m.prev_term,
+        m.commit,
+        m.round,
+        extra,
+        b",".join(sizes),
+        b",".join(texts),
+    )
+
+
+def _decode_append(payload: bytes, src: str, dst: str) -> Append:
+    if wire.LF in payload:
+        raise ValueError("it is not in one line")  # as the log's records must be
+    if plain := _PLAIN_APPEND.match(payload):
+        term, prev_index, prev_term, commit, round_, size = map(int, plain.groups(b"0"))
+        begin = plain.end()
+        if payload[begin + size :] == b"]}":
+            batch = (decode_batch(payload[begin:-2]),) if size else ()
+            return Append(src, dst, term, prev_index, prev_term, commit, round_, batch)
+    value, texts = _cut(payload, b"batches")
+    prev_index, prev_term = value["prev"]
+    prev = (_whole(prev_index), _whole(prev_term))
+    term = _whole(value["term"])
+    commit = _whole(value["commit"])
+    round_ = _whole(value["round"])
+    batches = tuple(map(decode_batch, texts))
+    acknowledged = _whole(value.get("acknowledged", 0))
+    spare = value.get("spare") is True
+    digest = _digest(value.get("digest"))
+    prev_at_ms = _whole(value["prev_at"]) if "prev_at" in value else None
+    return Append(src, dst, term, *prev, commit, round_, batches, digest, acknowledged, spare, prev_at_ms)
+
+
+def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:
+    value, entries = _cut(payload, b"entries")
+    deadlines_ms = tuple(map(_whole, value["deadlines"]))
+    if len(deadlines_ms) != len(entries):
+        raise ValueError("it has not a deadline for each entry")
+    commands = tuple(map(wire.decode_trusted, entries))
+    return Forward(src, dst, _whole(value["term"]), _whole(value["ticket"]), deadlines_ms, entries, commands)
+
+
+def _sized(name: bytes, texts: Sequence[bytes]) -> bytes:
+    """The last two fields of a message that carries `texts` as they are, so that `_cut` finds them again."""
+    sizes = b",".join([b"%d" % len(text) for text in texts])
+    return b'"sizes":[%b],"%b":[%b]' % (sizes, name, b",".join(texts))
+
+
+def _cut(payload: bytes, name: bytes) -> tuple[dict[str, Any], tuple[bytes, ...]]:
+    """The other fields of a message that ends in the list `name` of texts, and these texts. Each has to be decoded by
+    itself: texts that are valid JSON only together must not reach the log."""
+    begin = payload.index(b',"%b":[' % name)
+    value = wire.decode_trusted(payload[:begin] + b"}")
+    position = begin + len(name) + 5
+    texts: list[bytes] = []
+    for size in value["sizes"]:
+        texts.append(payload[position : position + size])
+        position += size + 1  # a comma, or the end of the list
+    if payload[position - bool(texts) :] != b"]}":
+        raise ValueError("its sizes don't fit")
+    return value, tuple(texts)
+
+
+# --- fields -------------------------------------------------------------------------------------------------------
+
+
+def _whole(value: Any, bound: int = WHOLE_MAX) -> int:
+    if type(value) is not int or not 0 <= value < bound:
+        raise ValueError(f"{_short(value)} is no whole number below {bound}")
+    return value
+
+
+def _digest(value: Any) -> Digest | None:
+    if value is None:
+        return None
+    index, digest, agreed = value
+    return _whole(index), _whole(digest, 1 << 64), agreed is True
+
+
+def _encode_digest(digest: Digest) -> bytes:
+    return b'"digest":[%d,%d,%b]' % (digest[0], digest[1], _BOOLS[digest[2]])
+
+
+def _of_type(cls: type[Any]) -> Callable[[Any], Any]:
+    def checked(value: Any) -> Any:
+        if type(value) is not cls:
+            raise ValueError(f"{_short(value)} is no {cls.__name__}")
+        return value
+
+    return checked
+
+
+_CHECKS: Final[dict[str, Callable[[Any], Any]]] = {
+    "int": _whole,
+    "str": _of_type(str),
+    "bool": _of_type(bool),
+    "dict[str, Any]": _of_type(dict),
+    "Digest | None": _digest,
+}
+_KINDS: Final[dict[str, type[Any]]] = {
+    "append_reply": AppendReply,
+    "vote": VoteRequest,
+    "vote_reply": VoteReply,
+    "election": ElectionRequest,
+    "election_reply": ElectionReply,
+    "timeout_now": TimeoutNow,
+    "read": ReadRequest,
+    "read_reply": ReadReply,
+    "install": InstallSnapshot,
+    "install_reply": SnapshotReply,
+    "install_request": SnapshotRequest,
+    "call": Call,
+    "call_reply": CallReply,
+    "newcomer": Newcomer,
+    "leaving": Leaving,
+    "disk_full": DiskFull,
+}
+_NAMES: Final = {cls: name for name, cls in _KINDS.items()}
+_FIELDS: Final = {
+    cls: {field.name: _CHECKS[str(field.type)] for field in fields(cls) if field.name not in ("src", "dst", "data")}
+    for cls in _KINDS.values()
+}
+
+
+def _encode_fields(message: Message) -> bytes:
+    return wire.encode({"m": _NAMES[type(message)], **{n: getattr(message, n) for n in _FIELDS[type(message)]}})
+
+
+def _decode_fields(value: dict[str, Any], src: str, dst: str, *data: bytes) -> Message:
+    """The message with the fields `value`, and `data` if it is a part of a snapshot."""
+    cls = _KINDS.get(value["m"])
+    if cls is None:
+        raise ValueError(f"{_short(value['m'])} is no kind of message that is known here")
+    if cls is ElectionReply and value["answer"] not in ("leader", "alive", "yield"):
+        raise ValueError(f"{_short(value['answer'])} does not say whether one may stand")
+    values = {name: check(value[name]) for name, check in _FIELDS[cls].items() if name in value}
+    if data:
+        values["data"] = data[0]
+    return cls(src, dst, **values)  # type: ignore[no-any-return]
+
+
+def _short(value: object) -> str:
+    """`value` as an error message may quote it, however long it is."""
+    text = repr(value)
+    return text if len(text) <= 100 else text[:100] + "…"

@@ -1,0 +1,60 @@
+"""The operations of the live page that any member may pass on to the one that they name: `health` and `fault`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ddb import wire
+from ddb.errors import BadRequest
+from ddb.net.calls import Calls
+from ddb.net.client_connection import Responder
+from ddb.protocol.waiter import Continuation
+from ddb.replica.replica_state import ReplicaState
+from ddb.service.administration import named_member
+from ddb.tracing.faults import Faults, are_offered
+from ddb.tracing.health import Health
+
+Request = dict[str, Any]
+
+
+class Lessons:
+    """`health` and `faults` are this member's. `calls` reach the others."""
+
+    def __init__(self, state: ReplicaState, health: Health, faults: Faults, calls: Calls) -> None:
+        self._state = state
+        self._health = health
+        self._faults = faults
+        self._calls = calls
+
+    def health(self, request: Request, responder: Responder) -> None:
+        """How a member has been for the last hour."""
+        raft = self._state.raft
+        id = raft.id if request.get("name") is None else named_member(raft.config, request, "name").id
+        if id == raft.id:
+            responder.reply(wire.encode({"ok": True, "samples": list(self._health.samples)}))
+        else:
+            self._calls.ask(id, request, 0, responder)
+
+    def fault(self, request: Request, responder: Responder) -> None:
+        """Break a node for a lesson. Only a node itself knows whether `ddb up` runs it; a dead one can't be asked."""
+        if not are_offered():
+            raise BadRequest("Only nodes that `ddb up` runs can be broken for a lesson.")
+        raft = self._state.raft
+        member = named_member(raft.config, request, "name")
+        if "isolated" in request:
+            if type(request["isolated"]) is not bool or "do" in request or member.id != raft.id:
+                raise BadRequest("`isolated` is true or false, takes the place of `do`, and goes to the node itself.")
+            self._faults.set_isolated(request["isolated"])
+            responder.reply(b'{"ok":true}')
+        elif member.id == raft.id or request.get("do") == "restart":
+            self._faults.inject(request.get("do"), member.name, member.id == raft.id)
+            responder.reply(b'{"ok":true}')
+        elif request.get("do") in ("prolong", "heal"):
+            # `ddb up` takes care of a dead or frozen node, and an isolated one of itself. Nobody waits for them.
+            self._faults.inject(request["do"], member.name, is_own=False)
+            self._calls.ask(member.id, request, 0, Continuation(responder.deadline))
+            responder.reply(b'{"ok":true}')
+        elif self._state.reaches(member.id):
+            self._calls.ask(member.id, request, 0, responder)
+        else:
+            raise BadRequest(f"{member.name} can't be reached, so it can only be restarted.")

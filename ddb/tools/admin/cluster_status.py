@@ -1,0 +1,332 @@
+"""The state of all members of a cluster, as a table, and a diagnosis of what is wrong.
+
+Each member is asked in its own thread with a short timeout, so a dead or frozen node does not delay the others.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import unicodedata
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, TextIO
+
+from ddb.client.generated.client import Client, connect
+from ddb.client.generated.core import known_ids
+from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
+from ddb.util.plural import plural
+
+TIMEOUT_S: Final = 1.0
+ASKED_AT_ONCE_MAX: Final = 32
+CELL_COLUMNS_MAX: Final = 60  # a wider cell doesn't push what follows out of sight on other rows
+
+_BOLD_GREEN: Final = "\x1b[1;32m"
+_RED: Final = "\x1b[31m"
+_DIM: Final = "\x1b[2m"
+_PLAIN: Final = "\x1b[0m"
+_ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
+_NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")  # or a dash, where there is none
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """A member with its `status`, or with the error from asking for it.
+
+    A member that is running but was not asked has neither.
+    """
+
+    address: str
+    name: str
+    status: dict[str, Any] | None
+    error: DdbError | None = None
+
+    @property
+    def leads(self) -> bool:
+        """Whether it says that it is the leader."""
+        return self.status is not None and self.status.get("role") == "leader"
+
+    @property
+    def lacks_leader(self) -> bool:
+        """Whether it is running, but can't check our credentials without a leader."""
+        return self.error is not None and "unchecked" in self.error.fields
+
+    @property
+    def wants_credentials(self) -> bool:
+        """Whether it is running, but does not show its status to unauthenticated clients."""
+        return isinstance(self.error, Unauthorized)
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether it is running, but known only from the status of other members."""
+        return self.status is None and (self.error is None or self.wants_credentials)
+
+
+def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S, credentials: str | None = None) -> View:
+    """The status of the node at `address`. `name` is its name in case it does not answer.
+
+    `credentials` are those of `connect`: None means the environment's, and an empty string none.
+    """
+    with connect(address, credentials=credentials, discover=False, unreachable_s=0) as client:
+        try:
+            status = client.status(timeout_s=timeout_s)
+        except DdbError as error:
+            return View(address, name, None, error)
+    return View(address, str(status.get("node", name)), status)
+
+
+def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float, credentials: str | None) -> View:
+    """`ask` at a discovered address. From this host, it may lead to a node that is in none of the `clusters`."""
+    view = ask(address, name, timeout_s, credentials)
+    if view.status is not None and view.status.get("cluster") not in (None, *clusters):
+        return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
+    return view
+
+
+def ask_all_of(client: Client, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
+    """`ask_all` for the cluster of `client`, at the addresses that it was given and at those that it has learnt."""
+    learnt = {address: known_ids(client) for address in client.servers if address not in client.given}
+    return ask_all(client.servers, timeout_s, discover, learnt)
+
+
+def ask_all(
+    servers: Sequence[str],
+    timeout_s: float = TIMEOUT_S,
+    discover: bool = True,
+    learnt: Mapping[str, Collection[Any]] | None = None,
+    credentials: str | None = None,
+) -> list[View]:
+    """The status of every member of the cluster that any of `servers` belongs to, once each, sorted by name.
+
+    Asks `servers`, then with `discover` the other members that they know, for `timeout_s` each. A server that belongs
+    to no cluster yet is included. One that does not answer is left out if members do and don't know its address: it may
+    be a removed member. Those servers that were `learnt` count only if they are in the cluster that is named for them.
+    """
+    from concurrent.futures import ThreadPoolExecutor  # slow to load, and most commands never come here
+
+    def ask_server(address: str) -> View:
+        if learnt and address in learnt:
+            return _ask_in(learnt[address], address, "?", timeout_s, credentials)
+        return ask(address, "?", timeout_s, credentials)
+
+    with ThreadPoolExecutor(ASKED_AT_ONCE_MAX, "ask") as pool:
+        first = list(pool.map(ask_server, servers))
+        answers = [view.status for view in first if view.status is not None]
+        members = [member for status in answers for member in status.get("members") or ()]
+        names = {member["address"]: member["name"] for member in members}
+        # A node may answer through a tunnel, a balancer or its Unix socket. Then its own address is of no interest.
+        answered = {status.get("address") for status in answers}
+        silent = [view for view in first if view.status is None and view.address not in answered]
+        silent = [replace(v, name=names.get(v.address, "?")) for v in silent if v.address in names or not names]
+        clusters = [status.get("cluster") for status in answers]
+        reached = {member["address"] for member in members if member.get("reached")}
+
+        def ask_member(address: str) -> View:
+            name = names[address]
+            if not discover:
+                gone = Unreachable(f"The nodes that were asked have no connection to {name}.")
+                return View(address, name, None, None if address in reached else gone)
+            return _ask_in(clusters, address, name, timeout_s, credentials)
+
+        rest = list(pool.map(ask_member, [address for address in names if address not in {*servers, *answered}]))
+    views = [view for view in first if view.status is not None] + silent + rest
+    one_of_each = {(view.status or {}).get("id", view.address): view for view in views}
+    return sorted(one_of_each.values(), key=lambda v: (v.name, v.address))
+
+
+def leader_of(views: Sequence[View]) -> View | None:
+    """The leader in the highest term. An old leader may not know yet that it was replaced."""
+    leaders = [v for v in views if v.leads and v.status is not None]
+    return max(leaders, key=lambda v: v.status["term"] if v.status else 0, default=None)
+
+
+def unreached_leader(views: Sequence[View]) -> View | None:
+    """The leader that other members are connected to, if it does not answer here."""
+    followers = [view.status for view in views if view.status is not None and view.status.get("leader")]
+    if not followers or leader_of(views) is not None:
+        return None
+    newest = max(followers, key=lambda status: status["term"])
+    address = newest["leader"]["address"]
+    is_there = any(m["address"] == address and m.get("reached") for m in newest.get("members") or ())
+    return next((view for view in views if is_there and view.status is None and view.address == address), None)
+
+
+def survives(leader: View | None) -> int | None:
+    """How many more voters may fail before writes stop."""
+    found = (leader.status or {}).get("survives") if leader else None
+    return found if type(found) is int else None
+
+
+def trouble(views: Sequence[View]) -> str:
+    """Say why the cluster takes no writes, and what to do. Returns an empty string if it does, or if nobody answers."""
+    return _why_no_leader(views) or _why_no_saves(views)
+
+
+def _why_no_saves(views: Sequence[View]) -> str:
+    """Say so if stalled disks keep the leader from getting a majority."""
+    leader = leader_of(views)
+    members = (leader.status or {}).get("members") or () if leader else ()
+    voters = [m for m in members if m.get("role") == "voter"]
+    stalled = sorted(m["name"] for m in voters if m.get("stalled"))
+    able = [m for m in voters if m.get("alive") and not m.get("stalled")]
+    if not stalled or 2 * len(able) > len(voters):
+        return ""
+    return f"Writes have stopped, because a majority can't save them. Check the disk of {' and '.join(stalled)}."
+
+
+def _why_no_leader(views: Sequence[View]) -> str:
+    answers = [view.status for view in views if view.status is not None]
+    running = [view.address for view in views if view.lacks_leader]
+    if running and not answers:
+        return (
+            f"There is no leader, so the running nodes can't check credentials: {', '.join(running)}. Start the other "
+            "nodes. For details, run `ddb --server DATA-DIR/ddb.sock status` on a node's host."
+        )
+    if not answers or leader_of(views) is not None or unreached_leader(views) is not None:
+        return ""
+    hidden = {view.address for view in views if view.is_hidden}
+    newest = max(answers, key=lambda status: (status.get("log") or {}).get("last", 0))
+    voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
+    if newest.get("cluster", "") is None:
+        return (
+            "These nodes are new and are waiting to join a cluster. Start their registry and the nodes that have the "
+            "data. If those nodes are gone, create a new cluster: stop the registry, empty its data directory and "
+            "start it again. A secured node then needs a new join code."
+        )
+    there = {status.get("id") for status in answers}
+    missing = [m for m in voters if m["id"] not in there and m["address"] not in {*hidden, *running}]
+    if 2 * len(missing) < len(voters) or not voters:
+        return "There is no leader now. The cluster is electing one, so try again in a moment."
+    used = {view.address for view in views if view.status is not None}
+    silent = sorted(f"{m['name']} at {m['address']}" for m in missing if m["address"] not in used)
+    emptied = sorted(f"{m['name']} at {m['address']}" for m in missing if m["address"] in used)
+    verb = "doesn't" if len(missing) == 1 else "don't"
+    found = [f"There is no majority: {len(missing)} of {plural(len(voters), 'voter')} {verb} answer."]
+    if silent:
+        found.append(f"Start {' and '.join(silent)} again.")
+    if emptied:
+        found.append(f"Start {' and '.join(emptied)} with the old data: only new nodes answer there.")
+    return " ".join(found)
+
+
+def warnings(views: Sequence[View]) -> list[str]:
+    """The warnings of all members, and those about several clusters, equal names and missing credentials."""
+    clusters: dict[str, list[str]] = {}
+    namesakes: dict[tuple[str, str], list[str]] = {}
+    found: dict[str, None] = {}
+    for view in views:
+        status = view.status or {}
+        found.update(dict.fromkeys(status.get("warnings") or ()))
+        if isinstance(view.error, WrongCluster):
+            found[f"{view.name} can't be asked from here. {view.error.message}"] = None
+        if status.get("cluster"):
+            clusters.setdefault(status["cluster"], []).append(view.name)
+            namesakes.setdefault((status["cluster"], view.name), []).append(f"{status['id']} at {view.address}")
+    if len(clusters) > 1:
+        groups = " and ".join(", ".join(names) for names in clusters.values())
+        found[f"These are {len(clusters)} clusters, which share no data: {groups}."] = None
+    for (_, name), same in namesakes.items():
+        if len(same) > 1:
+            which = " and ".join(same)
+            found[f"{len(same)} members are called {name}: {which}. Start each with a --name of its own."] = None
+    leader = unreached_leader(views)
+    if leader and leader.error and not isinstance(leader.error, Unauthorized | WrongCluster):
+        reason = leader.error.message.removeprefix("No server answered: ")
+        found[f"{leader.name} is the leader, but can't be reached from here: {reason}"] = None
+    asked = ", ".join(view.name for view in views if view.status is not None)
+    refusing = ", ".join(view.name for view in views if view.wants_credentials)
+    if asked and refusing:
+        hint = (
+            f"Without credentials, {refusing} can't be asked. This status comes from {asked}. "
+            "Give --credentials FILE to see more."
+        )
+        found[hint] = None
+    return list(found)
+
+
+def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
+    """A table of the members, and whether the cluster survives another failure.
+
+    LAG is the number of revisions that a member has yet to apply.
+    """
+    leader = leader_of(views)
+    committed = leader.status["log"]["commit"] if leader and leader.status else None
+    known = {m["address"]: m["role"] for view in views for m in (view.status or {}).get("members") or ()}
+    known.update({v.status["leader"]["address"]: "leader" for v in views if v.status and v.status.get("leader")})
+    rows = [["NAME", "ROLE", "TERM", "ADDRESS", "VERSION", "REVISION", "LAG"]]
+    stalled = {m["name"] for view in views for m in (view.status or {}).get("members") or () if m.get("stalled")}
+    for view in views:
+        if view.lacks_leader:
+            rows.append([view.name, paint("no leader", _RED, colour), "-", view.address, "-", "-", "-"])
+            continue
+        disk = paint(", disk stalled", _RED, colour) if view.name in stalled else ""
+        if view.status is None:
+            told = known.get(view.address) if view.is_hidden else None
+            role = told or paint("unreachable", _RED, colour)
+            rows.append([view.name, role + disk, "-", view.address, "-", "-", "-"])
+            continue
+        applied = (view.status.get("log") or {}).get("applied", 0)
+        lag = "-" if committed is None else str(max(0, committed - applied))
+        role = _role(view, leader, colour) + disk
+        version = str(view.status.get("version", "-"))
+        rows.append([view.name, role, str(view.status.get("term", "-")), view.address, version, str(applied), lag])
+    lines = aligned(rows, heading=True, colour=colour)
+    failures = survives(leader)
+    if failures is not None:
+        lines.append(paint(f"The cluster {outlook(failures)}.", "" if failures else _RED, colour))
+    newest_levels = [(view.status or {}).get("newest_level", 0) for view in views]  # that each member knows
+    if leader and leader.status and min(newest_levels) > leader.status.get("level", 1):
+        lines.append("All nodes run the new version. Once you are sure that you won't roll back, run `ddb upgrade`.")
+    return lines
+
+
+def outlook(failures: int) -> str:
+    """The end of a sentence about a cluster that survives so many more `failures`."""
+    if failures < 1:
+        return "cannot survive another failure"
+    return f"survives {plural(failures, 'more failure')}"
+
+
+def _role(view: View, leader: View | None, colour: bool) -> str:
+    """The role of a member. A learner that could vote at once is a spare, which only the leader knows."""
+    status = view.status or {}
+    members = (leader.status or {}).get("members") or () if leader else ()
+    is_spare = any(m.get("spare") and m["id"] == status.get("id") for m in members)
+    role = paint("spare" if is_spare else str(status["role"]), _BOLD_GREEN if view is leader else "", colour)
+    return role + (paint(", read-only", _RED, colour) if status.get("read_only") else "")
+
+
+def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool = False) -> list[str]:
+    """`rows` as lines with aligned columns, those of numbers to the right. The first row may be a `heading`."""
+    lines = [""] * len(rows)
+    for column in zip(*rows, strict=True):
+        width = min(max(map(width_of, column)), CELL_COLUMNS_MAX)
+        to_right = all(_NUMBER.fullmatch(_ESCAPES.sub("", cell)) for cell in column[heading:])
+        for n, cell in enumerate(column):
+            blank = " " * (width - width_of(cell))
+            lines[n] += (blank + cell if to_right else cell + blank) + "  "
+    lines = [line.rstrip() for line in lines]
+    return [dimmed(lines[0], colour), *lines[1:]] if heading else lines
+
+
+def paint(text: str, style: str, colour: bool) -> str:
+    """`text` in a terminal's `style` if `colour` is set."""
+    return f"{style}{text}{_PLAIN}" if colour and style else text
+
+
+def dimmed(text: str, colour: bool) -> str:
+    """`text` in the style of headings if `colour` is set."""
+    return paint(text, _DIM, colour)
+
+
+def wants_colour(stream: TextIO) -> bool:
+    """Whether `stream` is a terminal, and NO_COLOR is not set (no-color.org)."""
+    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+
+
+def width_of(cell: str) -> int:
+    """The width on a terminal. East Asian wide characters take two columns, and combining ones none."""
+    text = _ESCAPES.sub("", cell)
+    if text.isascii():
+        return len(text)
+    return sum(0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF") for c in text)

@@ -1,0 +1,224 @@
+"""`ddb doctor`: what is wrong with a cluster, or soon will be, and what to do about it.
+
+Every member is asked for its `status` and its metrics. Each check is a function in `CHECKS` that looks at all answers,
+and yields a sentence or two for each thing that it finds: what is wrong, then the remedy.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ddb.client.generated.client import connect
+from ddb.errors import DdbError, Forbidden, WrongCluster
+from ddb.tools.admin import cluster_status
+from ddb.tools.admin.cluster_status import View
+
+CLOCKS_S: Final = 1.0  # how far the clocks of two members may differ
+FSYNC_S: Final = 0.1  # a longer fsync of the log is slow
+FSYNCS_SLOW: Final = 10  # so many slow fsyncs are tolerated, or 1 in 100 if that is more
+FREE_BYTES: Final = 256 << 20  # the free space that a disk should have, besides that for a copy of the snapshot
+BACKUP_S: Final = 48 * 3600.0  # how old the last backup may be
+
+_SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """The answers of one member."""
+
+    name: str
+    status: Mapping[str, Any]
+    metrics: Mapping[str, float]  # by name and labels
+    ahead_s: float  # how far its clock is ahead of this host's
+    refusal: str = ""  # why it has not shown its metrics
+
+
+Finding = tuple[str, str]
+"""The name of the check, and what it has found."""
+
+
+def examine(views: Sequence[View]) -> list[Finding]:
+    """Run all checks on the cluster whose members are `views`."""
+    with ThreadPoolExecutor(cluster_status.ASKED_AT_ONCE_MAX, "examine") as pool:
+        members = list(pool.map(ask, [view for view in views if view.status is not None]))
+    return findings(views, members)
+
+
+def findings(views: Sequence[View], members: Sequence[Member]) -> list[Finding]:
+    """The findings of all checks in these answers."""
+    found = [("quorum", sentence) for sentence in _quorum(views)]
+    found += [(name, sentence) for name, check in CHECKS.items() for sentence in check(members)]
+    return found + [("warnings", sentence) for sentence in cluster_status.warnings(views)]
+
+
+def ask(view: View) -> Member:
+    """Ask a member for its metrics."""
+    text = ""
+    refusal = ""
+    began_s = time.time()
+    with connect(view.address, discover=False) as client:
+        try:
+            text = client.call({"op": "metrics"}, timeout_s=cluster_status.TIMEOUT_S)["text"]
+        except Forbidden:
+            pass  # `_metrics` says that an administrator sees more
+        except DdbError as error:
+            refusal = error.message
+    here_s = (began_s + time.time()) / 2
+    metrics = samples(text)
+    return Member(view.name, view.status or {}, metrics, metrics.get("ddb_time_seconds", here_s) - here_s, refusal)
+
+
+def samples(text: str) -> dict[str, float]:
+    """The numbers in a text of `GET /metrics`, by name and labels."""
+    return {name: float(value) for name, value in _SAMPLE.findall(text)}
+
+
+# ------------------------------------------------------------------ checks
+
+
+def _quorum(views: Sequence[View]) -> Iterator[str]:
+    if trouble := cluster_status.trouble(views):
+        yield trouble
+        return
+    reached = {m["address"] for view in views for m in (view.status or {}).get("members") or () if m.get("reached")}
+    for view in views:
+        if view.is_hidden or isinstance(view.error, WrongCluster):  # a warning covers this
+            continue
+        if view.lacks_leader:
+            yield f"{view.name} at {view.address} is running, but has no leader. Its log says why."
+        elif view.status is None and view.address in reached:
+            yield (
+                f"{view.name} at {view.address} does not answer here, but others are connected to it. It may still "
+                "be fetching its data. If not, check whether it hangs, and check the firewalls and routes from this "
+                "host."
+            )
+        elif view.status is None:
+            yield f"{view.name} at {view.address} does not answer. Restart it, or run `ddb remove {view.name}`."
+    if cluster_status.survives(cluster_status.leader_of(views)) == 0:
+        yield "The cluster cannot survive another failure. Run three nodes to survive one, or five to survive two."
+
+
+def _metrics(members: Sequence[Member]) -> Iterator[str]:
+    if any("digest" not in member.status for member in members):
+        yield "These credentials show only part of the cluster, so an administrator may find more."
+    for member in members:
+        if member.refusal:
+            yield f"{member.name} does not show its metrics, so most checks skip it. {member.refusal}"
+
+
+def _digests(members: Sequence[Member]) -> Iterator[str]:
+    groups: dict[tuple[Any, int], dict[str, list[str]]] = {}
+    for member in members:
+        if "digest" not in member.status:
+            continue
+        place = member.status["cluster"], member.status["log"]["applied"]
+        groups.setdefault(place, {}).setdefault(member.status["digest"], []).append(member.name)
+    for names in groups.values():
+        if len(names) > 1:
+            yield (
+                f"The data of {' and of '.join(map(', '.join, names.values()))} differs at the same revision. Run "
+                "`ddb export` on each, compare the results, and remove the node that is wrong."
+            )
+
+
+def _versions(members: Sequence[Member]) -> Iterator[str]:
+    versions = {member.status["version"] for member in members}
+    if len(versions) > 1:
+        each = ", ".join(f"{member.name} {member.status['version']}" for member in members)
+        yield f"The members run different versions: {each}. Upgrade the older ones."
+
+
+def _clocks(members: Sequence[Member]) -> Iterator[str]:
+    by_clock = sorted((member for member in members if member.metrics), key=lambda member: member.ahead_s)
+    if by_clock and (apart_s := by_clock[-1].ahead_s - by_clock[0].ahead_s) > CLOCKS_S:
+        yield (
+            f"The clock of {by_clock[-1].name} is {apart_s:.0f} s ahead of that of {by_clock[0].name}. Synchronise "
+            "both hosts with NTP, for example with chrony."
+        )
+
+
+def _fsync(members: Sequence[Member]) -> Iterator[str]:
+    for member in members:
+        buckets = [(n, c) for n, c in member.metrics.items() if n.startswith("ddb_log_fsync_seconds_bucket")]
+        quick = max((count for name, count in buckets if float(name.split('"')[1]) <= FSYNC_S), default=0.0)
+        count = member.metrics.get("ddb_log_fsync_seconds_count", 0.0)
+        if count - quick > max(FSYNCS_SLOW, count / 100):
+            yield (
+                f"The disk of {member.name} is slow: {count - quick:.0f} of {count:.0f} fsyncs took more than "
+                f"{1000 * FSYNC_S:.0f} ms. Use an SSD, or move other work off this disk."
+            )
+
+
+def _space(members: Sequence[Member]) -> Iterator[str]:
+    for member in members:
+        free_bytes = member.metrics.get("ddb_disk_free_bytes", float("inf"))
+        needed_bytes = FREE_BYTES + 1.25 * member.metrics.get("ddb_snapshot_bytes", 0.0)
+        if free_bytes < needed_bytes:
+            yield (
+                f"The disk of {member.name} has only {free_bytes / 2**20:,.0f} MiB left. It needs "
+                f"{needed_bytes / 2**20:,.0f} MiB to send its data to a new member. Free some space, or delete keys."
+            )
+
+
+def _backup(members: Sequence[Member]) -> Iterator[str]:
+    last_s = max(((member.status.get("backup") or {"at": 0})["at"] / 1000 for member in members), default=0.0)
+    age_s = time.time() - last_s
+    if not last_s:
+        yield "No reachable member has a record of a backup. Take one each day with `ddb backup`."
+    elif age_s > BACKUP_S:
+        yield f"The last backup is {age_s / 86400:.0f} days old. Make one each day with `ddb backup`."
+
+
+def _files(members: Sequence[Member]) -> Iterator[str]:
+    for member in members:
+        if member.metrics.get("ddb_data_exposed"):
+            yield f"Other users on its host can read the data of {member.name}. Run `chmod 700` on its --data-dir."
+
+
+def _certificates(members: Sequence[Member]) -> Iterator[str]:
+    without = [member.name for member in members if member.metrics.get("ddb_has_certificate") == 0]
+    if without and any(member.metrics.get("ddb_has_certificate") for member in members):
+        yield (
+            f"Some members have certificates, but not {', '.join(without)}. Until all have one, the cluster accepts "
+            "unencrypted connections. docs/security.md explains how a node gets its certificate."
+        )
+
+
+def _ports(members: Sequence[Member]) -> Iterator[str]:
+    for member in members:
+        if member.metrics.get("ddb_port_exposed"):
+            yield (
+                f"Anyone who can reach {member.status['address']} can read and change everything. Secure the "
+                "cluster as docs/security.md describes. Until then, keep it behind a firewall."
+            )
+
+
+def _connections(members: Sequence[Member]) -> Iterator[str]:
+    answering = {member.status["id"] for member in members}
+    for member in members:
+        for other in member.status["members"]:
+            if other["id"] in answering and other.get("reached") is False:
+                yield (
+                    f"{member.name} can't reach {other['name']} at {other['address']}. Check the firewalls and "
+                    "routes between them."
+                )
+
+
+CHECKS: Final[dict[str, Callable[[Sequence[Member]], Iterator[str]]]] = {
+    "metrics": _metrics,
+    "digests": _digests,
+    "versions": _versions,
+    "clocks": _clocks,
+    "fsync": _fsync,
+    "space": _space,
+    "backup": _backup,
+    "files": _files,
+    "certificates": _certificates,
+    "ports": _ports,
+    "connections": _connections,
+}

@@ -1,0 +1,184 @@
+"""Creating a new cluster from old data.
+
+`ddb restore` uses a backup. `ddb recover` uses one node's data, after a majority has been lost for good. Both only
+prepare a data directory. At its next start, the node founds the cluster as its only member, and other nodes join as
+new members.
+
+Invariants:
+- A single write of identity.json commits the change. If the command is interrupted, the directory has the old state
+  or the new one.
+- No revision is issued twice, because people use them as fencing tokens. The new cluster begins at the number of
+  microseconds since 1970. No cluster makes a million revisions a second, so none can have got that far.
+- The cluster has a new id. So members of the old cluster are refused, and can't bring back stale data.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.cluster.repair import ask
+from ddb.engine.engine import recovered_log
+from ddb.engine.migration import migrate
+from ddb.errors import CorruptStore, StartupError
+from ddb.protocol.messages import Configuration
+from ddb.raft import LOST
+from ddb.security.tls import machine_of
+from ddb.storage import sqlite_snapshot
+from ddb.storage.data_directory import RESTORING, DataDirectory
+from ddb.storage.disk import Disk, fsync_directory, read_file, write_all
+from ddb.storage.log import Log
+from ddb.storage.sqlite_snapshot import Meta
+from ddb.store import Store
+from ddb.wire import parse_address
+
+COPIED_BYTES: Final = 1 << 20  # in one step
+EARLIEST_US: Final = 1_700_000_000_000_000  # a clock that shows an earlier time is wrong
+
+
+class OwnersDisk(Disk):
+    """Gives the files and folders that root creates to the owner of their directory, who runs the node."""
+
+    def open(self, path: Path) -> int:
+        """Open `path`, as `Disk.open` does."""
+        handle = super().open(path)
+        _give_to_owner(path)
+        return handle
+
+    def make_directory(self, path: Path) -> None:
+        """Make `path`, as `Disk.make_directory` does."""
+        is_new = not path.exists()
+        super().make_directory(path)
+        if is_new:
+            _give_to_owner(path)
+
+
+def _give_to_owner(path: Path) -> None:
+    if os.geteuid() == 0:
+        owner = path.parent.stat()
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
+    """Fill the empty `directory` with the data for a new cluster, from the backup `file`.
+
+    Returns the metadata of the backup. Raises DdbError and OSError.
+    """
+    disk = disk or OwnersDisk()
+    source = disk.open_to_read(file)
+    try:
+        with closing(DataDirectory(directory, disk=disk)) as data:
+            if data.identity.cluster is not None or disk.exists(data.log_path) or disk.exists(data.store_path):
+                raise StartupError(f"{directory} already holds a node's data; give an empty directory.")
+            data.change(founding=RESTORING)
+            try:
+                _copy(disk, source, data.store_path)
+                meta = sqlite_snapshot.verify(disk, data.store_path)
+                if meta.configuration is None:
+                    raise StartupError(f"{file} holds no cluster data.")
+            except BaseException as error:
+                data.undo_restore()
+                if isinstance(error, CorruptStore):
+                    raise CorruptStore(error.message.replace(str(data.store_path), str(file))) from error
+                raise
+            _begin_cluster(data, meta.configuration, meta.applied)
+            return meta
+    finally:
+        disk.close(source)
+
+
+def _copy(disk: Disk, source: int, path: Path) -> None:
+    handle = disk.open(path)
+    try:
+        disk.truncate(handle, 0)
+        for offset in range(0, disk.size(source), COPIED_BYTES):
+            write_all(disk, handle, disk.pread(source, COPIED_BYTES, offset), offset)
+        disk.fdatasync(handle)
+    finally:
+        disk.close(handle)
+    fsync_directory(disk, path.parent)
+
+
+class Recovery:
+    """The data of a stopped node, which may become a new cluster. Use it in a `with` statement.
+
+    The data ends at the revision `last`, from the term `term`. The last write was made at `at_ms` (0: unknown).
+    """
+
+    def __init__(self, directory: Path, disk: Disk | None = None) -> None:
+        """Raises StartupError if there is no data, or nothing to recover."""
+        disk = disk or OwnersDisk()
+        if not disk.exists(directory / "identity.json"):
+            raise StartupError(f"{directory} holds no cluster data.")
+        migrate(directory, disk)
+        why = directory / "why.txt"
+        self._is_quarantined = disk.exists(why) and read_file(disk, why).startswith(LOST.encode())
+        self._data = DataDirectory(directory, disk=disk)
+        try:
+            if self._data.identity.cluster is None:
+                raise StartupError(f"{directory} holds no cluster data.")
+            self._data.expect_log()
+            with Log(self._data.log_path, disk=disk) as log, Store.open(self._data.store_path, disk=disk) as store:
+                if not store.verified:
+                    store.verify()
+                batches = recovered_log(log, store).batches()
+                self.last, self.term = max(log.last, (store.meta.applied, store.meta.term))
+                configurations = [store.meta.configuration, *(batch.config for batch in batches)]
+            self.at_ms = max((batch.at_ms for batch in batches), default=0)
+            self.configuration = next((one for one in reversed(configurations) if one), Configuration(""))
+            identity = self._data.identity
+            if self.configuration.voters in ((), (identity.id,)) or self.configuration.cluster != identity.cluster:
+                raise StartupError(f"The node in {directory} is a majority by itself. Just start it.")
+        except BaseException:
+            self.close()
+            raise
+
+    def others(self) -> Iterator[dict[str, Any]]:
+        """Yield the status of each other running member. Raises StartupError if they have a majority."""
+        if self._is_quarantined:  # its cluster is running without it
+            return
+        for member in self.configuration.members:
+            if member.id == self._data.identity.id:
+                continue
+            address = parse_address(member.address)
+            status = ask(self._data.path, address, "status")  # which is not shown to a removed node
+            if status.get("id", member.id) == member.id and ask(self._data.path, address, "ready"):
+                raise StartupError(
+                    f"The cluster has a majority, or has already been recovered: {member.name} at {member.address} is "
+                    "serving. Start this node as before, or with an empty data directory to join a recovered cluster."
+                )
+            if status.get("cluster") == self.configuration.cluster:
+                yield status
+
+    def begin_cluster(self) -> None:
+        """Turn the data into that of a new cluster. Raises StartupError."""
+        _begin_cluster(self._data, self.configuration, self.last)
+
+    def close(self) -> None:
+        """Release the data directory. May be called twice."""
+        self._data.close()
+
+    def __enter__(self) -> Recovery:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _begin_cluster(data: DataDirectory, old: Configuration, last: int) -> None:
+    """Make the next start found a new cluster from `data`, which is from the `old` one and ends at revision `last`."""
+    at_us = time.time_ns() // 1000
+    if at_us <= max(last, EARLIEST_US):
+        raise StartupError("This machine's clock is behind: the data is newer than its time. Set the clock first.")
+    cluster = str(uuid.uuid4())
+    own = (data.identity.id, machine_of(data.identity.id))
+    removed = tuple(name for name in old.removed if name not in own)
+    config = replace(old, cluster=cluster, members=(), removed=removed)
+    founding = {**config.to_json(), "at": at_us // 1000, "last": at_us, "former": old.cluster}
+    data.change(cluster=cluster, founding=founding, seen={}, missing=None)

@@ -1,0 +1,411 @@
+"""Commands and their arguments: how they are described, parsed and explained.
+
+A function becomes a command with `@command(…)`, and an entry in GROUPS. Its name is the command's name, its docstring
+is the help, and the arguments are written as people type them. The parser, `--help`, completion and the shell all read
+these descriptions.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import importlib
+import keyword
+import os
+import re
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ddb.client.transport.servers import VARIABLE
+from ddb.config import IS_UNIX, NEEDS_UNIX, seconds, whole
+from ddb.errors import DdbError
+from ddb.security.credentials import Credentials
+from ddb.tools.cli.console import UsageError, is_utf8
+
+TIMEOUT_S: Final = 5.0
+DEFAULT_SERVER: Final = "127.0.0.1:8050"
+NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
+
+
+class Argument:
+    """An argument or an option of a command. `usage` is how people write it, and says all about its form:
+
+    `KEY`, `[PREFIX]`, `KEY …` (several), `--stale`, `--limit N`, `--allow RIGHT …` (may be repeated),
+    `-t, --type text|json` (one of these), `--faults [LIST]` (`()` if no value follows) and `[-- COMMAND …]` (another
+    program's command line).
+
+    The command finds it in `args` under its name, like `args.if_rev`, or as `args.choice`. `kind` checks and converts a
+    text. A flag also `sets` these other arguments.
+    """
+
+    def __init__(
+        self,
+        usage: str,
+        help: str,
+        kind: Callable[[str], Any] = str,
+        default: Any = None,
+        sets: Mapping[str, Any] | None = None,
+    ) -> None:
+        words = re.findall(r"[^\s,[\]]+", usage)
+        self.usage = usage
+        self.help = help
+        self.flags = tuple(word for word in words if word.startswith("-") and word != "--")
+        self.value = next((word for word in words if word not in (*self.flags, "--", "…")), "")
+        self.choices = tuple(self.value.split("|")) if self.value.islower() else ()
+        name = self.flags[-1] if self.flags else "choice" if self.choices else self.value
+        name = name.strip("-").replace("-", "_").lower()
+        self.name = f"{name}_" if keyword.iskeyword(name) else name
+        self.is_optional = "[" in usage
+        self.is_many = "…" in words
+        self.default = [] if self.is_many else default if self.value else False
+        self.sets = sets or {}
+        self._kind = kind
+
+    def convert(self, text: str) -> Any:
+        """The value that `text` stands for. Raises UsageError."""
+        try:
+            if self.choices and text not in self.choices:
+                raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")
+            return self._kind(text)
+        except argparse.ArgumentTypeError as error:
+            named = self.flags[-1] if self.flags else "" if self.choices else self.value
+            raise UsageError(f"{named}: {error}.".removeprefix(": ")) from None
+
+
+NO_DISCOVER: Final = Argument("--no-discover", f"connect only to the given addresses (${NO_DISCOVER_VARIABLE}=1)")
+CREDENTIALS: Final = Argument("--credentials FILE", "credentials for a secured cluster (default: $DDB_CREDENTIALS)")
+
+Run = Callable[[Any, argparse.Namespace], int]
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A command. `run` gets an open client and the arguments, and returns an exit code.
+
+    `online` tells whether it talks to a cluster, and `json` whether it can print JSON. If so, `formats` are what
+    `--output` may ask for. `timeout_s` is its `--timeout` unless the user gives one. `exit_codes` describes its own
+    exit codes. With `discover`, its client finds the other nodes, unless the user says `--no-discover`.
+    """
+
+    run: Run
+    arguments: tuple[Argument, ...]
+    examples: Sequence[str]
+    online: bool = True
+    json: bool = True
+    formats: Sequence[str] = ("json",)
+    timeout_s: float = TIMEOUT_S
+    exit_codes: str = ""
+    discover: bool = False
+
+    @property
+    def name(self) -> str:
+        """What people type."""
+        return self.run.__name__.strip("_")
+
+    @property
+    def help(self) -> str:
+        """What it does. The first line is the summary."""
+        return re.sub(r"^ {4}", "", (self.run.__doc__ or "").strip(), flags=re.MULTILINE)
+
+    @property
+    def summary(self) -> str:
+        """The first line of the help."""
+        return self.help.partition("\n")[0].rstrip(".")
+
+    @property
+    def options(self) -> list[Argument]:
+        """Its own options, and those that every command has."""
+        timeout = f"give up if the cluster does not answer for S seconds (default: {self.timeout_s:g})"
+        given = [
+            Argument("--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", some),
+            NO_DISCOVER,
+            CREDENTIALS,
+            Argument("--timeout S", timeout, seconds(0.001, 1e6)),
+        ]
+        printing = [
+            Argument(f"-o, --output {'|'.join(self.formats)}", "the output format"),
+            Argument("--json", "print the result as JSON", sets={"output": None}),
+        ]
+        own = [one for one in self.arguments if one.flags]
+        return own + given * self.online + printing * self.json
+
+    @property
+    def positionals(self) -> list[Argument]:
+        """Its arguments that have no flag."""
+        return [one for one in self.arguments if not one.flags]
+
+    def option(self, flag: str) -> Argument | None:
+        """The option `flag`. An argument that may be left out can be given by its name as well: `--prefix a`."""
+        named = (one for one in self.positionals if one.is_optional and not one.is_many and flag == f"--{one.name}")
+        return next((one for one in self.options if flag in one.flags), next(named, None))
+
+
+GROUPS: Final = (
+    {"data": ("put", "get", "del", "scan", "count", "incr", "txn")},
+    {"changes": ("watch", "history", "diff")},
+    {"locks": ("lock", "elect", "lease")},
+    {
+        "import_export.export_data": ("export",),
+        "import_export.import_data": ("import",),
+        "import_export.mirror": ("mirror",),
+    },
+    {"consul": ("consul",)},
+    {"backups": ("backup", "restore", "recover")},
+    {
+        "cluster": ("up", "status", "members", "ping", "transfer", "promote", "remove", "upgrade", "snapshot", "log"),
+        "doctor": ("doctor",),
+    },
+    {"invite": ("invite",), "users": ("user", "secure")},
+    {"benchmark": ("bench",), "testing": ("verify", "sim")},
+    {"shell": ("shell",), "completion": ("completion",)},
+)
+"""All commands as the help groups them, each under the file that has it."""
+
+COMMANDS: Final = {name: file for group in GROUPS for file, names in group.items() for name in names}
+UNIX_ONLY: Final = ("lock", "elect", "backup", "restore", "recover", "up", "invite", "verify", "sim", "consul")
+"""The commands that control other processes, use the files of servers, or are servers."""
+_LOADED: Final[dict[str, Command]] = {}
+
+
+def runs_here(name: str) -> bool:
+    """Whether the command `name` can run on this system."""
+    return IS_UNIX or name not in UNIX_ONLY
+
+
+def find(name: str) -> Command:
+    """The command `name`. Its file is imported only now, so that no command waits for what the others need."""
+    if not runs_here(name):
+        return _unavailable(name)
+    if name not in _LOADED:
+        importlib.import_module(f"ddb.tools.cli.{COMMANDS[name]}")
+    return _LOADED[name]
+
+
+def _unavailable(name: str) -> Command:
+    """The stand-in for a command whose file this system can't even import."""
+
+    def run(client: None, args: argparse.Namespace) -> int:
+        raise DdbError(f"`ddb {name}` {NEEDS_UNIX}.")
+
+    run.__name__, run.__doc__ = name, f"({NEEDS_UNIX})"
+    return Command(run, (), (), online=False, json=False)
+
+
+def command(*arguments: Argument, **more: Any) -> Callable[[Run], Run]:
+    """Make a function a command. The other fields of `Command` are given by name."""
+
+    def add(run: Run) -> Run:
+        one = Command(run, arguments, **more)
+        _LOADED[one.name] = one
+        return run
+
+    return add
+
+
+def default_server() -> str:
+    """The servers that the environment names, or the default."""
+    return os.environ.get("DDB_SERVER") or servers_in(os.environ.get(VARIABLE)) or DEFAULT_SERVER
+
+
+@contextlib.contextmanager
+def switched_on(variable: str) -> Iterator[None]:
+    """Within it, the environment `variable` is 1, for this process and the programs that it runs."""
+    before = os.environ.get(variable)
+    os.environ[variable] = "1"
+    try:
+        yield
+    finally:
+        del os.environ[variable]
+        os.environ.update({} if before is None else {variable: before})
+
+
+def servers_in(credentials: str | None) -> str:
+    """The servers in the file `credentials`, if there is one. Raises BadRequest."""
+    return ",".join(Credentials.load(credentials).servers) if credentials else ""
+
+
+# ------------------------------------------------------------------- kinds
+
+
+def utf8(text: str) -> str:
+    """A `kind` for keys and prefixes."""
+    if not is_utf8(text):
+        raise argparse.ArgumentTypeError(f"{os.fsencode(text)!r} is not UTF-8")
+    return text
+
+
+def some(text: str) -> str:
+    """A `kind` for texts that can't be empty, as those of unset variables are."""
+    if not text:
+        raise argparse.ArgumentTypeError("the value is empty")
+    return text
+
+
+def integer(text: str) -> int:
+    """A `kind` for any whole number."""
+    try:
+        return int(text)
+    except ValueError:
+        wrong = f"{text!r} is not a whole number" if len(text) < 1000 else "the number is too long"
+        raise argparse.ArgumentTypeError(wrong) from None
+
+
+revision: Final = whole(0, (1 << 63) - 1)
+positive: Final = whole(1, (1 << 63) - 1)
+
+PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (default: all keys)", utf8)
+START: Final = Argument("--start KEY", "start at this key", utf8)
+END: Final = Argument("--end KEY", "stop before this key", utf8)
+QUIET: Final = Argument("-q, --quiet", "print only errors")
+
+
+def key_range(args: argparse.Namespace) -> dict[str, str]:
+    """The fields of a request for the keys that PREFIX, START and END name. Raises UsageError."""
+    if args.prefix is not None and (args.start is not None or args.end is not None):
+        raise UsageError("Give a PREFIX, or --start and --end, not both.")
+    return {name: getattr(args, name) for name in ("prefix", "start", "end") if getattr(args, name) is not None}
+
+
+# ----------------------------------------------------------------- parsing
+
+
+def split(argv: Sequence[str]) -> tuple[str, list[str]]:
+    """Split a command line into the command's name, and the rest. Options may stand before the name."""
+    skip = False
+    for place, word in enumerate(argv):
+        if skip or word.startswith("-"):
+            skip = not skip and word in ("--server", "--timeout", "--credentials", "-o", "--output")
+        else:
+            before = _without_server(argv[:place]) if word in ("up", "sim") else argv[:place]
+            return word, [*before, *argv[place + 1 :]]
+    return "", list(argv)
+
+
+def _without_server(options: Sequence[str]) -> list[str]:
+    """`options` without --server, --timeout and --no-discover, for a command that makes its own cluster. So the alias
+    `ddb --server HOST:PORT` works for it, too."""
+    kept, left = [], deque(options)
+    while left:
+        word = left.popleft()
+        flag, equals, _ = word.partition("=")
+        if word in NO_DISCOVER.flags:
+            continue
+        if flag not in ("--server", "--timeout"):
+            kept.append(word)
+        elif left and not equals:
+            left.popleft()  # its value
+    return kept
+
+
+def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
+    """Parse the `words` after the command's name. Options may stand anywhere before `--`. Raises UsageError.
+
+    For a command that connects, `discover` in the result says whether it may use addresses that the user has not given.
+    """
+    listed = [*command.options, *command.positionals]
+    args = argparse.Namespace(**{argument.name: argument.default for argument in listed})
+    given: list[str] = []
+    left = deque(words)
+    while left:
+        word = left.popleft()
+        if word == "--":
+            if not given and any("[--" in one.usage for one in command.positionals):  # what follows is a command
+                raise UsageError(f"{command.positionals[0].value} is missing. Try: ddb {command.name} --help")
+            given += left
+            break
+        pasted = re.match(r"-?[‐-―−]-?([a-z][a-z-]*)", word)  # editors and web pages make one long dash of two
+        if pasted and command.option(f"--{pasted[1]}"):
+            raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_dashes(command, word)}")
+        if not re.match(r"--?[A-Za-z]", word):
+            given.append(word)
+            continue
+        flag, equals, text = _parts(command, word)
+        option = command.option(flag)
+        if option is None and " " in word:  # no flag has a blank
+            given.append(word)
+            continue
+        if option is None:
+            also = suggestion(flag, (flag for one in command.options for flag in one.flags))
+            raise UsageError(f"`ddb {command.name}` has no option {flag}. {also or _dashes(command, word)}")
+        if not option.value:
+            if equals:
+                raise UsageError(f"{flag} takes no value. Leave out {equals}{text}.")
+            vars(args).update({option.name: True, **option.sets})
+        elif equals or (left and not (option.is_optional and left[0].startswith("-"))):
+            value = option.convert(text if equals else left.popleft())
+            if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
+                raise UsageError(f"{flag} is given twice with different values, which can't both hold.")
+            setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
+        elif option.is_optional and option.flags:
+            setattr(args, option.name, ())
+        else:
+            raise UsageError(f"{flag} needs a value: {option.usage}")
+    _place(command, given, args)
+    if command.json and args.output is not None:
+        args.json = args.output == "json"
+    if command.online:
+        is_off = os.environ.get(NO_DISCOVER_VARIABLE, "").lower() in ("", "0", "false", "no", "off")
+        args.discover = is_off and not args.no_discover
+    return args
+
+
+def _parts(command: Command, word: str) -> tuple[str, str, str]:
+    """The flag in `word`, an equals sign if its value follows, and the value. A short flag needs no sign: `-ojson`."""
+    short = command.option(word[:2])
+    if short is not None and word[2:] in short.choices:
+        return word[:2], "=", word[2:]
+    return word.partition("=")
+
+
+def _dashes(command: Command, word: str) -> str:
+    """The advice for a `word` that looks like an option, but is none."""
+    advice = f"See `ddb {command.name} --help`."
+    return f"{advice} If {word} is a key or a value, put -- before it." if command.positionals else advice
+
+
+def _place(command: Command, given: list[str], args: argparse.Namespace) -> None:
+    """Give each argument without a flag its words."""
+    for argument in command.positionals:
+        if not given and not argument.is_optional:
+            raise UsageError(f"{argument.value} is missing. Try: ddb {command.name} --help")
+        if argument.is_many:
+            setattr(args, argument.name, [argument.convert(text) for text in given])
+            given = []
+        elif given:
+            setattr(args, argument.name, argument.convert(given.pop(0)))
+    if given:
+        if given[0] in ("|", ">"):
+            hint = "`ddb shell` has no pipes."
+        elif command.positionals:
+            hint = "Quote text that contains spaces."
+        else:
+            hint = f"`ddb {command.name}` takes only options. See `ddb {command.name} --help`."
+        raise UsageError(f"{given[0]!r} is one argument too many. {hint}")
+
+
+def suggestion(word: str, known: Iterable[str]) -> str:
+    """Ask whether `word` is a misspelt one of `known`. Returns an empty text if none is close."""
+    import difflib  # slow to load, and only for mistakes
+
+    names = {one.strip("-"): one for one in known}
+    close = difflib.get_close_matches(word.strip("-"), names, 1, 0.6)
+    return f"Did you mean {names[close[0]]}?" if close else ""
+
+
+# ------------------------------------------------------------- explanation
+
+
+def explain(command: Command) -> str:
+    """The text of `ddb COMMAND --help`."""
+    own = [one for one in command.arguments if one.flags]
+    usage = ["ddb", command.name, *(["[OPTION …]"] if own else []), *(one.usage for one in command.positionals)]
+    lines = [command.help, "", f"  {' '.join(usage)}", ""]
+    listed = [*command.positionals, *command.options]
+    width = max((len(one.usage) for one in listed), default=0)
+    for one in listed:
+        lines += [f"  {one.usage:{width}}  {one.help}"]
+    lines += ["", "Examples:", "", *(f"  {example}" for example in command.examples)]
+    lines += ["", f"Exit code: {command.exit_codes}."] if command.exit_codes else []
+    return "\n".join(lines)

@@ -1,0 +1,209 @@
+"""`ddb backup`, `ddb restore` and `ddb recover`: data that survives the loss of its nodes.
+
+A backup is the snapshot that a node keeps anyway (engine/backup_copy.py).
+
+Invariants:
+- FILE appears when it is complete, verified and on disk. Until then it is FILE.part, from which the same command
+  resumes.
+- All pieces of FILE are from one copy. FILE.part has the number of its copy in the header.
+"""
+
+from __future__ import annotations
+
+import argparse
+import binascii
+import contextlib
+import random
+import sys
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.client.generated.client import Client
+from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
+from ddb.storage import sqlite_snapshot
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, write_all
+from ddb.tools.cli.arguments import Argument, command
+from ddb.tools.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, say, say_json
+from ddb.tools.cli.progress import Progress, Show, insist
+from ddb.util.plural import plural
+
+ANSWER_S: Final = 5.0
+PAUSE_S: Final = 0.1
+NUMBER_AT: Final = 60  # where SQLite keeps `user_version`, four bytes
+
+
+@command(
+    Argument("FILE", "the file to write"),
+    Argument("--force", "replace FILE if it exists"),
+    examples=("ddb backup today.db", "ddb backup --server 10.0.0.2:8050 --json /backups/monday.db"),
+    timeout_s=30.0,
+)
+def backup(client: Client, args: argparse.Namespace) -> int:
+    """Back up a running cluster to a file.
+
+    The backup contains every write that was acknowledged before the command started. If interrupted, run the same
+    command again to resume; the backup then holds the data as of the first attempt. The first node that answers does
+    the work.
+
+    Use `ddb restore` to create a cluster from the file, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
+    """
+    target = new_file(args)
+    with Progress(sys.stderr) as progress:
+        made = back_up(client, target, args.timeout, progress.show)
+    if args.json:
+        say_json({"ok": True, **made})
+    else:
+        say(f"Saved revision {made['rev']} to {target}: {plural(made['keys'], 'key')}, {made['size']:,} bytes.")
+    return OK
+
+
+def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: Disk | None = None) -> dict[str, Any]:
+    """Fetch a backup, verify it and call it `target`. Returns what it holds. Raises DdbError and OSError."""
+    sqlite_snapshot.expect_version()
+    disk = disk or Disk()
+    part = target.with_name(f"{target.name}.part")
+    try:
+        handle = disk.lock(part)
+    except BlockingIOError:
+        raise UsageError(f"Another backup is writing to {part}.") from None
+    try:
+        disk.make_private(part)  # it has everything that the cluster knows
+        number, offset = int.from_bytes(disk.pread(handle, 4, NUMBER_AT), "big"), disk.size(handle)
+        for _ in range(2):
+            node, request, said = _fetch(client, disk, handle, number, offset, patience_s, show)
+            disk.fdatasync(handle)
+            if offset and request["copy"] == number:
+                complain(f"Resuming an earlier backup, which lacks later writes. To start over, remove {part} first.")
+            show("verifying")
+            if sqlite_snapshot.size_and_hash(disk, part) == (said["size"], said["sha256"]):
+                break
+            number, offset = request["copy"], 0  # a power cut may have taken what an earlier attempt wrote
+        else:
+            raise CorruptStore(f"{part} does not match what {node} sent. Check this disk and try again.")
+        meta = sqlite_snapshot.verify(disk, part)
+        disk.rename(part, target)
+        fsync_directory(disk, target.parent)
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        raise ReadOnly(f"The disk is full. Free some space for {part}, and run the same command again.") from error
+    finally:
+        if not disk.size(handle):
+            disk.remove(part)
+        disk.close(handle)
+    with contextlib.suppress(DdbError):  # the node removes its copy later, too
+        client.call({**request, "done": True}, at=node, timeout_s=ANSWER_S)
+    about = {"cluster": meta.configuration.cluster if meta.configuration else None, "digest": f"{meta.digest:016x}"}
+    return {"rev": meta.applied, "keys": meta.count, **about, "size": said["size"], "sha256": said["sha256"]}
+
+
+def _fetch(
+    client: Client, disk: Disk, handle: int, number: int, offset: int, patience_s: float, show: Show
+) -> tuple[str, dict[str, Any], dict[str, Any]]:
+    """Write the pieces of the copy `number` from `offset` on, or those of another copy if no node has this one. Returns
+    the address of the node, the request for the copy, and the node's last reply."""
+    node = None
+    while True:
+        if not number:
+            number, offset = random.randrange(1, 1 << 31), 0
+            disk.truncate(handle, 0)
+        request = {"op": "backup", "copy": number}
+        try:
+            if node is None:
+                node = _node_with(client, {**request, "offset": offset})
+            reply = insist(client, {**request, "offset": offset}, patience_s, show, at=node)
+        except Compacted:
+            if not offset:
+                raise
+            complain("The node has restarted, or the backup was interrupted for too long. Starting over.")
+            node, number = None, 0
+            continue
+        if reply["size"] is None:
+            show(f"{node} is copying its data")
+            time.sleep(PAUSE_S)
+            continue
+        data = binascii.a2b_base64(reply["data"])
+        write_all(disk, handle, data, offset)
+        offset += len(data)
+        show(f"{offset >> 20:,} of {reply['size'] >> 20:,} MiB")
+        if not data or offset >= reply["size"]:
+            return node, request, reply
+
+
+def _node_with(client: Client, request: dict[str, Any]) -> str:
+    """The first node that can answer `request`. Raises Compacted if a node answers, but none has this copy."""
+    failures: list[DdbError] = []
+    for node in client.servers:
+        try:
+            client.call(request, at=node, timeout_s=ANSWER_S)
+            return node
+        except DdbError as error:
+            failures.append(error)
+    raise next((error for error in failures if isinstance(error, Compacted)), failures[0])
+
+
+DATA_DIR: Final = Argument("--data-dir DIR", "the node's data directory", Path)
+
+
+@command(
+    Argument("FILE", "a file written by `ddb backup`"),
+    DATA_DIR,
+    examples=("ddb restore today.db --data-dir /var/lib/ddb",),
+    online=False,
+)
+def restore(_: None, args: argparse.Namespace) -> int:
+    """Create a new cluster from a backup.
+
+    DIR must be empty. Start one node on it, then let the others join with empty data directories. The new cluster is
+    separate from the old one, whose members can't join it, and its revisions are higher than all earlier ones. In a
+    secured cluster, every node needs a new join code (`ddb invite`), including the first.
+    """
+    from ddb.tools.admin import recovery  # it needs all that a node needs
+
+    meta = recovery.restore(Path(args.file), _directory(args))
+    if args.json:
+        say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})
+    else:
+        keys = plural(meta.count, "key")
+        say(f"Restored {keys} at revision {meta.applied} to {args.data_dir}. Now start a node on it.")
+    return OK
+
+
+@command(
+    DATA_DIR,
+    Argument("--yes", "don't ask for confirmation"),
+    examples=("ddb recover --data-dir /var/lib/ddb",),
+    online=False,
+    json=False,
+)
+def recover(_: None, args: argparse.Namespace) -> int:
+    """Create a new cluster from one node, if the majority is lost for good.
+
+    Writes that only the lost nodes had are gone. Stop all surviving nodes, and run this on the most up-to-date one: the
+    one with the highest term, then the highest revision. Start that node as before, and start the others with empty
+    data directories so that they join as new members.
+    """
+    from ddb.tools.admin import recovery  # it needs all that a node needs
+
+    with recovery.Recovery(_directory(args)) as found:
+        written = datetime.fromtimestamp(found.at_ms / 1000, UTC).strftime(" The last write was made at %F %T UTC.")
+        voters = ", ".join(sorted(member.name for member in found.configuration.members if member.voter))
+        say(f"The data goes up to revision {found.last} of term {found.term}.{written if found.at_ms else ''}")
+        say(f"The voters were {voters}. Writes that only the others had are lost.")
+        for other in found.others():
+            last = other["log"]["last"]
+            say(f"{other['node']} at {other['address']} is still running, at revision {last}. Stop it first.")
+        if not args.yes and not agrees("Create a new cluster from this node's data?"):
+            say("Nothing was changed.")
+            return ERROR
+        found.begin_cluster()
+    say("Done. Start this node as before, and the others with empty data directories.")
+    return OK
+
+
+def _directory(args: argparse.Namespace) -> Path:
+    if args.data_dir is None:
+        raise UsageError("--data-dir is missing. Give the node's data directory.")
+    return Path(args.data_dir)

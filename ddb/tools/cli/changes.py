@@ -1,0 +1,270 @@
+"""The commands watch, history and diff.
+
+`watch --exec` runs its command without a shell. The change is only in environment variables and on standard input, so
+no key or value can become part of the command.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import math
+import os
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.generated.client import Client
+from ddb.client.results import Event, to_wire
+from ddb.errors import Compacted, DdbError
+from ddb.tools.cli.arguments import PREFIX, Argument, command, positive, revision, utf8
+from ddb.tools.cli.console import (
+    ERROR,
+    OK,
+    UsageError,
+    complain,
+    one_key,
+    one_line,
+    say,
+    say_json,
+    say_pages,
+    show_table,
+)
+from ddb.tools.cli.formats import ALL_FORMATS, sheet_for
+
+PAGE_CHANGES: Final = 1000
+VARIABLE_BYTES_MAX: Final = 100_000  # Linux takes no longer one than 128 KiB
+
+
+# -------------------------------------------------------------------- watch
+
+
+@command(
+    PREFIX,
+    Argument("--key KEY", "only this key", utf8),
+    Argument("--from R", "start at revision R (default: now)", revision),
+    Argument("--limit N", "stop after N changes", positive),
+    Argument("--exec COMMAND", "run COMMAND for each change"),
+    examples=("ddb watch user/", "ddb watch --key city --from 12 --json", "ddb watch jobs/ --exec 'python3 handle.py'"),
+    formats=ALL_FORMATS,
+    exit_codes="1 if COMMAND failed",
+    discover=True,
+)
+def watch(client: Client, args: argparse.Namespace) -> int:
+    """Show changes as they happen, or run a command for each.
+
+    COMMAND runs once per change, in order, without a shell. It receives the change as JSON on standard input, and in
+    the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. A value that does
+    not fit in a variable is passed only on standard input.
+    """
+    if args.key is not None and args.prefix is not None:
+        raise UsageError("Give a PREFIX or --key, not both.")
+    program = None if args.exec is None else _words(args.exec)
+    client.call({"op": "ping"})  # a watch would try for longer to reach anybody
+    sheet = sheet_for(args, ("rev", "event", "key", "value", "version"), "value")
+    told, failed = 0, False
+    prefix = None if args.key is not None else args.prefix or ""
+    with client.watch(args.key, prefix=prefix, from_rev=args.from_) as events:
+        for event in events:
+            message = _message(event)
+            if program:
+                failed = not _run(program, message) or failed
+            elif args.json:
+                say_json(message)
+            elif sheet:
+                sheet.show([message])
+            else:
+                value = [one_line(message["value"])] if event.kind == "put" else []
+                say("\t".join([str(event.rev), event.kind, one_key(event.key), *value]))
+            sys.stdout.flush()
+            told += 1
+            if told == args.limit:
+                break
+    return ERROR if failed else OK
+
+
+def _message(event: Event) -> dict[str, Any]:
+    """An event as the protocol tells it."""
+    if event.kind == "delete":
+        return {"event": "delete", "key": event.key, "rev": event.rev}
+    put = {"event": "put", "key": event.key, "value": to_wire(event.value)}
+    return {**put, "rev": event.rev, "version": event.version}
+
+
+def _words(program: str) -> list[str]:
+    try:
+        words = shlex.split(program)
+    except ValueError as error:
+        raise UsageError(f"--exec {program!r} can't be split into words: {error}.") from None
+    if not words:
+        raise UsageError("--exec needs a command.")
+    return words
+
+
+def _run(program: Sequence[str], message: dict[str, Any]) -> bool:
+    """Run a program with the change as its input. Returns whether it succeeded."""
+    line = wire.encode(message) + b"\n"
+    sys.stdout.flush()
+    try:
+        done = subprocess.run(program, input=line, env={**os.environ, **variables(message)}, check=False)
+    except OSError as error:
+        raise UsageError(f"{program[0]} can't be run: {error.strerror}.") from None
+    if done.returncode:
+        complain(f"{program[0]} failed with exit code {done.returncode} at revision {message['rev']}.")
+    return done.returncode == 0
+
+
+def variables(message: dict[str, Any]) -> dict[str, str]:
+    """The environment variables that describe a change. Values that don't fit into a variable are left out."""
+    named = {"DDB_EVENT": message["event"], "DDB_KEY": message["key"], "DDB_REV": str(message["rev"])}
+    if message["event"] == "put":
+        value = message["value"]
+        named["DDB_VALUE"] = value if isinstance(value, str) else wire.encode(value).decode()
+        named["DDB_VERSION"] = str(message["version"])
+    fitting = {}
+    for name, text in named.items():
+        with contextlib.suppress(UnicodeEncodeError):  # this locale can't write it
+            if "\0" not in text and len(os.fsencode(text)) <= VARIABLE_BYTES_MAX:
+                fitting[name] = text
+    return fitting
+
+
+# ------------------------------------------------------------ history, diff
+
+
+@command(
+    Argument("[KEY]", "only this key (default: all keys)", utf8),
+    Argument("--prefix PREFIX", "only keys with this prefix", utf8),
+    Argument("--from R", "start at revision R (default: the oldest one kept)", revision),
+    Argument("--to R", "stop after revision R (default: the latest)", revision),
+    Argument("--limit N", "stop after about N changes (default: 100)", positive),
+    Argument("--reverse", "show the newest change first"),
+    examples=("ddb history city", "ddb history --prefix user/ --reverse --limit 10"),
+    formats=ALL_FORMATS,
+)
+def history(client: Client, args: argparse.Namespace) -> int:
+    """Show past changes.
+
+    The nodes' --retain option determines how far back the history goes.
+    """
+    if args.key is not None and args.prefix is not None:
+        raise UsageError("Give a KEY or --prefix, not both.")
+    fields = {"key": args.key, "prefix": args.prefix, "from": args.from_, "to": args.to, "reverse": args.reverse}
+    given = {name: value for name, value in fields.items() if value is not None}
+    pages = history_pages(client, given, args.limit or 100)
+    if args.json:
+        say_pages(args, pages, "changes")
+        return OK
+    if sheet := sheet_for(args, ("rev", "at", "term", "client", "event", "key", "value", "version"), "value"):
+        time_shown = _clock if args.output == "table" else int
+        for page in pages:
+            sheet.show([{**change, "at": time_shown(change["at"])} for change in page["changes"]])
+        return OK
+    rows: list[list[Any]] = []
+    for page in pages:
+        for change in page["changes"]:
+            value = one_line(change["value"]) if "value" in change else ""
+            rows.append([change["rev"], _clock(change["at"]), change["event"], one_key(change["key"]), value])
+    if rows:
+        show_table(["REVISION", "TIME", "EVENT", "KEY", "VALUE"], rows)
+        if page["more"] and args.limit is None:
+            complain("There are more changes. See --limit and --reverse.")
+    else:
+        complain(f"No matching changes since revision {page['oldest']}, the oldest one kept.")
+    return OK
+
+
+def _clock(at_ms: int) -> str:
+    """The leader's time in this machine's time zone."""
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000)) + f".{at_ms % 1000:03}"
+    except (OverflowError, ValueError, OSError):
+        return str(at_ms)
+
+
+def history_pages(
+    client: Client, fields: dict[str, Any], limit: float = math.inf, timeout_s: float | None = None
+) -> Iterator[dict[str, Any]]:
+    """The replies to `history` requests with these `fields` (docs/protocol.md). There is at least one. A page never
+    ends within a revision. All have about `limit` changes at most. Raises Compacted if no node has them.
+    """
+    request = {"op": "history", **fields}
+    while True:
+        page = ask_about_the_past(client, {**request, "limit": min(limit, PAGE_CHANGES)}, timeout_s)
+        yield page
+        limit -= len(page["changes"])
+        if not page["more"] or limit <= 0:
+            return
+        last = page["changes"][-1]["rev"]
+        request.update({"to": last - 1} if fields.get("reverse") else {"from": last + 1})
+
+
+def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
+    """Send a request to any node that still has the changes that it needs. Raises a DdbError."""
+    try:
+        return client.call(request, timeout_s=timeout_s)
+    except Compacted:
+        for address in client.servers:
+            try:
+                return client.call(request, at=address, timeout_s=timeout_s)
+            except DdbError:
+                continue
+        raise
+
+
+@command(
+    Argument("R1", "the older revision", revision),
+    Argument("R2", "the newer revision", revision),
+    PREFIX,
+    examples=("ddb diff 12 40", "ddb diff 12 40 user/"),
+    formats=ALL_FORMATS,
+)
+def diff(client: Client, args: argparse.Namespace) -> int:
+    """Show which keys differ between two revisions.
+
+    Both revisions must still be in the history, whose length the nodes' --retain option determines.
+    """
+    if args.r1 > args.r2:
+        raise UsageError("Give the older revision first.")
+    touched: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # each key's first change in between, and its last
+    for page in history_pages(client, {"from": args.r1 + 1, "to": args.r2, "prefix": args.prefix or ""}):
+        if args.r2 > page["rev"]:
+            raise UsageError(f"There is no revision {args.r2} yet; the latest is {page['rev']}.")
+        for change in page["changes"]:
+            touched[change["key"]] = (touched.get(change["key"], (change,))[0], change)
+    found = []
+    for key, (first, last) in sorted(touched.items()):
+        old = _before(client, key, args.r1, first)
+        new = {"new": last["value"]} if last["event"] == "put" else {}
+        if wire.encode([*old.values()]) != wire.encode([*new.values()]):
+            kind = "changed" if old and new else "removed" if old else "added"
+            found.append({"change": kind, "key": key, **old, **new})
+    if args.output == "json":
+        for change in found:
+            say_json(change)
+    elif args.json:
+        say_json({"ok": True, "changes": found})
+    elif sheet := sheet_for(args, ("change", "key", "old", "new"), "key"):
+        sheet.show(found)
+    else:
+        _say_differences(found)
+    return OK
+
+
+def _say_differences(changes: Sequence[dict[str, Any]]) -> None:
+    for change in changes:
+        for sign, name in (("-", "old"), ("+", "new")):
+            if name in change:
+                say(f"{sign} {one_key(change['key'])}\t{one_line(change[name])}")
+
+
+def _before(client: Client, key: str, rev: int, first: dict[str, Any]) -> dict[str, Any]:
+    """The `old` value of `key` at `rev`, if it existed. `first` is its first change after that."""
+    if first.get("version") == 1:
+        return {}
+    reply = ask_about_the_past(client, {"op": "get", "key": key, "rev": rev})
+    return {"old": reply["value"]} if reply["found"] else {}

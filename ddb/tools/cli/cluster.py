@@ -1,0 +1,295 @@
+"""The commands about the cluster: its state, its members, its log, and `up`."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.generated.client import Client
+from ddb.client.transport.servers import OF_REGISTRY
+from ddb.config import seconds, whole
+from ddb.errors import DdbError, Unreachable
+from ddb.tools.admin import cluster_status
+from ddb.tools.admin.cluster_status import View
+from ddb.tools.cli.arguments import Argument, command, positive, some
+from ddb.tools.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
+from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
+
+_TABLES: Final = ("table", "json", "csv")
+_NAME: Final = Argument("NAME", "the member's name or id")
+
+
+@command(
+    examples=("ddb status",), formats=_TABLES, exit_codes="5 if there is no leader, or no majority can write to disk"
+)
+def status(client: Client, args: argparse.Namespace) -> int:
+    """Show the state of every member, and any warnings."""
+    views = ask_members(client, args)
+    trouble, warnings = cluster_status.trouble(views), cluster_status.warnings(views)
+    answered = [view for view in views if view.status is not None or view.lacks_leader]
+    if args.output == "json":
+        for view in views:
+            say_json(_shown(view))
+    elif args.json:
+        first = cluster_status.leader_of(views) or (answered or views)[0]
+        summary = {"ok": bool(answered) and not trouble, "members": _listed(views), "warnings": warnings}
+        say_json({**_shown(first), **summary})
+    elif args.output:
+        _show_logs(args, views)
+    elif answered:
+        say("\n".join(cluster_status.status_lines(views, cluster_status.wants_colour(sys.stdout))))
+    if not answered:
+        reasons = [view.error.message.removeprefix("No server answered: ").rstrip(".") for view in views if view.error]
+        raise Unreachable(f"No server answered: {'; '.join(dict.fromkeys(reasons))}.")
+    for warning in [*warnings, *filter(None, [trouble])]:
+        complain(warning)
+    return UNREACHABLE if trouble else OK
+
+
+def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
+    """Ask all members for their status. Raises UsageError if the user has named a registry."""
+    timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
+    views = cluster_status.ask_all_of(client, timeout_s, args.discover)
+    has_registry = any(address.startswith(OF_REGISTRY) for address in client.given)
+    if has_registry and not any(view.status or view.lacks_leader for view in views):
+        with contextlib.suppress(DdbError):  # the nodes may have moved, and the client asks the registry
+            client.status(timeout_s=max(args.timeout - 2 * timeout_s, timeout_s))
+            views = cluster_status.ask_all_of(client, timeout_s, args.discover)
+    for view in views:
+        if view.status and view.status["role"] == "registry":
+            raise UsageError(f"{view.address} is a registry. Use --server registry={view.address}.")
+    return views
+
+
+def _shown(view: View) -> dict[str, Any]:
+    """A member for programs: its status, or the error that asking for it raised."""
+    if view.status is not None:
+        return view.status
+    if view.error is None:
+        return {"node": view.name, "address": view.address}
+    gone = {"ok": False, "node": view.name, "address": view.address}
+    return {**gone, "error": view.error.code, "message": view.error.message}
+
+
+def _listed(views: Sequence[View]) -> list[dict[str, Any]]:
+    """All members for programs. Each has a `name` and an `id`, also if it does not answer."""
+    ids = {m["address"]: m["id"] for view in views for m in (view.status or {}).get("members") or ()}
+    return [{"name": view.name, "id": ids.get(view.address), **_shown(view)} for view in views]
+
+
+def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
+    """Print a row for each member, with the indexes of its log."""
+    leader = cluster_status.leader_of(views)
+    rows = []
+    for view in views:
+        role = "unreachable" if view.error else "not asked"
+        row: dict[str, Any] = {"name": view.name, "role": role, "address": view.address}
+        if view.status is not None:
+            row.update(view.status["log"], role=view.status["role"], term=view.status["term"])
+            if leader and leader.status:
+                row["lag"] = max(0, leader.status["log"]["commit"] - row["applied"])
+        elif view.lacks_leader:
+            row["role"] = "no leader"
+        rows.append(row)
+    columns = ("name", "role", "term", "address", "last", "commit", "applied")
+    Sheet(args.output, (*columns, "lag") if args.output == "table" else columns, "name").show(rows)
+
+
+@command(examples=("ddb members",), formats=_TABLES)
+def members(client: Client, args: argparse.Namespace) -> int:
+    """List the members as the leader sees them."""
+    reply = client.call({"op": "members"})
+    by_name = sorted(reply["members"], key=lambda member: str(member["name"]))
+    known = [{name: value for name, value in member.items() if value is not None} for member in by_name]
+    if args.json:
+        say_json(reply)
+    elif args.output == "csv":
+        Sheet("csv", ("name", "role", "address", "alive", "match", "last_heard", "id"), "name").show(known)
+    else:
+        for member in known:
+            if "alive" in member:  # only the leader knows
+                member["alive"] = "yes" if member["alive"] else "no"
+                member["heard"] = f"{member['last_heard']:.1f} s ago"
+        Sheet("table", ("name", "role", "address", "alive", "match", "heard", "id"), "name").show(known)
+    return OK
+
+
+@command(examples=("ddb ping --server 127.0.0.1:8051",), formats=ALL_FORMATS)
+def ping(client: Client, args: argparse.Namespace) -> int:
+    """Check whether a node answers, and how quickly."""
+    began_s = time.perf_counter()
+    reply = client.call({"op": "ping"})
+    took_ms = (time.perf_counter() - began_s) * 1000
+    node = reply["node"]
+    return show_row(args, reply, f"{node} answered in {took_ms:.1f} ms", "ms", node=node, ms=round(took_ms, 3))
+
+
+@command(
+    Argument("[NAME]", "the voter to hand over to (default: the most up-to-date one)", some),
+    examples=("ddb transfer", "ddb transfer n2"),
+    formats=ALL_FORMATS,
+)
+def transfer(client: Client, args: argparse.Namespace) -> int:
+    """Transfer leadership to another voter."""
+    reply = client.call({"op": "transfer", **({"to": args.name} if args.name else {})})
+    name, address = reply["name"], reply["leader"]
+    return show_row(args, reply, f"the leader is {name} at {address}", "name", name=name, address=address)
+
+
+@command(_NAME, examples=("ddb promote n4",), formats=ALL_FORMATS)
+def promote(client: Client, args: argparse.Namespace) -> int:
+    """Promote a learner to voter.
+
+    The leader does this automatically whenever it lets the cluster survive more failures.
+    """
+    reply = client.call({"op": "member_promote", "name": args.name})
+    rev = reply["rev"]
+    return show_row(args, reply, f"{args.name} is a voter as of revision {rev}", "rev", name=args.name, rev=rev)
+
+
+@command(_NAME, Argument("--yes", "don't ask for confirmation"), examples=("ddb remove n3",), formats=ALL_FORMATS)
+def remove(client: Client, args: argparse.Namespace) -> int:
+    """Remove a member permanently.
+
+    The node can rejoin only with an empty data directory. On a terminal, ddb asks for confirmation if the member is
+    still running.
+
+    If its machine may be compromised, replace every user's credentials as well: the node held all the data, and clients
+    may still send it their tokens.
+    """
+    members = client.call({"op": "members"})["members"]
+    named = [member for member in members if args.name in (member["name"], member["id"])]
+    voting = [m for m in members if m not in named and (m["role"] == "voter" or m.get("spare"))]
+    outlook = cluster_status.outlook(sum(bool(m["alive"]) for m in voting) - len(voting) // 2 - 1)
+    if any(member["alive"] for member in named) and sys.stdin.isatty() and not args.yes:
+        say(f"{args.name} is still running. Without it, the cluster {outlook}.")
+        if not agrees("Remove it permanently?"):
+            say("Nothing was changed.")
+            return ERROR
+    reply = client.call({"op": "member_remove", "name": args.name})
+    gone = f"{args.name} was removed at revision {reply['rev']}"
+    return show_row(args, reply, f"{gone}\nThe cluster {outlook}.", "rev", name=args.name, rev=reply["rev"])
+
+
+@command(examples=("ddb upgrade",))
+def upgrade(client: Client, args: argparse.Namespace) -> int:
+    """Enable a new version's features once all nodes run it.
+
+    Until you run this, nodes write nothing that the old version can't read, so you can roll back. Afterwards, nodes of
+    the old version can no longer take part. `ddb status` tells you when the cluster is ready.
+    """
+    reply = client.call({"op": "upgrade"})
+    return show(args, reply, "all features of this version are enabled")
+
+
+@command(examples=("ddb snapshot",), formats=ALL_FORMATS)
+def snapshot(client: Client, args: argparse.Namespace) -> int:
+    """Make a node update its snapshot now.
+
+    Nodes also do this automatically. To save the data to a file, use `ddb backup`.
+    """
+    reply = client.call({"op": "snapshot"})
+    rev = reply["rev"]
+    return show_row(args, reply, f"revision {rev} is in the snapshot on disk", "rev", rev=rev)
+
+
+@command(
+    Argument("--from N", "start at index N (default: show the latest entries)", positive),
+    Argument("--limit N", "show at most N entries (default: 100)", positive, 100),
+    examples=("ddb log --from 10 --limit 5",),
+    formats=ALL_FORMATS,
+)
+def log(client: Client, args: argparse.Namespace) -> int:
+    """Show a node's replicated log.
+
+    Each line shows an entry's index, term and contents.
+    """
+    reply = _log_pages(client, args.from_, args.limit)
+    if args.json:
+        say_json(reply)
+    elif sheet := sheet_for(args, ("index", "term", "at", "entry"), "entry"):
+        sheet.show([{**entry, "entry": entry_shown(entry)} for entry in reply["entries"]])
+    else:
+        for entry in reply["entries"]:
+            say(f"{entry['index']:>8} @{entry['term']}  {entry_shown(entry)}")
+    return OK
+
+
+def _log_pages(client: Client, first: int | None, limit: int) -> dict[str, Any]:
+    """The reply to `log`, with all pages joined. Large entries end a page before it has `limit` of them."""
+    start = {} if first is None else {"from": first}
+    reply = client.call({"op": "log", "limit": limit, **start})
+    entries = reply["entries"]
+    while entries and len(entries) < limit and entries[-1]["index"] < reply["last"]:
+        after = entries[-1]["index"]
+        page = client.call({"op": "log", "from": after + 1, "limit": limit - len(entries)})
+        following = [entry for entry in page["entries"] if entry["index"] > after]
+        if not following:
+            break
+        entries += following
+    return reply
+
+
+def entry_shown(entry: dict[str, Any]) -> str:
+    """Describe an entry of the log: a command as JSON, or the members of a configuration."""
+    if "config" not in entry:
+        return wire.encode(entry["command"]).decode()
+    members = sorted(entry["config"]["members"], key=lambda m: str(m["name"]))
+    return "members: " + ", ".join(m["name"] if m["voter"] else f"{m['name']} (learner)" for m in members)
+
+
+@command(
+    Argument("--nodes N", "the number of nodes (default: as many as DIR holds, or 3)", whole(1, 99)),
+    Argument("--data-dir, --dir DIR", "the directory for data and logs (default: ddb-data)", Path, Path("ddb-data")),
+    Argument("--host HOST", "the address to listen on (default: 127.0.0.1)", default="127.0.0.1"),
+    Argument("--port P", "nodes listen on P, P+1, …; 0 picks free ports (default: 8050)", whole(0, 65535), 8050),
+    Argument(
+        "--registry-port P", "the registry's port; 0 picks a free one (default: one below --port)", whole(0, 65535)
+    ),
+    Argument("--election bully|raft", "the election algorithm of a new cluster (default: bully)"),
+    Argument(
+        "--ready-timeout S", "how long to wait for the cluster to be ready (default: 30)", seconds(0.001, 1e6), 30.0
+    ),
+    Argument("--secure", "create a secured cluster, with certificates and users"),
+    examples=("ddb up", "ddb up --nodes 5 --data-dir /tmp/five", "ddb up --json --port 0 --data-dir /tmp/test"),
+    online=False,
+)
+def up(_: None, args: argparse.Namespace) -> int:
+    """Run a whole cluster on this machine until Ctrl-C.
+
+    With --json, it prints one line when the cluster is ready, and all else goes to standard error.
+    """
+    # They need the machinery of processes, which other commands don't.
+    from ddb.tools.local import local_cluster
+    from ddb.tools.local.child import Child
+    from ddb.tools.local.up import description, run, welcome
+
+    settings = local_cluster.Settings(
+        args.dir,
+        args.nodes,
+        args.host,
+        args.port,
+        args.election,
+        secure=args.secure,
+        registry_port=args.registry_port,
+        ready_timeout_s=args.ready_timeout,
+    )
+
+    def say_now(line: str) -> None:
+        say(line)
+        sys.stdout.flush()
+
+    def announce(children: list[Child]) -> None:
+        if args.json:
+            say_now(json.dumps(description(settings, children), separators=(",", ":")))
+        else:
+            say_now("\n".join(welcome(settings, children, cluster_status.wants_colour(sys.stdout))))
+
+    return run(settings, complain if args.json else say_now, announce)

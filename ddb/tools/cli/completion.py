@@ -1,0 +1,198 @@
+"""Completion of commands, options and keys, in bash, in zsh and in `ddb shell`.
+
+bash and zsh hand the line to `ddb completion`, so all three use the same function. Keys are completed level by
+level, like paths: below `user/` come `user/7/` and `user/8/`. If the database doesn't answer within COMPLETION_S, no
+keys are offered.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import re
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from ddb.client.generated.client import Client, connect
+from ddb.config import seconds
+from ddb.errors import DdbError
+from ddb.state.commands import prefix_end
+from ddb.tools.cli.arguments import (
+    COMMANDS,
+    CREDENTIALS,
+    DEFAULT_SERVER,
+    NO_DISCOVER,
+    Argument,
+    Command,
+    command,
+    default_server,
+    find,
+    servers_in,
+    some,
+    split,
+)
+from ddb.tools.cli.console import OK, say
+
+COMPLETION_S: Final = 0.5
+CANDIDATES_MAX: Final = 60
+
+SCRIPTS: Final = {
+    "bash": """\
+# ddb's completion for bash. In ~/.bashrc: eval "$(ddb completion bash)"
+_ddb() {
+    mapfile -t COMPREPLY < <("$1" completion bash -- "${COMP_LINE:0:COMP_POINT}" 2>/dev/null)
+    ((${#COMPREPLY[@]})) && compopt -o nospace 2>/dev/null
+}
+complete -o default -F _ddb ddb""",
+    "zsh": """\
+# ddb's completion for zsh. In ~/.zshrc, after compinit: eval "$(ddb completion zsh)"
+_ddb() {
+    local -a found
+    found=("${(@f)$("${words[1]}" completion zsh -- "${(j: :)words[1,CURRENT]}" 2>/dev/null)}")
+    if [[ -n $found ]]; then compadd -Q -S '' -- "${found[@]}"; else _files; fi
+}
+compdef _ddb ddb""",
+}
+
+
+@command(
+    Argument("bash|zsh|keys", "print the script for this shell, or list the completions of a key"),
+    Argument("[LINE]", "with keys, the start of a key; with a shell, the command line typed so far"),
+    Argument("--server HOST:PORT", f"the nodes to ask for keys (default: $DDB_SERVER or {DEFAULT_SERVER})", some),
+    NO_DISCOVER,  # it never discovers, but an alias may have the flag
+    CREDENTIALS,
+    Argument(
+        "--timeout S",
+        f"stop looking for keys after S seconds (default: {COMPLETION_S:g})",
+        seconds(0.001, 1e6),
+        COMPLETION_S,
+    ),
+    examples=("ddb completion bash", "ddb completion keys user/"),
+    online=False,
+    json=False,
+)
+def completion(_: None, args: argparse.Namespace) -> int:
+    """Print a script that completes commands, options and keys.
+
+    For bash, add eval "$(ddb completion bash)" to ~/.bashrc.
+    For zsh, add eval "$(ddb completion zsh)" to ~/.zshrc, after compinit.
+    """
+    if args.choice == "keys":
+        _say_keys(args)
+    elif args.line is None:
+        say(SCRIPTS[args.choice])
+    else:
+        for line in _for_shell(args):
+            say(line)
+    return OK
+
+
+def _say_keys(args: argparse.Namespace) -> None:
+    """Print the next level of keys. An error would disturb the line that the user types, so none is shown."""
+    with _connected(args.server, args.credentials) as client, contextlib.suppress(DdbError):
+        for level in levels(client, args.line or "", args.timeout):
+            if "\n" not in level:
+                say(level)
+
+
+def _connected(server: str | None, credentials: str | None) -> Client:
+    return connect(server or servers_in(credentials) or default_server(), credentials=credentials, discover=False)
+
+
+def _for_shell(args: argparse.Namespace) -> Iterator[str]:
+    """The completions of the last word of the line, quoted for a shell."""
+    (_, *given), begun, start = last_word(args.line)
+    typed = args.line[start:]
+    is_quoted = typed[:1] in ("'", '"')
+    is_bash = args.choice == "bash"
+    parted = max(typed.rfind(":"), typed.rfind("=")) + 1 if is_bash else 0  # bash leaves alone what stands before these
+    values = dict(itertools.pairwise(given))
+    with _connected(values.get("--server", args.server), values.get("--credentials", args.credentials)) as client:
+        for text, is_whole in offers(client, given, begun, args.timeout):
+            if not re.search(r"""[\n'"$`\\!]""" if is_quoted else r"\n", text):  # the shell runs $(…) within quotes
+                quoted = typed[0] + text if is_quoted else re.sub(r"([^\w@%+=:,./-])", r"\\\1", text)
+                yield quoted[parted:] + " " * is_whole
+
+
+def last_word(line: str) -> tuple[list[str], str, int]:
+    """Split a line that is being typed: the words before the last one, the last one without its quotes, and where it
+    begins. It is empty after a blank."""
+    start = 0
+    for blank in re.finditer(r"\s", line):
+        with contextlib.suppress(ValueError):  # a quote is open there
+            shlex.split(line[: blank.start()])
+            start = blank.end()
+    for closing in ("x", "x'", 'x"'):
+        with contextlib.suppress(ValueError):
+            *before, last = shlex.split(line + closing)
+            return before, last[:-1], start
+    raise AssertionError("one of them closes the last quote")
+
+
+def offers(client: Client, given: Sequence[str], begun: str, timeout_s: float = COMPLETION_S) -> list[tuple[str, bool]]:
+    """The words that begin with `begun` and may follow those `given`. With each goes whether it is whole, so that
+    another word may follow.
+    """
+    name, words = split(given)
+    if not name or name == "help":
+        return [(one, True) for one in sorted(COMMANDS) if one.startswith(begun)]
+    if name not in COMMANDS:
+        return []
+    one = find(name)
+    asking = one.option(words[-1]) if words else None
+    if asking is None or not asking.value:
+        if begun.startswith("-"):
+            flags = [option.flags[-1] for option in one.options]
+            return [(flag, True) for flag in flags if flag.startswith(begun)]
+        asking = _positional(one, words)
+    if asking is None:
+        return []
+    with contextlib.suppress(DdbError):
+        if asking.value in ("KEY", "PREFIX"):
+            return [(key, False) for key in levels(client, begun, timeout_s)]
+        if asking.value == "NAME":
+            names = sorted(member.name for member in client.members(timeout_s=timeout_s))
+            return [(member, True) for member in names if member.startswith(begun)]
+    return [(choice, True) for choice in asking.choices if choice.startswith(begun)]
+
+
+def _positional(one: Command, words: Sequence[str]) -> Argument | None:
+    """The argument that follows the `words` after a command."""
+    count, skip = 0, False
+    for word in words:
+        option = one.option(word)
+        count += option is None and not skip
+        skip = not skip and option is not None and bool(option.value)
+    left = one.positionals[count:] or [last for last in one.positionals[-1:] if last.is_many]
+    return left[0] if left else None
+
+
+def levels(client: Client, prefix: str, timeout_s: float = COMPLETION_S) -> Iterator[str]:
+    """The next level of each key with `prefix`, in order. If there are more than CANDIDATES_MAX, the last one follows,
+    so that the shell completes only what all have in common. Raises DdbError.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    start, end = prefix, prefix_end(prefix)
+    for number in range(CANDIDATES_MAX + 1):
+        page = client.scan(
+            start=start,
+            end=end,
+            limit=1,
+            keys_only=True,
+            read="stale",
+            reverse=number == CANDIDATES_MAX,
+            timeout_s=max(deadline_s - time.monotonic(), 0.001),
+        )
+        if not page.items:
+            return
+        key = page.items[0].key
+        slash = key.find("/", len(prefix)) + 1
+        level = key[:slash] if slash else key
+        yield level
+        following = prefix_end(level) if slash else level + "\0"
+        if following is None:
+            return
+        start = following

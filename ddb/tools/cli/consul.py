@@ -1,0 +1,90 @@
+"""The command consul."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import socket
+import stat
+import sys
+from pathlib import Path
+from typing import Final
+
+from ddb.client.generated.client import Client
+from ddb.client.transport.servers import VARIABLE, is_local
+from ddb.config import host_names, seconds, whole
+from ddb.security.credentials import new_token
+from ddb.tools.cli.arguments import Argument, command, some
+from ddb.tools.cli.console import OK, UsageError, complain, say
+from ddb.util import text
+
+PORT: Final = 8500
+TIMEOUT_S: Final = 7.0  # Consul waits as long for a leader
+TOKEN: Final = re.compile(r"[!-~]{16,1000}")
+
+
+@command(
+    Argument("--port N", f"the port on this machine; 0 picks a free one (default: {PORT})", whole(0, 65535), PORT),
+    Argument("--token-file FILE", "require the token in FILE from callers; a missing FILE is created", Path),
+    Argument("--node NAME", "the node that sessions belong to (default: this machine's name)", some),
+    Argument("--datacenter NAME", "the datacenter that callers may name (default: dc1)", some, "dc1"),
+    Argument("--session-ttl-min S", "the shortest TTL of a session (default: 10)", seconds(1, 86400), 10.0),
+    Argument("--allow-host NAME …", "also accept this name in the HTTP headers Host and Origin", host_names),
+    examples=("ddb consul", "ddb consul --credentials consul.ddb --token-file consul.token"),
+    json=False,
+    timeout_s=TIMEOUT_S,
+)
+def consul(client: Client, args: argparse.Namespace) -> int:
+    """Serve Consul's key/value API, for programs like Patroni and OpenTofu.
+
+    Run it on the host of each such program, where a Consul agent would run. It listens on loopback only, and offers
+    keys, blocking queries, sessions, locks and transactions. It keeps them below consul/ in the cluster, and has no
+    state of its own. In front of a secured cluster, it needs --token-file.
+    """
+    import asyncio  # imported here because they are slow to load
+    import logging
+
+    from ddb import aio
+    from ddb.net.addresses import listen_on_loopback
+    from ddb.net.limits import raise_descriptor_limit
+    from ddb.tools.consul import front
+    from ddb.tools.consul.api import Agent
+    from ddb.tools.consul.server import Guard
+
+    is_privileged = os.environ.get(VARIABLE) or any(map(is_local, client.given))
+    if is_privileged and args.token_file is None:
+        raise UsageError(
+            "Every program on this machine would get this front's rights in the cluster. Add --token-file FILE, and "
+            "give the token in it to the programs that may use the front."
+        )
+    raise_descriptor_limit()
+    listeners = listen_on_loopback(args.port)
+    token = None if args.token_file is None else _token_in(args.token_file)
+    guard = Guard(token, tuple(name for names in args.allow_host for name in names))
+    agent = Agent(args.node or socket.gethostname(), args.datacenter, args.session_ttl_min)
+
+    def announce() -> None:
+        say(f"Consul's API is listening on 127.0.0.1:{listeners[0].getsockname()[1]} for the cluster at {args.server}")
+        sys.stdout.flush()
+
+    logging.basicConfig(format="ddb: %(message)s")
+    db = aio.connect(client.given, timeout_s=args.timeout, discover=args.discover, exactly_once=True)
+    asyncio.run(front.serve(db, listeners, agent, guard, announce))
+    return OK
+
+
+def _token_in(path: Path) -> str:
+    """The token in the file `path`, which gets a new one if it does not exist. Raises UsageError and OSError."""
+    if not path.exists():
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as file:
+            file.write(f"{new_token()}\n")
+            file.flush()
+            os.fsync(file.fileno())
+        say(f"Wrote a new token to {path}.")
+    token = text.read(path, errors="replace").strip()
+    if not TOKEN.fullmatch(token):
+        raise UsageError(f"{path} must hold only a token: one word of 16 or more ASCII characters.")
+    if path.stat().st_mode & stat.S_IROTH:
+        complain(f"Every user of this machine may read the token in {path}. Run `chmod o-r` on it.")
+    return token

@@ -1,0 +1,317 @@
+"""The commands that read and write data: put, get, del, scan, count, incr and txn."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
+
+from ddb.client.generated.client import Client, next_page
+from ddb.client.results import from_wire
+from ddb.config import seconds
+from ddb.errors import BadRequest, TooLarge
+from ddb.tools.cli import console, txn_fields
+from ddb.tools.cli.arguments import END, PREFIX, START, Argument, command, integer, key_range, positive, revision, utf8
+from ddb.tools.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
+from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
+from ddb.tools.cli.progress import Progress
+from ddb.util.plural import plural
+
+PAGE_ITEMS: Final = 1000  # asked for at once
+_KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
+_ITEM: Final = ("key", "value", "rev", "created", "version")
+_TYPE: Final = (
+    Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)", default="text"),
+    Argument("--bytes", "short for --type bytes", sets={"type": "bytes"}),
+)
+_CONDITIONS: Final = (
+    Argument("--if-absent", "only if the key does not exist"),
+    Argument("--if-exists", "only if the key exists"),
+    Argument("--if-value V", "only if the current value is V, parsed according to --type"),
+    Argument("--if-rev N", "only if the key's revision is N (0 means it does not exist)", revision),
+    Argument("--if-version N", "only if the key's version is N (1 after its first write)", revision),
+)
+_READING: Final = (
+    Argument("--stale", "read the node's local data, which may be slightly out of date"),
+    Argument("--max-lag S", "with --stale: fail if the data may be more than S seconds old", seconds(0.001, 1e6)),
+)
+
+
+@command(
+    Argument("KEY", "the key; - reads it from standard input, @FILE from a file"),
+    Argument("VALUE", "the value; - and @FILE work here too. Write @@ for a leading @"),
+    *_TYPE,
+    Argument("--lease ID", "delete the key when this lease ends", positive),
+    *_CONDITIONS,
+    examples=(
+        "ddb put city Oslo",
+        "ddb put logo @logo.png -t bytes",
+        "ddb put user/7 '{\"age\":41}' -t json --if-absent",
+    ),
+    formats=ALL_FORMATS,
+    exit_codes="4 if a condition does not hold",
+)
+def put(client: Client, args: argparse.Namespace) -> int:
+    """Set a key to a value."""
+    _expect_one_input(args.key, args.value, args.if_value)
+    key = console.key(args.key)
+    request = {"op": "put", "key": key, "value": console.value(args.value, args.type), "if": _conditions(args)}
+    if args.lease is not None:
+        request["lease"] = args.lease
+    try:
+        reply = client.call(request)
+    except TooLarge as error:
+        inflated = " Bytes are sent as base64, which adds a third to their size." if args.type == "bytes" else ""
+        raise TooLarge(f"{error.message}{inflated}") from None
+    if not _applied(reply, args, key):
+        return CONDITION_NOT_MET
+    rev = reply["rev"]
+    return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
+
+
+def _expect_one_input(*arguments: str | None) -> None:
+    """Raise UsageError if several `arguments` read standard input."""
+    if arguments.count("-") > 1:
+        raise UsageError("Only one argument can read standard input (-). Use @FILE for the others.")
+
+
+def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
+    """The `if` of a put or a delete."""
+    conditions: list[dict[str, Any]] = []
+    if args.if_rev is not None:
+        conditions.append({"rev": args.if_rev})
+    if args.if_version is not None:
+        conditions.append({"version": args.if_version})
+    if args.if_value is not None:
+        conditions.append({"value": console.value(args.if_value, args.type)})
+    if args.if_exists:
+        conditions.append({"exists": True})
+    if args.if_absent:
+        conditions.append({"exists": False})
+    return conditions
+
+
+def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
+    """Whether a write was done. If not, says why."""
+    if reply.get("applied", True):
+        return True
+    if args.json:
+        say_json(reply)
+    else:
+        now = f"{key!r} is at revision {reply['rev']}" if reply.get("found") else f"{key!r} does not exist"
+        complain(f"The condition does not hold, so nothing was changed: {now}.")
+    return False
+
+
+@command(
+    Argument("KEY …", _KEYS),
+    Argument("--rev R", "show the key as it was at revision R", positive),
+    *_READING,
+    examples=("ddb get city", "ddb get logo > logo.png", "ddb get city --rev 12", "ddb get city motto -o table"),
+    formats=ALL_FORMATS,
+    exit_codes="3 if a key does not exist",
+)
+def get(client: Client, args: argparse.Namespace) -> int:
+    """Show the value of one or more keys."""
+    keys = console.keys(args.key)
+    past = {} if args.rev is None else {"rev": args.rev}
+    sheet = sheet_for(args, _ITEM, "value")
+    code, rows = OK, []
+    for key in keys:
+        reply = client.call({"op": "get", "key": key, **_reading(args), **past})
+        code = code if reply["found"] else NOT_FOUND
+        if args.json:
+            say_json(reply)
+        elif not reply["found"]:
+            complain(
+                f"There is no key {key!r}." if args.rev is None else f"There was no key {key!r} at revision {args.rev}."
+            )
+        elif args.output == "raw" and len(keys) == 1:
+            console.write(raw_bytes(reply["value"]))
+        elif sheet:
+            sheet.show([reply])
+        elif len(keys) == 1:
+            _say_value(reply["value"])
+        else:
+            rows.append([console.one_key(key), one_line(reply["value"])])
+    console.show_rows(rows)
+    return code
+
+
+def _say_value(value: Any) -> None:
+    """Print a text as it is, and anything else as JSON. Bytes are JSON only on a terminal, which they could confuse."""
+    raw = from_wire(value)
+    if isinstance(raw, bytes) and not sys.stdout.isatty():
+        console.write(raw)
+    elif isinstance(value, str):
+        say(value)
+    else:
+        say_json(value)
+
+
+@command(
+    Argument("[KEY …]", _KEYS),
+    Argument("--prefix PREFIX", "delete all keys with this prefix", utf8),
+    Argument("--all", "delete every key in the cluster"),
+    *_TYPE,
+    *_CONDITIONS,
+    examples=("ddb del city --if-rev 12", "ddb del --prefix tmp/", "ddb scan tmp/ --keys-only | ddb del -"),
+    formats=ALL_FORMATS,
+    exit_codes="3 if a key does not exist, 4 if a condition does not hold",
+)
+def del_(client: Client, args: argparse.Namespace) -> int:
+    """Delete keys."""
+    if args.if_value == "-":
+        _expect_one_input(*args.key, args.if_value)
+    conditions = _conditions(args)
+    is_range = args.all or args.prefix is not None
+    if is_range == bool(args.key) or (args.all and args.prefix is not None) or (is_range and conditions):
+        raise UsageError("Give keys to delete, or --prefix PREFIX alone, or --all alone.")
+    if args.prefix == "":
+        raise UsageError("The prefix is empty, so this would delete all keys. If you want that, use --all.")
+    if is_range:
+        return _delete_prefix(client, args)
+    sheet = sheet_for(args, ("key", "rev", "deleted"), "rev")
+    code = OK
+    for key in console.keys(args.key):
+        reply = client.call({"op": "delete", "key": key, **({"if": conditions} if conditions else {})})
+        if not _applied(reply, args, key):
+            code = CONDITION_NOT_MET
+        elif args.json:
+            say_json(reply)
+        elif not reply["deleted"]:
+            complain(f"There was no key {key!r}.")
+        elif sheet:
+            sheet.show([{**reply, "key": key}])
+        else:
+            say(f"deleted at revision {reply['rev']}")
+        code = code or (OK if reply.get("deleted") else NOT_FOUND)
+    return code
+
+
+def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
+    deleted, more, repeated = 0, True, False
+    with Progress(sys.stderr) as progress:
+        while more:
+            reply = client.call({"op": "delete_range", "prefix": args.prefix or ""})
+            deleted, more, repeated = deleted + reply["deleted"], reply["more"], repeated or "repeated" in reply
+            progress.show(f"{plural(deleted, 'key')} deleted")
+    reply.update({"deleted": deleted, **({"repeated": True} if repeated else {})})
+    said = f"{'at least ' if repeated else ''}{plural(deleted, 'key', commas=False)} deleted"
+    return show_row(args, reply, said, "deleted", rev=reply["rev"], deleted=deleted)
+
+
+@command(
+    PREFIX,
+    START,
+    END,
+    Argument("--limit N", "show at most N keys", positive),
+    Argument("--reverse", "list keys in descending order"),
+    Argument("--keys-only", "leave out the values"),
+    *_READING,
+    examples=("ddb scan user/ --limit 10", "ddb scan --start b --end d --reverse", "ddb scan -o csv > all.csv"),
+    formats=ALL_FORMATS,
+)
+def scan(client: Client, args: argparse.Namespace) -> int:
+    """List keys and values, sorted by key.
+
+    Text is printed as is, and other values as JSON. Text is quoted if it contains a control character such as a line
+    break, or could be mistaken for JSON. Keys with control characters are quoted too.
+    """
+    if args.json:
+        console.say_pages(args, _pages(client, args), "items")
+        return OK
+    if args.keys_only:
+        sheet = sheet_for(args, [name for name in _ITEM if name != "value"], "key")
+    else:
+        sheet = sheet_for(args, _ITEM, "value")
+    for page in _pages(client, args):
+        if sheet:
+            sheet.show(page["items"])
+            continue
+        keys = [console.one_key(item["key"]) for item in page["items"]]
+        values = ([] if args.keys_only else [one_line(item["value"])] for item in page["items"])
+        console.show_rows([[key, *value] for key, value in zip(keys, values, strict=True)])
+    if not page["items"] and (args.prefix or "").endswith("*"):
+        complain(f"No key begins with {args.prefix!r}. A prefix is not a pattern, so leave out the *.")
+    return OK
+
+
+def _pages(client: Client, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    """The replies to a scan, until the range or `--limit` is exhausted."""
+    wanted = args.limit
+    request = {"op": "scan", **key_range(args), **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
+    while True:
+        page = client.call(request if wanted is None else {**request, "limit": min(wanted, PAGE_ITEMS)})
+        yield page
+        wanted = None if wanted is None else wanted - len(page["items"])
+        if not page["more"] or not page["items"] or wanted == 0:
+            return
+        request = next_page(request, page["items"][-1]["key"])
+
+
+def _reading(args: argparse.Namespace) -> dict[str, Any]:
+    """The fields of a request that say how fresh the reply must be."""
+    if not args.stale:
+        return {}
+    return {"read": "stale"} if args.max_lag is None else {"read": "stale", "max_lag": args.max_lag}
+
+
+@command(PREFIX, START, END, *_READING, examples=("ddb count user/",), formats=ALL_FORMATS)
+def count(client: Client, args: argparse.Namespace) -> int:
+    """Count keys."""
+    reply = client.call({"op": "count", **key_range(args), **_reading(args)})
+    return show_row(args, reply, reply["count"], "count", count=reply["count"], rev=reply.get("rev"))
+
+
+@command(
+    Argument("KEY", "the key", utf8),
+    Argument("[BY]", "the amount to add (default: 1)", integer, default=1),
+    examples=("ddb incr visits", "ddb incr visits 5"),
+    formats=ALL_FORMATS,
+)
+def incr(client: Client, args: argparse.Namespace) -> int:
+    """Add to an integer and show the result."""
+    key = console.key(args.key)
+    try:
+        reply = client.call({"op": "incr", "key": key, "by": args.by})
+    except BadRequest as error:
+        if isinstance(client.call({"op": "get", "key": key}).get("value"), str):
+            raise BadRequest(f"{error.message} It is text. To store a number: ddb put {key} 5 -t json") from None
+        raise
+    return show_row(args, reply, reply["value"], "value", key=key, value=reply["value"], rev=reply["rev"])
+
+
+@command(
+    Argument(
+        "[TXN]",
+        "the transaction as a JSON object, or a file that contains it (default: -, standard input)",
+        default="-",
+    ),
+    examples=(
+        """ddb txn '{"if":[{"key":"a","exists":true}],"then":[{"op":"delete","key":"a"}]}'""",
+        "ddb txn move.json",
+    ),
+    formats=ALL_FORMATS,
+    exit_codes="4 if the conditions do not hold",
+)
+def txn(client: Client, args: argparse.Namespace) -> int:
+    """Run several operations atomically if conditions hold.
+
+    Unknown fields are rejected, so a mistyped condition can't turn into an unconditional write.
+    """
+    if args.txn == "-" and sys.stdin.isatty():
+        complain("Type the transaction as a JSON object, then press Ctrl-D. `ddb txn --help` has an example.")
+    is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
+    text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
+    reply = client.call(txn_fields.request_in(text))
+    if args.json:
+        say_json(reply)
+    elif sheet := sheet_for(args, ("rev", "result"), "result"):
+        sheet.show([{"rev": reply["rev"], "result": result} for result in reply["results"]])
+    else:
+        say(f"{'succeeded' if reply['succeeded'] else 'condition not met'} at revision {reply['rev']}")
+        for result in reply["results"]:
+            say_json(result)
+    return OK if reply["succeeded"] else CONDITION_NOT_MET

@@ -1,0 +1,39 @@
+"""`ddb doctor`: what is wrong with the cluster, and what to do about it."""
+
+from __future__ import annotations
+
+import argparse
+
+from ddb.client.generated.client import Client
+from ddb.tools.admin import cluster_status
+from ddb.tools.cli.arguments import command
+from ddb.tools.cli.cluster import ask_members
+from ddb.tools.cli.console import ERROR, OK, say, say_json
+
+
+@command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong")
+def doctor(client: Client, args: argparse.Namespace) -> int:
+    """Check the cluster for problems and suggest fixes.
+
+    The checks cover the majority, data, versions, clocks, disks, the last backup, access control, and the connections
+    between all members.
+    """
+    from ddb.tools.admin.doctor import examine  # only this command needs it
+
+    views = ask_members(client, args)
+    client.call({"op": "members", "forward": False})  # raises if nobody answers
+    found = examine(views)
+    survives = cluster_status.survives(cluster_status.leader_of(views))
+    if args.json:
+        findings = [{"check": check, "message": message} for check, message in found]
+        say_json({"ok": not found, "members": len(views), "survives": survives, "findings": findings})
+    else:
+        for check, message in found:
+            say(f"{check}: {message}")
+        if not found and any(view.is_hidden for view in views):
+            say(
+                f"Nothing is wrong with {', '.join(view.name for view in views if view.status)}. Others were not asked."
+            )
+        elif not found:
+            say(f"Nothing is wrong. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
+    return ERROR if found else OK

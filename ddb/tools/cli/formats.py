@@ -1,0 +1,100 @@
+"""The formats of `--output`: a table for people, CSV for spreadsheets, and raw values for programs.
+
+Invariants:
+- In a table, a printable text stands as it is, and any other value is JSON. In CSV, every text stands as it is.
+- Raw is the value and nothing else: the UTF-8 of a text, bytes as they are, and JSON for the rest.
+- Only one page of rows is in memory. A column of a table is as wide as its widest cell so far.
+"""
+
+from __future__ import annotations
+
+import argparse
+import csv
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.results import from_wire
+from ddb.tools.admin.cluster_status import CELL_COLUMNS_MAX, dimmed, wants_colour, width_of
+from ddb.tools.cli.console import OK, printable_json, say, show, write
+
+ALL_FORMATS: Final = ("table", "json", "csv", "raw")
+
+Row = Mapping[str, Any]
+"""The values by column. A column that is missing has no value; None is the value null."""
+
+
+class Sheet:
+    """Prints rows under one heading, page by page. `form` is table, csv or raw. The format raw has only the column
+    `raw`."""
+
+    def __init__(self, form: str, columns: Sequence[str], raw: str) -> None:
+        self._form = form
+        self._columns = columns
+        self._raw = raw
+        self._widths = {name: len(name) for name in columns}
+        self._has_heading = False
+
+    def show(self, rows: Sequence[Row]) -> None:
+        """Print the next `rows`, and the heading before the first ones."""
+        if self._form == "table":
+            self._show_table(rows)
+        elif self._form == "csv":
+            self._show_csv(rows)
+        else:
+            write(b"".join(raw_bytes(row.get(self._raw, "")) + b"\n" for row in rows))
+        self._has_heading = True
+
+    def _show_table(self, rows: Sequence[Row]) -> None:
+        lines = [{name: _cell(row[name]) if name in row else "-" for name in self._columns} for row in rows]
+        for line in lines:
+            for name, cell in line.items():
+                self._widths[name] = max(self._widths[name], min(width_of(cell), CELL_COLUMNS_MAX))
+        numeric = {name for name in self._columns if all(type(row.get(name, 0)) in (int, float) for row in rows)}
+        if not self._has_heading:
+            heading = self._aligned({name: name.upper() for name in self._columns}, numeric)
+            say(dimmed(heading, wants_colour(sys.stdout)))
+        for line in lines:
+            say(self._aligned(line, numeric))
+
+    def _aligned(self, line: Mapping[str, str], to_right: set[str]) -> str:
+        cells = []
+        for name, cell in line.items():
+            blank = " " * (self._widths[name] - width_of(cell))
+            cells.append(blank + cell if name in to_right else cell + blank)
+        return "  ".join(cells).rstrip()
+
+    def _show_csv(self, rows: Sequence[Row]) -> None:
+        writer = csv.writer(sys.stdout)  # its default dialect is RFC 4180
+        if not self._has_heading:
+            writer.writerow(self._columns)
+        writer.writerows([_text(row.get(name, "")) for name in self._columns] for row in rows)
+
+
+def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> Sheet | None:
+    """The sheet that `--output` asks for. None without that option, and for JSON."""
+    return None if args.output in (None, "json") else Sheet(args.output, columns, raw)
+
+
+def show_row(args: argparse.Namespace, reply: dict[str, Any], plain: object, raw: str, **row: Any) -> int:
+    """Print a single result: the `reply` as JSON, the `row` in another format, or else the line `plain`. Returns OK."""
+    sheet = sheet_for(args, list(row), raw)
+    if sheet is None:
+        return show(args, reply, plain)
+    sheet.show([row])
+    return OK
+
+
+def raw_bytes(value: Any) -> bytes:
+    """`value` in the format raw."""
+    held = from_wire(value)
+    return held if isinstance(held, bytes) else _text(value).encode()
+
+
+def _text(value: Any) -> str:
+    return value if isinstance(value, str) else wire.encode(value).decode()
+
+
+def _cell(value: Any) -> str:
+    return value if isinstance(value, str) and value.isprintable() else printable_json(value)

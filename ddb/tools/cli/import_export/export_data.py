@@ -1,0 +1,310 @@
+"""`ddb export`: write a range of keys to a file or to standard output, in the format that `ddb import` reads.
+
+Invariants:
+- Only one page is in memory at a time.
+- FILE appears when it is complete and on disk. Until then it is FILE.part, from which the same command resumes.
+- If the nodes no longer have the changes made during the export, the last line and a message say so.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import hashlib
+import importlib
+import os
+import sys
+import time
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from ddb import wire
+from ddb.client.generated.client import Client, next_page
+from ddb.client.recipe_keys import is_held, value_to_copy
+from ddb.errors import BadRequest, Compacted, TooLarge
+from ddb.state.commands import KEY_BYTES_MAX
+from ddb.tools.cli.arguments import END, QUIET, START, TIMEOUT_S, Argument, command, key_range, utf8
+from ddb.tools.cli.changes import ask_about_the_past, history_pages
+from ddb.tools.cli.console import OK, UsageError, complain, new_file
+from ddb.tools.cli.progress import Progress, Show, insist
+from ddb.util.plural import plural
+
+PAGE_ITEMS: Final = 2000
+VERSION: Final = 1
+LINE_BYTES_MAX: Final = 64 << 20
+MARK: Final = "ddb"  # the field that a line has which is about the export itself
+MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))  # its values, each with another field
+
+
+@command(
+    Argument("FILE", "the file to write, or - for standard output"),
+    Argument("--prefix PREFIX", "only keys with this prefix", utf8),
+    START,
+    END,
+    Argument("--force", "replace FILE if it exists"),
+    Argument("--restart", "start over instead of resuming"),
+    QUIET,
+    examples=("ddb export all.jsonl", "ddb export - --prefix user/ | gzip > user.gz"),
+    json=False,
+    timeout_s=30.0,
+)
+def export(client: Client, args: argparse.Namespace) -> int:
+    """Export keys and values to a file.
+
+    Each line is a JSON object {"key":…,"value":…}, except for the first and last, which describe the export. The export
+    is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. Keys with a lease
+    are exported as plain keys, but locks and other keys that programs hold are left out.
+
+    The file is named FILE.part until it is complete. If interrupted, run the same command again to resume.
+    """
+    with Progress(sys.stderr) as progress:
+        work = Exporter(client, key_range(args), args.timeout, progress.show)
+        said = work.to_stream(sys.stdout.buffer) if args.file == "-" else _to_file(work, new_file(args), args.restart)
+    if not args.quiet or not work.is_consistent:
+        complain(said)
+    return OK
+
+
+def _to_file(work: Exporter, target: Path, restart: bool) -> str:
+    """Write FILE.part, and rename it when it is complete."""
+    part = target.with_name(f"{target.name}.part")
+    with part.open("a+b") as out:
+        if not _lock(out):
+            raise UsageError(f"Another export is writing to {part}.")
+        if restart:
+            out.truncate(0)
+        elif work.resume(out):
+            complain(f"Resuming {part} after {plural(work.sums.keys, 'key')}. To start over, add --restart.")
+        said = work.to_stream(out)
+        os.fsync(out.fileno())
+    part.replace(target)
+    _sync_directory(target.parent)
+    return said
+
+
+def _lock(file: BinaryIO) -> bool:
+    """Lock `file` until it is closed. Returns False if another process has locked it."""
+    try:
+        with contextlib.suppress(ImportError):
+            import fcntl
+
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        with contextlib.suppress(ImportError):
+            windows = importlib.import_module("msvcrt")
+            file.seek(0)  # it locks the bytes from there on
+            windows.locking(file.fileno(), windows.LK_NBLCK, 1)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+def _sync_directory(path: Path) -> None:
+    """Make the names in a directory durable. Windows has no call for that."""
+    try:
+        import fcntl  # noqa: F401
+    except ImportError:
+        return
+    from ddb.storage.disk import Disk, fsync_directory
+
+    fsync_directory(Disk(), path)
+
+
+class Exporter:
+    """An export of the `keys` that the fields of a scan name: `prefix`, or `start` and `end`. Each page may take
+    `patience_s`."""
+
+    def __init__(self, client: Client, keys: dict[str, str], patience_s: float, show: Show) -> None:
+        self.sums = Sums()
+        self.is_consistent = True
+        self._client = client
+        self._range = keys
+        self._patience_s = patience_s
+        self._show = show
+        self._cluster = str(client.status().get("cluster"))
+        self._from_rev = 0  # of the first page
+        self._last_key: str | None = None
+
+    def to_stream(self, out: BinaryIO) -> str:
+        """Write all lines, or those after what `resume` has read. Returns a message about the result. Raises DdbError,
+        OSError.
+        """
+        sums, rev, began_s, before = self.sums, self._from_rev, time.monotonic(), self.sums.keys
+        for page in self._pages():
+            rev = int(page["rev"])
+            if not self._from_rev:
+                self._from_rev = rev
+                about = {"version": VERSION, "cluster": self._cluster, "from": rev, "range": self._range}
+                self._write(out, [_line({MARK: "export", **about})], about_keys=False)
+            self._write(out, [put(i["key"], value_to_copy(i)) for i in page["items"] if not is_held(i["key"])])
+            rate = (sums.keys - before) / max(time.monotonic() - began_s, 1e-9)
+            self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+        is_consistent = self.is_consistent = self._changes(out, rev)
+        counted = {"keys": sums.keys, "changes": sums.changes, "crc32": sums.crc, "sha256": sums.pages.hexdigest()}
+        self._write(out, [_line({MARK: "end", "rev": rev, "consistent": is_consistent, **counted})], about_keys=False)
+        said = plural(sums.keys, "key")
+        if sums.changes:
+            said += f" and {plural(sums.changes, 'concurrent change')}"
+        if is_consistent:
+            return f"{said}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
+        return (
+            f"{said}. The nodes no longer have all concurrent changes, so this is not a consistent snapshot: "
+            f"each key is as it was at some revision from {self._from_rev} to {rev}."
+        )
+
+    def _write(self, out: BinaryIO, lines: list[bytes], about_keys: bool = True) -> None:
+        self.sums.add(lines, about_keys)
+        out.write(b"".join(lines))
+        out.flush()  # so that an export that is killed resumes after its last page
+
+    def _pages(self) -> Iterator[dict[str, Any]]:
+        request: dict[str, Any] = {"op": "scan", **self._range, "limit": PAGE_ITEMS}
+        if self._last_key is not None:
+            request = next_page(request, self._last_key)
+        patience_s = min(self._patience_s, TIMEOUT_S)  # a cluster that is away from the beginning is an error
+        while True:
+            page = insist(self._client, request, patience_s, self._show)
+            yield page
+            if not page["more"] or not page["items"]:
+                return
+            request, patience_s = next_page(request, page["items"][-1]["key"]), self._patience_s
+
+    def _changes(self, out: BinaryIO, to_rev: int) -> bool:
+        """Write the changes after the first page, up to `to_rev`. Returns whether the nodes still have them."""
+        if to_rev == self._from_rev:
+            return True
+        fields = {"prefix": self._range.get("prefix", ""), "from": self._from_rev + 1, "to": to_rev}
+        try:
+            for page in history_pages(self._client, fields, timeout_s=self._patience_s):
+                changes = [change for change in page["changes"] if self._has(change["key"])]
+                if changes and not self.sums.in_changes:
+                    self._write(out, [_line({MARK: "changes", "to": to_rev})], about_keys=False)
+                    self.sums.in_changes = True
+                lines = [put(c["key"], value_to_copy(c)) if "value" in c else deleted(c["key"]) for c in changes]
+                self._write(out, lines)
+                self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
+        except (Compacted, BadRequest):  # BadRequest: a node that has no history
+            return False
+        return True
+
+    def _has(self, key: str) -> bool:
+        """Whether the changes of `key` belong to the export. The history knows prefixes, but no other ranges."""
+        end = self._range.get("end")
+        return self._range.get("start", "") <= key and (end is None or key < end) and not is_held(key)
+
+    def resume(self, file: BinaryIO) -> bool:
+        """Go on with an interrupted export in `file`, without what is incomplete there. Empties `file` and returns
+        False if it has none of the same keys and cluster, or if the nodes no longer have the changes since then.
+        """
+        file.seek(0)
+        head = file.readline(LINE_BYTES_MAX)
+        try:
+            about = read(head) if head.endswith(b"\n") else {}
+        except BadRequest:
+            about = {}
+        if (about.get(MARK), about.get("cluster"), about.get("range")) != ("export", self._cluster, self._range):
+            file.truncate(0)
+            return False
+        prefix = self._range.get("prefix", "")
+        try:
+            ask_about_the_past(self._client, {"op": "history", "prefix": prefix, "from": about["from"] + 1, "limit": 1})
+        except (Compacted, BadRequest):
+            complain("The interrupted export is too old to resume. Starting over.")
+            file.truncate(0)
+            return False
+        self._from_rev = int(about["from"])
+        self.sums.add([head], about_keys=False)
+        last = b""
+        for line in iter(lambda: file.readline(LINE_BYTES_MAX), b""):
+            if not line.endswith(b"\n") or not line.startswith(b'{"key":'):  # what follows the pages is written anew
+                break
+            self.sums.add([line])
+            last = line
+        self._last_key = read(last)["key"] if last else None
+        file.truncate(self.sums.size_bytes)
+        file.seek(0, os.SEEK_END)
+        return True
+
+
+def _line(value: dict[str, Any]) -> bytes:
+    return wire.encode(value) + b"\n"
+
+
+@dataclass(slots=True)
+class Sums:
+    """The counts and checksums of the lines so far."""
+
+    keys: int = 0
+    changes: int = 0
+    size_bytes: int = 0
+    crc: int = 0
+    in_changes: bool = False
+    pages: Any = field(default_factory=hashlib.sha256, repr=False)
+
+    def add(self, lines: list[bytes], about_keys: bool = True) -> None:
+        """Add complete lines."""
+        text = b"".join(lines)
+        self.size_bytes += len(text)
+        self.crc = zlib.crc32(text, self.crc)
+        if not about_keys:
+            return
+        if self.in_changes:
+            self.changes += len(lines)
+        else:
+            self.keys += len(lines)
+            self.pages.update(text)
+
+
+def put(key: str, value: Any) -> bytes:
+    """The line of a key with its value."""
+    return b'{"key":%b,"value":%b}\n' % (wire.encode_string(key), wire.encode(value))
+
+
+def deleted(key: str) -> bytes:
+    """The line of a deleted key."""
+    return b'{"key":%b,"deleted":true}\n' % wire.encode_string(key)
+
+
+def read(line: bytes, into: str = "") -> dict[str, Any]:
+    """Decode a line, and put `into` before its key. Raises BadRequest."""
+    return checked(decoded(line), into)
+
+
+def decoded(line: bytes) -> dict[str, Any]:
+    """The object in a line. Raises BadRequest."""
+    if len(line) > LINE_BYTES_MAX:
+        raise BadRequest(f"The line is longer than {LINE_BYTES_MAX >> 20} MiB.")
+    try:
+        said = wire.decode_value(line)
+    except (BadRequest, TooLarge) as error:
+        raise BadRequest(error.message.replace("The message", "The line")) from None
+    if not isinstance(said, dict):
+        raise BadRequest("The line is not a JSON object.")
+    return said
+
+
+def is_about_export(said: dict[str, Any]) -> bool:
+    """Whether a decoded line is about the export itself."""
+    return "key" not in said and any(said.get(MARK) == mark and name in said for mark, name in MARKS)
+
+
+def checked(said: dict[str, Any], into: str = "") -> dict[str, Any]:
+    """Check a decoded line, and put `into` before its key. Raises BadRequest."""
+    if is_about_export(said):
+        if said[MARK] == "export" and said.get("version") != VERSION:
+            raise BadRequest(
+                f"The line is from an export of version {said.get('version')!r}, which this ddb can't read."
+            )
+        return said
+    key = said.get("key")
+    if not isinstance(key, str) or not key:
+        raise BadRequest('The line has no "key", or an empty one. Write it like {"key":"city","value":"Oslo"}.')
+    said["key"] = key = into + key
+    if len(key) > KEY_BYTES_MAX // 4 and len(key.encode()) > KEY_BYTES_MAX:
+        raise BadRequest(f"The line has a key of more than {KEY_BYTES_MAX:,} bytes{', with --into' if into else ''}.")
+    if ("value" in said) == (said.get("deleted") is True):
+        raise BadRequest('The line must have either "value" or "deleted":true.')
+    return said

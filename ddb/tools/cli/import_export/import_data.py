@@ -1,0 +1,232 @@
+"""`ddb import`: store the keys of a file or of standard input, which import_source.py reads.
+
+A batch whose answer is lost is repeated under the same number of a session, so it is done once. The session of an
+interrupted import is closed before the import resumes, so a late batch can't undo a later line.
+
+Invariants:
+- In the end, every key is as its last line says.
+- FILE.import has the length and checksum of what is stored. The same command resumes after that.
+- If a line is wrong, the error names it, and all lines before it are stored.
+- An import that has sent nothing leaves no FILE.import.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.client.generated.client import Client
+from ddb.client.recipe_keys import replaced_log
+from ddb.errors import BadRequest, DdbError, TooLarge
+from ddb.tools.cli.arguments import QUIET, TIMEOUT_S, Argument, command, utf8
+from ddb.tools.cli.console import ERROR, OK, UsageError, complain, one_key, one_line, say
+from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
+from ddb.tools.cli.import_export.import_source import Place, Source
+from ddb.tools.cli.progress import Progress, Show, insist, weight
+from ddb.util.plural import plural
+
+BATCH_OPS: Final = 1000
+BATCH_BYTES: Final = 1 << 20
+SAVED_EVERY_S: Final = 0.5
+SESSION_IDLE_S: Final = 600.0  # the nodes forget a session after an hour
+
+
+@command(
+    Argument("FILE", "the file to read, or - for standard input"),
+    Argument("--into TEXT", "prepend TEXT to every key", utf8, ""),
+    Argument(f"--format {'|'.join(FORMATS)}", "the format of FILE (default: detect it)"),
+    Argument("--dry-run", "show what would be stored without changing anything"),
+    Argument("--state PATH", "save progress in this file (default: FILE.import)", Path),
+    Argument("--restart", "start over instead of resuming"),
+    QUIET,
+    examples=(
+        "ddb import all.jsonl",
+        "gunzip < user.gz | ddb import - --into old/",
+        "ddb import settings.csv --dry-run",
+        'etcdctl get "" --prefix -w json | ddb import -',
+    ),
+    json=False,
+    timeout_s=30.0,
+)
+def import_(client: Client, args: argparse.Namespace) -> int:
+    """Import keys and values from a file.
+
+    FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
+    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, or CSV with
+    the columns key and value. Other keys in the database are left alone, but a replicated object is replaced as a
+    whole.
+
+    With JSON lines, the import stops at the first invalid line and reports it; earlier lines stay stored. Any other
+    file is validated in full before anything is stored.
+
+    If interrupted, run the same command again to resume. Progress is saved in FILE.import until the import completes.
+    An import from standard input can resume only with --state.
+    """
+    with contextlib.ExitStack() as stack:
+        stream = sys.stdin.buffer if args.file == "-" else stack.enter_context(open(args.file, "rb"))
+        source = Source(stream, args.file, args.into, args.format)
+        said = _show(source) if args.dry_run else _store(client, source, args)
+    if not args.quiet:
+        complain(f"{said} The input was read as {source.description}.")
+    for note in source.notes:
+        complain(note)
+    if source.lacks:
+        complain(source.lacks)
+    return ERROR if source.lacks else OK
+
+
+def _show(source: Source) -> str:
+    """Print what an import would do. Returns a message about the result."""
+    count = 0
+    for said, _ in source.lines():
+        key = one_key(said["key"])
+        say(f"put\t{key}\t{one_line(said['value'])}" if "value" in said else f"delete\t{key}")
+        count += 1
+    return f"{plural(count, 'key')} would be written."
+
+
+def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
+    """Do the import. Returns a message about the result."""
+    state = args.state or (None if args.file == "-" else Path(f"{args.file}.import"))
+    with (
+        Progress(sys.stderr) as progress,
+        Importer(client, source, state, args.timeout, progress.show, args.restart) as work,
+    ):
+        work.run()
+    return f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_s:.1f} s."
+
+
+class Importer:
+    """An import of `source`. The file `state`, if any, keeps the progress. Each batch may take `patience_s`. With
+    `restart`, it begins at the first line whatever was done before.
+    """
+
+    def __init__(
+        self, client: Client, source: Source, state: Path | None, patience_s: float, show: Show, restart: bool = False
+    ) -> None:
+        self.written = 0
+        self.began_s = time.monotonic()
+        self._client = client
+        self._source = source
+        self._state = state
+        self._patience_s = patience_s
+        self._show = show
+        self._restart = restart
+        self._of = {"cluster": str(client.status().get("cluster")), "into": source.into, "format": source.form}
+        self._done = Place()
+        self._has_sent = False
+        self._saved_s = 0.0
+        self._session = self._number = 0
+        self._used_s = float("-inf")
+
+    def __enter__(self) -> Importer:
+        former = self._resume()
+        self._open_session()
+        if former is not None:
+            self._call({"op": "session_close", "client": former})
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._save()
+        with contextlib.suppress(DdbError):
+            self._client.call({"op": "session_close", "client": self._session}, timeout_s=1.0)
+
+    def run(self) -> None:
+        """Import everything. Raises DdbError and OSError; the progress is kept."""
+        ops: list[dict[str, Any]] = []
+        size, first = 0, self._done.lines + 1
+        lines = self._source.lines()
+        while True:
+            before = self._source.place
+            try:
+                said, line = next(lines, (None, b""))
+            except UsageError:
+                self._write(ops, first, before)
+                raise
+            more = weight(line, BATCH_BYTES)
+            old_log = None if said is None else replaced_log(said["key"], said.get("value"))
+            if said is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
+                self._write(ops, first, before)
+                ops, size, first = [], 0, before.lines + 1
+            if said is None:
+                break
+            if old_log:
+                self._client.delete_prefix(old_log, timeout_s=self._patience_s)
+            op = {"op": "put" if "value" in said else "delete", "key": said["key"]}
+            ops.append({**op, "value": said["value"]} if "value" in said else op)
+            size += more
+        if self._state is not None:
+            self._state.unlink(missing_ok=True)
+            self._state = None
+
+    def _write(self, ops: list[dict[str, Any]], first: int, behind: Place) -> None:
+        """Store the lines from `first` to `behind`."""
+        if ops:
+            if time.monotonic() - self._used_s > SESSION_IDLE_S:  # the input was silent for long
+                self._open_session()
+            self._number += 1
+            self._has_sent = True
+            request = {"op": "batch", "ops": ops} if len(ops) > 1 else ops[0]  # a value may be as large as a request
+            try:
+                self._call({**request, "client": self._session, "seq": self._number})
+            except (BadRequest, TooLarge) as error:
+                self._has_sent = self.written > 0  # nothing of this batch was done
+                raise UsageError(f"{self._source.span(first, behind.lines)}: {error.message}") from None
+        self.written += len(ops)
+        self._done = behind
+        if time.monotonic() - self._saved_s > SAVED_EVERY_S:
+            self._save()
+        rate = self.written / max(time.monotonic() - self.began_s, 1e-9)
+        self._show(f"{plural(behind.lines, self._source.unit)}, {behind.bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+
+    def _call(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Send a request until it is done. A cluster that is away from the beginning is an error."""
+        patience_s = self._patience_s if self.written else min(self._patience_s, TIMEOUT_S)
+        reply = insist(self._client, request, patience_s, self._show)
+        self._used_s = time.monotonic()
+        return reply
+
+    def _open_session(self) -> None:
+        self._session, self._number = self._call({"op": "session_open"})["client"], 0
+
+    def _resume(self) -> int | None:
+        """Go on where an import into this cluster was interrupted. Returns its session."""
+        try:
+            kept = json.loads(self._state.read_bytes()) if self._state else {}
+            kept = {"format": "jsonl", **kept}  # earlier versions knew no other
+            if {name: kept[name] for name in self._of} != self._of:
+                return None
+            place = Place(kept["bytes"], kept["lines"], kept["crc"])
+            session = int(kept["session"])
+        except (FileNotFoundError, ValueError, KeyError, TypeError):
+            return None
+        if self._restart:
+            return session
+        try:
+            self._source.skip(place)
+        except UsageError as error:
+            raise UsageError(f"{error.message} To start over, add --restart.") from None
+        self._done = place
+        if place.lines:
+            complain(f"Resuming after {self._source.unit} {place.lines:,}.")
+        return session
+
+    def _save(self) -> None:
+        """Keep the progress, unless the import is complete or has sent nothing."""
+        if self._state is None or not self._has_sent:
+            return
+        self._saved_s = time.monotonic()
+        beside = self._state.with_name(f"{self._state.name}.new")
+        kept = {**self._of, **self._done._asdict(), "session": self._session}
+        try:
+            beside.write_text(json.dumps(kept), encoding="utf-8")
+            os.replace(beside, self._state)
+        except OSError as error:
+            complain(f"Can't save progress to {self._state} ({error.strerror}). Choose another file with --state.")
+            self._state = None

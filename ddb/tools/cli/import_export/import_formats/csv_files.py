@@ -1,0 +1,109 @@
+"""CSV as spreadsheets save it (RFC 4180, with any separator).
+
+The heading is the first row that has the cells `key` and `value`, in any letter case. It tells the separator. Rows
+above it are a title, and empty rows are skipped. Each cell stays the text that it is, so 007 and 1,5 keep their form.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import io
+import itertools
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, listed, shown
+
+TITLE_LINES_MAX: Final = 100
+USUAL: Final = ",;\t|"
+EXAMPLE: Final = "Start the file with the line key,value and follow it with lines like city,Oslo."
+_SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)  # not YAML's, nor TOML's
+_HINT: Final = re.compile(r'"?sep=."?\s*', re.IGNORECASE)  # a first line by which Excel learns the separator
+
+
+class Heading(NamedTuple):
+    """The `cells` of the heading in lower case, its `line` and its `text`, and the `separator`."""
+
+    cells: list[str]
+    line: int
+    text: str
+    separator: str
+
+
+def heading_of(text: str) -> Heading | None:
+    """The heading of `text`, if it has one."""
+    found = []
+    for number, line in enumerate(itertools.islice(_lines(text), TITLE_LINES_MAX + 1), 1):
+        for separator in dict.fromkeys(_SEPARATOR.findall(line[:1000])):
+            with contextlib.suppress(csv.Error):
+                row = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+                cells = [cell.strip().lower() for cell in row]
+                if {"key", "value"} <= set(cells) and (separator in USUAL or len(list(filter(None, cells))) == 2):
+                    found.append(Heading(cells, number, line, separator))
+    return min(found, key=lambda heading: heading.separator not in USUAL, default=None)  # Key/Value may be a title
+
+
+def read(text: str) -> Document:
+    """Read `text`, whose line ends are as they were saved. Raises Refused."""
+    heading = heading_of(text)
+    if heading is None:
+        raise Refused(f"No header row names the key and value columns. {EXAMPLE}")
+    if heading.cells.count("key") > 1 or heading.cells.count("value") > 1:
+        raise Refused(f"Several columns are called key or value. {EXAMPLE}", heading.line)
+    key_at, value_at = heading.cells.index("key"), heading.cells.index("value")
+    document = Document("csv", [], _title_notes(text, heading))
+    left_out: set[int] = set()
+    for row, line in _rows(text, heading):
+        if [cell.strip().lstrip("\ufeff").lower() for cell in row] == heading.cells:
+            document.notes.append(f"Line {line} repeats the header and was skipped.")
+            continue
+        if any(map(str.strip, row[len(heading.cells) :])):
+            example = f'"a{heading.separator}b"'
+            raise Refused(f"The row has more cells than the header. Put a cell like {example} in quotes.", line)
+        if len(row) <= max(key_at, value_at) or not row[key_at].strip():
+            example = heading.separator.join(("city", "Oslo"))
+            raise Refused(f"The row {shown(row)} lacks its key or its value. Write it like {example}.", line)
+        document.entries.append(Entry({"key": row[key_at], "value": row[value_at]}, line))
+        left_out.update(at for at, cell in enumerate(row) if cell.strip())
+    if left_out := left_out - {key_at, value_at}:
+        names = (heading.cells[at] or f"column {at + 1}" for at in sorted(left_out))
+        document.notes.append(f"These columns were left out: {listed(names)}.")
+    document.refuse_duplicates()
+    return document
+
+
+def _lines(text: str) -> Iterator[str]:
+    return io.StringIO(text, newline="")
+
+
+def _title_notes(text: str, heading: Heading) -> list[str]:
+    """A note if a line above the heading has several cells, and so may be data."""
+    for number, line in enumerate(itertools.islice(_lines(text), heading.line - 1), 1):
+        cells = [cell for cell in line.split(heading.separator) if cell.strip().strip('"')]
+        if len(cells) > 1 and not _HINT.fullmatch(line):
+            return [
+                f"Everything above line {heading.line} was skipped as a title, including line {number}: "
+                f"{shown(line.strip())}."
+            ]
+    return []
+
+
+def _rows(text: str, heading: Heading) -> Iterator[tuple[list[str], int]]:
+    """The rows below the heading that are not empty, each with the line in which it begins."""
+    csv.field_size_limit(max(len(text), csv.field_size_limit()))
+    lines = itertools.islice(_lines(text), heading.line, None)
+    is_padded = heading.text.count(f"{heading.separator} ") == len(heading.cells) - 1  # like "key, value"
+    is_aligned = is_padded and f" {heading.separator}" in heading.text  # like "key | value"
+    rows = csv.reader(lines, delimiter=heading.separator, skipinitialspace=is_padded, strict=True)
+    line = heading.line + 1
+    try:
+        for row in rows:
+            if any(map(str.strip, row)):
+                yield [cell.rstrip(" ") for cell in row] if is_aligned else row, line
+            line = heading.line + rows.line_num + 1
+    except csv.Error:
+        raise Refused(
+            'A quoted cell is not closed properly. Double any quotes inside it, as in "a ""b"" c".', line
+        ) from None

@@ -1,0 +1,76 @@
+"""The results and errors of the readers of all formats, and the checks that they share.
+
+Invariant: a reader loses nothing without a word. It refuses the file, or says in a note what it has left out.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from decimal import Decimal
+from typing import Any, Final, NamedTuple
+
+from ddb.tools.cli.console import printable_json
+
+SHOWN_MAX: Final = 60  # characters of a key or a value in a message
+LISTED_MAX: Final = 10
+
+
+class Refused(Exception):
+    """The file can't be imported. `where` is the number of a line, or 0 if the `message` is about no single one."""
+
+    def __init__(self, message: str, where: int = 0) -> None:
+        super().__init__(message)
+        self.message = message
+        self.where = where
+
+
+class Entry(NamedTuple):
+    """A `record` like {"key":…,"value":…}, and the `line` in which it begins, or 0 if that is not known."""
+
+    record: dict[str, Any]
+    line: int = 0
+
+
+@dataclass(slots=True)
+class Document:
+    """A file that was read as a whole. `form` is its `--format`."""
+
+    form: str
+    entries: list[Entry]
+    notes: list[str] = field(default_factory=list)
+
+    def refuse_duplicates(self) -> None:
+        """Raise Refused if a key stands twice with different values."""
+        seen: dict[str, Entry] = {}
+        for entry in self.entries:
+            key = entry.record.get("key")
+            first = seen.setdefault(key, entry) if isinstance(key, str) else entry
+            if first is not entry and repr(first.record) != repr(entry.record):  # to Python, 1 equals true
+                also = f" (also on line {first.line})" if first.line else ""
+                raise Refused(
+                    f"The key {shown(key)} appears twice{also}, with different values. Remove one.", entry.line
+                )
+
+
+def exact_float(text: str) -> float:
+    """The number in `text`. Raises Refused if a double can't hold its digits."""
+    number = float(text)
+    if math.isfinite(number):
+        digits = text.lower().partition("e")[0].replace(".", "").replace("_", "").strip("+-0")
+        if not digits or (number and Decimal(f"{number:.{len(digits) - 1}e}") == Decimal(text)):
+            return number
+    raise Refused(f"ddb can't store {text[:SHOWN_MAX]} exactly as a number. Put it in quotes, like {shown(text)}.")
+
+
+def shown(value: Any) -> str:
+    """`value` for a message: as JSON, and short."""
+    text = printable_json(value.encode(errors="replace").decode() if isinstance(value, str) else value)
+    return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX - 1]}…"
+
+
+def listed(names: Iterable[str]) -> str:
+    """The first few of `names`, for a message."""
+    all_names = list(names)
+    return ", ".join(map(shown, all_names[:LISTED_MAX])) + (", …" if len(all_names) > LISTED_MAX else "")

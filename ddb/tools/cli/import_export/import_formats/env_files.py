@@ -1,0 +1,54 @@
+r"""`.env` files: NAME=VALUE in each line, perhaps after `export`. Each value is a text.
+
+They have no specification, so these are the rules that shells and the dotenv libraries share. A value in quotes may
+take several lines. Double quotes know \n, \r, \t, \", \$ and \\. A `#` after a blank begins a comment. ddb expands
+no variables, because the result would depend on who imports the file.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, listed, shown
+
+ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "$": "$", "\\": "\\"}
+NAME: Final = re.compile(r"[ \t]*(?:export[ \t]+)?([\w./-]+)[ \t]*=")
+_COMMENT: Final = re.compile(r"[ \t]*(?:#.*)?(?:\n|\Z)")
+_QUOTED: Final = re.compile(r"""[ \t]*('[^']*'|"(?:[^"\\]|\\.)*+")""", re.DOTALL)
+# Before Python 3.11.5, `*+` keeps part of a repetition that has failed, unless the group is atomic.
+_BARE: Final = re.compile(r"""(?![ \t]*['"])(?>[ \t]*+[^\s#]|(?<![ \t])#|[^\S \t\n])*+""")
+_VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
+
+
+def read(text: str) -> Document:
+    """Read `text`. Raises Refused."""
+    document = Document("env", [])
+    with_variables = []
+    at, line = 0, 1
+    while at < len(text):
+        end = _COMMENT.match(text, at)
+        if end is None:
+            name = NAME.match(text, at)
+            if name is None:
+                found = text[at : at + 100].partition("\n")[0]
+                raise Refused(f"{shown(found)} does not set a variable. Write lines like CITY=Oslo.", line)
+            value = _QUOTED.match(text, name.end()) or _BARE.match(text, name.end())
+            end = value and _COMMENT.match(text, value.end())
+            if value is None or end is None:
+                raise Refused(f'The value of {name[1]} has mismatched quotes. Write {name[1]}="a \\"b\\" c".', line)
+            written = value[0].strip(" \t")
+            document.entries.append(Entry({"key": name[1], "value": _unquoted(written)}, line))
+            if not written.startswith("'") and _VARIABLE.search(written):
+                with_variables.append(name[1])
+        line, at = line + text.count("\n", at, end.end()), end.end()
+    if with_variables:
+        document.notes.append(f"Variables like $HOME were not expanded in {listed(with_variables)}.")
+    document.refuse_duplicates()
+    return document
+
+
+def _unquoted(written: str) -> str:
+    if written.startswith('"'):
+        return re.sub(r"\\(.)", lambda escape: ESCAPES.get(escape[1], escape[0]), written[1:-1])
+    return written[1:-1] if written.startswith("'") else written

@@ -1,0 +1,139 @@
+"""Which format a file has.
+
+`--format` decides. Without it, JSON is known by its content, whatever the file is called. For the other formats, the
+name of the file decides. If it tells nothing, all of them are tried. A file that they read differently is refused:
+PORT=8050 is a number in TOML, and a text in a `.env` file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+from collections.abc import Callable, Iterator
+from pathlib import PurePath
+from typing import Any, Final
+
+from ddb.tools.cli.import_export.import_formats import csv_files, env_files, json_files, records, toml_files
+from ddb.tools.cli.import_export.import_formats.documents import Document, Refused, shown
+
+FORMATS: Final = {
+    "jsonl": "JSON lines",
+    "json": "JSON",
+    "etcd": "the output of etcdctl",
+    "consul": "a Consul export",
+    "toml": "TOML",
+    "env": "a .env file",
+    "csv": "CSV",
+}
+ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env", "csv": "csv", "tsv": "csv"}
+NO_TEXT: Final = {
+    "\x1f\udc8b": "It is compressed. Unpack it: gunzip < FILE | ddb import -",
+    "PK\x03\x04": "It is a workbook or an archive. Save the sheet as CSV UTF-8.",
+    "SQLite format 3": "It is a database. For a ddb backup, use `ddb restore`.",
+}
+SAMPLE_LINES: Final = 100
+_LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')
+_LIKE_JSON: Final = re.compile(r'\s*(?:\{|\[\s*(?:[{\]]|\Z|\[\s*[{"\d]|(?:"[^"\n]*"|[\d.-]+)\s*(?:,|\]\s*\Z)))')
+_LIKE_TOML: Final = re.compile(r"(?m)^[ \t]*\[.*\][ \t]*(?:#.*)?$")
+
+
+def of_lines(lines: Iterator[bytes], asked: str | None) -> str | None:
+    """The format of a file that has a record in each line, and so can be read line by line. Returns None for any other
+    file. Takes the first few of its `lines` that are not empty. Raises Refused."""
+    first = next(lines, b"")
+    if asked == "jsonl" or not first:
+        return asked or "jsonl"
+    if asked not in (None, *records.ENCODED):
+        return None
+    record = _object_in(first)
+    if not records.is_record(record) and (record or not _LIKE_RECORD.fullmatch(first)):  # a broken one is still a line
+        return None
+    origin = records.origin_of(record)
+    if asked or origin is None:
+        return asked or "jsonl"
+    sample = [record, *filter(None, map(_object_in, itertools.islice(lines, SAMPLE_LINES)))]
+    return origin if records.is_encoded(origin, sample) else "jsonl"
+
+
+def _object_in(line: bytes) -> dict[str, Any]:
+    """The JSON object in `line`, or an empty one."""
+    try:
+        found = json.loads(line.decode()) if line.startswith(b"{") else {}
+    except (ValueError, RecursionError):
+        return {}
+    return dict(found)
+
+
+def read(saved: str, name: str, asked: str | None) -> Document:
+    """Read the whole file `name`. `saved` has its own line ends, and escapes for what is not UTF-8. Raises Refused."""
+    text = saved.replace("\r\n", "\n").replace("\r", "\n")
+    _refuse_other_bytes(text)
+    form = asked or _by_name(name)
+    if asked is None and _LIKE_JSON.match(text):
+        form = "json"
+    if form in ("json", *records.ENCODED):
+        return json_files.read(text, asked)
+    readers: dict[str, Callable[[], Document]] = {
+        "env": lambda: env_files.read(text),
+        "toml": lambda: toml_files.read(text),
+        "csv": lambda: csv_files.read(saved),  # line ends within a cell belong to its value
+    }
+    if form is not None:
+        return readers[form]()
+    found = []
+    for reader in readers.values():
+        with contextlib.suppress(Refused):
+            found.append(reader())
+    for one, other in itertools.combinations(found, 2):
+        _refuse_difference(one, other)
+    return found[0] if found else readers[_likeliest(text)]()  # which says what is wrong
+
+
+def _by_name(name: str) -> str | None:
+    """The format that a name like app.toml, .env or .env.local tells."""
+    file = PurePath(name).name.lower()
+    ending = file.rpartition(".")[2] if "." in file else ""
+    return ENDINGS.get(ending, "env" if file.startswith(".env.") else None)
+
+
+def _refuse_other_bytes(text: str) -> None:
+    for beginning, advice in NO_TEXT.items():
+        if text.startswith(beginning):
+            raise Refused(f"This is not a text file. {advice}")
+    if "\0" in text[:4]:
+        raise Refused("This is either binary data or UTF-16 without a byte order mark. Save it as UTF-8.")
+    if found := re.search("[\udc80-\udcff]", text):
+        raise Refused(
+            f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8, so ddb can't tell which character it means. Save the "
+            "file as UTF-8 (in Excel: CSV UTF-8), or convert it: iconv -f windows-1252 -t utf-8 FILE | ddb import -",
+            text.count("\n", 0, found.start()) + 1,
+        )
+
+
+def _refuse_difference(one: Document, other: Document) -> None:
+    """Raise Refused if two formats read a file differently."""
+    for pair in itertools.zip_longest(one.entries, other.entries):
+        first, second = (f"{shown(e.record['key'])} is {shown(e.record['value'])}" if e else "no key" for e in pair)
+        if None in pair or pair[0].record != pair[1].record:
+            raise Refused(
+                f"The format is ambiguous. As {FORMATS[one.form]}, {first}. As {FORMATS[other.form]}, {second}. "
+                f"Add --format {one.form} or --format {other.form}."
+            )
+
+
+def _likeliest(text: str) -> str:
+    """The format that a file was meant to have, though none reads it. Raises Refused if there is no sign of one."""
+    if csv_files.heading_of(text):
+        return "csv"
+    if _LIKE_TOML.search(text):
+        return "toml"
+    first = next((line for line in text.split("\n") if line.strip()[:1] not in ("", "#")), "")
+    if env_files.NAME.match(first):
+        return "toml" if " = " in first else "env"
+    raise Refused(
+        f"ddb does not recognize a format with lines like {shown(first)}. It reads JSON like "
+        '{"city":"Oslo"}, CSV with the header key,value, TOML, lines like CITY=Oslo, and the output of `ddb export`, '
+        "`etcdctl get -w json` and `consul kv export`."
+    )

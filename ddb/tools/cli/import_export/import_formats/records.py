@@ -1,0 +1,163 @@
+"""Records: JSON objects that each have one key and its value, as ddb, etcd and Consul write them.
+
+| format | record |
+|---|---|
+| ddb | {"key":"city","value":"Oslo"} |
+| etcd | {"key":"Y2l0eQ==","create_revision":2,"mod_revision":2,"value":"T3Nsbw=="}, without "value" if that is empty |
+| Consul | {"key":"city","flags":0,"value":"T3Nsbw=="} |
+
+etcd and Consul store bytes. Those that are UTF-8 become a text, and the others stay bytes.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from ddb.client.results import to_wire
+from ddb.tools.cli.import_export.export_data import is_about_export
+from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, shown
+from ddb.util.plural import plural
+
+ENCODED: Final = ("etcd", "consul")
+OURS: Final = ("key", "value", "deleted")
+BOOKKEEPING: Final = frozenset(
+    {"ok", "found", "rev", "created", "version"}
+    | {"create_revision", "mod_revision"}
+    | {"createindex", "modifyindex", "lockindex"}
+)
+"""Fields that each database makes for itself, so that nobody misses them."""
+
+
+def fields_of(record: dict[str, Any]) -> set[str]:
+    """The names in `record`, in lower case."""
+    return {name.lower() for name in record}
+
+
+def is_record(value: Any) -> bool:
+    """Whether `value` is a record of any format, or a line about an export."""
+    if not isinstance(value, dict):
+        return False
+    names = fields_of(value)
+    return is_about_export(value) or ("key" in names and not names.isdisjoint({"value", "deleted", "mod_revision"}))
+
+
+def origin_of(record: dict[str, Any]) -> str | None:
+    """The program whose fields `record` has: etcd, consul or None."""
+    names = fields_of(record)
+    if {"key", "mod_revision"} <= names or {"key", "create_revision"} <= names:
+        return "etcd"
+    return "consul" if {"key", "value", "flags"} <= names else None
+
+
+def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
+    """Whether lines with the fields of `origin` still have its base64, or somebody has decoded that. Many words are
+    valid base64, but few of these decode to a text. Raises Refused if the `sample` does not tell."""
+    kinds = Counter(_kind(origin, record) for record in sample)
+    if kinds["text"] and not kinds["plain"]:
+        return True
+    if kinds["plain"] > kinds["text"] or (origin == "consul" and not kinds["text"]):  # anybody may have "flags"
+        return False
+    raise Refused(
+        f'The lines have the fields of {origin}, but it is not clear whether they are base64, like "T3Nsbw==" for '
+        f'"Oslo". If so, add --format {origin}. If not, add --format jsonl.'
+    )
+
+
+def lacks_text(sample: Iterable[dict[str, Any]]) -> bool:
+    """Whether records with the fields of Consul only decode to bytes, as plain words like "Oslo" do."""
+    return {_kind("consul", record) for record in sample} - {"nothing"} == {"bytes"}
+
+
+def _kind(origin: str, record: dict[str, Any]) -> str:
+    """Whether `record` is plain, or what its base64 decodes to: text, bytes or nothing."""
+    lowered = {name.lower(): value for name, value in record.items()}
+    value = b"" if lowered.get("value") is None else _from_base64(lowered["value"])
+    telling = _from_base64(lowered.get("key")) if origin == "etcd" else value
+    if value is None or telling is None:
+        return "plain"
+    return "nothing" if not telling else "text" if isinstance(_text_or_bytes(telling), str) else "bytes"
+
+
+class Records:
+    """Turns the records of one file into ddb's own, and remembers what it leaves out. `form` is the file's format.
+    If that `is_guessed`, a record in base64 among plain ones is refused."""
+
+    def __init__(self, form: str, is_guessed: bool = False) -> None:
+        self._form = form
+        self._is_guessed = is_guessed
+        self._is_first = True
+        self._first_origin: str | None = None
+        self._left_out: dict[str, None] = {}  # a set that keeps its order
+        self._leased = 0
+
+    def plain(self, record: dict[str, Any]) -> dict[str, Any]:
+        """`record` with nothing but a key and its value or "deleted". Raises Refused."""
+        if self._is_first:
+            self._is_first, self._first_origin = False, origin_of(record)
+        if self._form not in ENCODED:
+            if (len(record) == 2 and "key" in record and "value" in record) or is_about_export(record):
+                return record
+            origin = origin_of(record) if self._is_guessed else None
+            if origin and origin != self._first_origin and _kind(origin, record) == "text":
+                raise Refused(f"This looks like base64 from {origin}, unlike the records before it. {_AS_IT_IS}")
+        plain = self._ours(record)
+        if self._form == "etcd":
+            plain["key"] = _text_or_bytes(_decoded(plain.get("key"), "key"))
+            if isinstance(plain["key"], bytes):
+                raise Refused(f"The key {plain['key'][:60]!r} is not UTF-8, as ddb's keys must be. {_AS_IT_IS}")
+        if self._form in ENCODED:
+            value = plain.get("value")
+            plain["value"] = "" if value is None else to_wire(_text_or_bytes(_decoded(value, "value")))
+        return plain
+
+    @property
+    def notes(self) -> list[str]:
+        """The notes on things that were left out so far."""
+        notes = [f"These fields were left out: {listed(self._left_out)}."] if self._left_out else []
+        if self._is_guessed and self._first_origin and self._form not in ENCODED:
+            origin = self._first_origin
+            notes.append(
+                f"The lines have the fields of {origin}. If they are base64, import them with --format {origin}."
+            )
+        if self._leased:
+            notes.append(f"{plural(self._leased, 'key')} had a lease or a session. Imported keys never expire.")
+        return notes
+
+    def _ours(self, record: dict[str, Any]) -> dict[str, Any]:
+        ours = {}
+        for name, value in record.items():
+            low = name.lower()
+            if name in OURS or (low in OURS and low not in record and low not in ours):
+                ours[low] = value
+            elif low in ("lease", "session") and self._form in ENCODED:
+                self._leased += value not in (None, 0, "0", "")
+            elif low not in BOOKKEEPING and (low, value) != ("flags", 0) and len(self._left_out) <= LISTED_MAX:
+                self._left_out[name] = None
+        return ours
+
+
+_AS_IT_IS: Final = "If it is plain text, add --format jsonl, or --format json for an array."
+
+
+def _decoded(text: Any, field: str) -> bytes:
+    data = _from_base64(text)
+    if data is None:
+        raise Refused(f'The {field} {shown(text)} is not base64, like "T3Nsbw==". {_AS_IT_IS}')
+    return data
+
+
+def _from_base64(text: Any) -> bytes | None:
+    try:
+        return base64.b64decode(text, validate=True) if isinstance(text, str) else None
+    except ValueError:
+        return None
+
+
+def _text_or_bytes(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data

@@ -1,0 +1,41 @@
+"""TOML. Each name at the top is a key, and a table is its value. JSON has no dates, so these become texts."""
+
+from __future__ import annotations
+
+import datetime
+import re
+import tomllib
+from typing import Any
+
+from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, exact_float, listed
+
+
+def read(text: str) -> Document:
+    """Read `text`. Raises Refused."""
+    dated: list[str] = []
+
+    def as_json(value: Any, name: str) -> Any:
+        if isinstance(value, dict):
+            return {inner: as_json(one, f"{name}.{inner}") for inner, one in value.items()}
+        if isinstance(value, list):
+            return [as_json(one, name) for one in value]
+        if not isinstance(value, datetime.date | datetime.time):
+            return value
+        dated.append(name)
+        if not isinstance(value, datetime.time | datetime.datetime):
+            return value.isoformat()
+        if finer := re.search(re.escape(f"{value:%H:%M:%S.%f}") + r"0*[1-9]\d*", text):  # tomllib drops these digits
+            raise Refused(f'ddb can\'t read the time {finer[0]} exactly. Put it in quotes, like "{finer[0]}".')
+        return value.isoformat()
+
+    try:
+        table = tomllib.loads(text, parse_float=exact_float)
+        entries = [Entry({"key": name, "value": as_json(value, name)}) for name, value in table.items()]
+    except RecursionError:
+        raise Refused("The TOML is nested too deeply.") from None
+    except tomllib.TOMLDecodeError as error:
+        raise Refused(f'This is not valid TOML: {error}. Write lines like city = "Oslo".') from None
+    except ValueError:
+        raise Refused("A number has too many digits. Put it in quotes.") from None
+    notes = [f"Dates and times were stored as text in {listed(dict.fromkeys(dated))}."] if dated else []
+    return Document("toml", entries, notes)

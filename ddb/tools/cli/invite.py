@@ -1,0 +1,55 @@
+"""The command invite."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from pathlib import Path
+
+from ddb.client.generated.client import connect
+from ddb.config import REGISTRY_DATA_DIR, whole
+from ddb.security.credentials import USES_MAX
+from ddb.tools.cli.arguments import Argument, command
+from ddb.tools.cli.console import UsageError, show
+
+
+@command(
+    Argument(
+        "--data-dir DIR", f"the registry's data directory (default: {REGISTRY_DATA_DIR})", Path, Path(REGISTRY_DATA_DIR)
+    ),
+    Argument("--uses N", "how many nodes may join with this code (default: 1)", whole(1, USES_MAX), 1),
+    Argument(
+        "--cluster-of ID",
+        "switch the registry to this node's cluster, after a restore, a recovery or losing registry.json",
+    ),
+    examples=("ddb invite --data-dir /var/lib/ddb-registry", "ddb invite --uses 3 > join.txt"),
+    online=False,
+)
+def invite(_: None, args: argparse.Namespace) -> int:
+    """Create a code that lets a node join a secured cluster.
+
+    Run this on the registry's host, as the user that runs the registry. It prints the command to run on the new node's
+    host. The code expires after one hour and works once, unless you give --uses. You can also save the output to a file
+    and pass it to the node with --join-file. A node whose name or address has changed needs a code to renew its
+    certificate.
+    """
+    from ddb.net.server import SOCKET  # imported here because they are slow to load
+    from ddb.security.joining import join_command
+
+    if args.uses > 1 and args.cluster_of is not None:
+        raise UsageError("--cluster-of does not create a code, so it can't be combined with --uses.")
+    path = args.data_dir.resolve() / SOCKET
+    for _try in range(20):  # it may be starting
+        if path.exists():
+            break
+        time.sleep(0.1)
+    else:
+        raise UsageError(f"No registry is running in {args.data_dir}. Check --data-dir, or start the registry.")
+    with connect(str(path), discover=False) as registry:
+        reply = registry.call({"op": "invite", "cluster_of": args.cluster_of, "uses": args.uses})
+    if (node := args.cluster_of) is not None:
+        said = f"For the next ten minutes, the registry may switch to the cluster of {node} once the old nodes stop."
+        return show(args, reply, said)
+    if reply.get("uses", 1) != args.uses:
+        raise UsageError("The registry runs an older version, whose codes work only once. Upgrade it first.")
+    return show(args, reply, join_command(reply["address"], reply["code"]))

@@ -1,0 +1,248 @@
+"""The commands lock, elect and lease.
+
+Invariants:
+- COMMAND runs only while the lock is held, as far as this process can know (job.py). Its exit code is the result.
+- In the end the lock is released. If no node can be reached, it is free when its lease ends.
+
+Killing COMMAND is not enough if the whole machine was frozen. So COMMAND gets DDB_TOKEN and DDB_LOCK_KEY, with which
+others can refuse an old holder (docs/recipes.md).
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final, TypeVar
+
+from ddb.client.generated.client import Client
+from ddb.client.generated.locks import Election, Lock
+from ddb.client.results import to_wire
+from ddb.config import seconds
+from ddb.errors import BadRequest, DdbError
+from ddb.state.commands import TTL_MS_MAX
+from ddb.tools.cli.arguments import Argument, command, positive, utf8
+from ddb.tools.cli.console import (
+    CONDITION_NOT_MET,
+    ERROR,
+    OK,
+    UsageError,
+    complain,
+    one_line,
+    say,
+    say_json,
+    say_pages,
+    show_table,
+)
+from ddb.tools.cli.formats import ALL_FORMATS, sheet_for, show_row
+from ddb.tools.local.interrupts import Interrupts
+from ddb.util.plural import plural
+
+L = TypeVar("L", bound=Lock)
+
+LOOK_S: Final = 0.05  # whether it is still held
+
+
+# -------------------------------------------------------------- lock, elect
+
+
+_HOLDING: Final = (
+    Argument(
+        "--ttl S", "if the holder dies, the next takes over after S seconds (default: 10)", seconds(0.1, 86400), 10.0
+    ),
+    Argument("--wait S", "give up after waiting S seconds (default: wait forever)", seconds(0, 1e9)),
+    Argument("--value TEXT", "identify the holder to others (default: its host and process id)", utf8),
+    Argument("[-- COMMAND …]", "the command to run (default: hold until Ctrl-C)"),
+)
+
+
+@command(
+    Argument("LOCK", "the lock's name", utf8),
+    *_HOLDING,
+    examples=("ddb lock backup -- ./backup.sh /data", "ddb lock backup --wait 0 -- make deploy"),
+    formats=ALL_FORMATS,
+    exit_codes="that of COMMAND; 1 if the lock may have been lost, 4 if it did not become free in time",
+    discover=True,
+)
+def lock(client: Client, args: argparse.Namespace) -> int:
+    """Run a command while holding a lock.
+
+    COMMAND receives the environment variables DDB_LOCK (the name), DDB_TOKEN (a fencing token that increases with each
+    holder) and DDB_LOCK_KEY (a key that exists while the lock is held). If the cluster is unreachable for so long that
+    the lock may be lost, ddb kills COMMAND and its children. They are also killed if ddb is. See docs/recipes.md for
+    what a lock can't guarantee.
+    """
+    return _hold(_judged(client.lock, args), args)
+
+
+@command(
+    Argument("ELECTION", "the election's name", utf8),
+    Argument("--observe", "don't campaign; show the current leader and every change"),
+    Argument("--limit N", "with --observe: stop after showing N leaders", positive),
+    *_HOLDING,
+    examples=("ddb elect scheduler --value host7 -- ./scheduler", "ddb elect scheduler --observe"),
+    formats=ALL_FORMATS,
+    exit_codes="that of COMMAND; 1 if leadership may have been lost, 4 if it was not won in time",
+    discover=True,
+)
+def elect(client: Client, args: argparse.Namespace) -> int:
+    """Campaign in an election, and run a command while leader.
+
+    This works like `ddb lock`: one candidate leads, and when it exits, the next one takes over.
+    """
+    if args.observe and (args.command or args.value is not None):
+        raise UsageError("--observe only shows the leader. Leave out --value and COMMAND.")
+    election = _judged(client.election, args)
+    return _observe(election, args) if args.observe else _hold(election, args)
+
+
+def _judged(make: Callable[..., L], args: argparse.Namespace) -> L:
+    """Return the lock that the arguments name. Raises BadRequest or TooLarge."""
+    name = args.election if "election" in args else args.lock
+    if any("\0" in text for text in (name, *args.command)):
+        raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
+    return make(name, args.ttl, value=args.value)
+
+
+def _hold(lock: Lock, args: argparse.Namespace) -> int:
+    """Wait for the lock, run COMMAND or wait for Ctrl-C, and release the lock."""
+    from ddb.tools.cli import job  # Windows can't load it, and has `ddb lease` all the same
+
+    with Interrupts():
+        try:
+            if not lock.acquire(args.wait):
+                who = ", ".join(one_line(to_wire(holder.value)) for holder in lock.holders()) or "nobody now"
+                complain(f"{lock.name!r} did not become free within {args.wait:g} s. It is held by {who}.")
+                return CONDITION_NOT_MET
+            code = job.run(args.command, lock) if args.command else _wait(lock, args)
+            lost = lock.lost
+        finally:
+            lock.release()
+    if lost:
+        end = ", so the command was killed" if code == job.KILLED else ""
+        complain(f"{lock.name!r} may have been lost{end}.")
+        return ERROR
+    return code
+
+
+def _wait(lock: Lock, args: argparse.Namespace) -> int:
+    """Hold the lock until Ctrl-C."""
+    verb = "leading" if isinstance(lock, Election) else "held"
+    reply = {"ok": True, "name": lock.name, "token": lock.token, "key": lock.key}
+    said = f"{verb}, token {lock.token}; press Ctrl-C to stop"
+    show_row(args, reply, said, "token", name=lock.name, token=lock.token)
+    sys.stdout.flush()
+    try:
+        while not lock.lost:
+            time.sleep(LOOK_S)
+    except KeyboardInterrupt:
+        if sys.stdin.isatty():
+            sys.stderr.write("\n")  # so that the next prompt does not stand behind the terminal's ^C
+    return OK
+
+
+def _observe(election: Election, args: argparse.Namespace) -> int:
+    """Show who leads, now and after each change."""
+    sheet = sheet_for(args, ("token", "value"), "value")
+    for told, leader in enumerate(election.observe(), 1):
+        value = None if leader is None else to_wire(leader.value)
+        if args.json:
+            say_json({"token": None if leader is None else leader.token, "value": value})
+        elif sheet:
+            sheet.show([{} if leader is None else {"token": leader.token, "value": value}])
+        else:
+            say("nobody leads" if leader is None else f"{one_line(value)} leads, token {leader.token}")
+        sys.stdout.flush()
+        if told == args.limit:
+            break
+    return OK
+
+
+# -------------------------------------------------------------------- lease
+
+
+@command(
+    Argument("grant|keepalive|revoke|list", "the action"),
+    Argument("[NUMBER]", "with grant, the time to live in seconds; otherwise the lease's ID"),
+    Argument("--once", "with keepalive: renew the lease once and exit"),
+    examples=("ddb lease grant 60", "ddb lease keepalive 17", "ddb lease revoke 17", "ddb lease list"),
+    formats=ALL_FORMATS,
+    discover=True,
+)
+def lease(client: Client, args: argparse.Namespace) -> int:
+    """Manage leases, which delete their keys when they expire.
+
+    `ddb put --lease ID` attaches a key to a lease. When the lease expires or is revoked, its keys are deleted.
+    `keepalive` renews the lease until Ctrl-C, and fails if it has already ended.
+    """
+    action = args.choice
+    if (args.number is None) != (action == "list"):
+        raise UsageError(
+            f"`ddb lease {action}` takes {'no' if action == 'list' else 'one'} number. See `ddb lease --help`."
+        )
+    try:
+        if action == "grant":
+            ttl_s = seconds(0.001, TTL_MS_MAX / 1000)(args.number)
+            reply = client.call({"op": "lease_grant", "ttl": int(ttl_s) if ttl_s == int(ttl_s) else ttl_s})
+            return show_row(args, reply, reply["lease"], "lease", lease=reply["lease"], ttl=reply["ttl"])
+        if action == "list":
+            return _show_leases(client, args)
+        id = positive(args.number)
+    except argparse.ArgumentTypeError as error:
+        raise UsageError(f"{error}.") from None
+    if action == "keepalive":
+        return _keep_alive(client, args, id)
+    reply = client.call({"op": "lease_revoke", "lease": id})
+    rev, deleted = reply["rev"], reply.get("deleted", 0)
+    said = f"revoked at revision {rev}, {plural(deleted, 'key', commas=False)} deleted"
+    return show_row(args, reply, said, "rev", lease=id, deleted=deleted, rev=rev)
+
+
+def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
+    """Renew a lease once, or until Ctrl-C. Raises BadRequest if it has ended."""
+    if args.once:
+        reply = client.call({"op": "lease_keepalive", "lease": id})
+        return show_row(args, reply, f"lease {id} renewed for {reply['ttl']:g} s", "ttl", lease=id, ttl=reply["ttl"])
+    ttl_s, last_s = 0.0, time.monotonic()
+    with Interrupts(), contextlib.suppress(KeyboardInterrupt):
+        while True:
+            try:
+                reply = client.call({"op": "lease_keepalive", "lease": id})
+                last_s = time.monotonic()
+                if not ttl_s:
+                    said = f"keeping lease {id} alive, {reply['ttl']:g} s at a time; press Ctrl-C to stop"
+                    show_row(args, reply, said, "ttl", lease=id, ttl=reply["ttl"])
+                    sys.stdout.flush()
+                ttl_s = float(reply["ttl"])
+            except DdbError as error:
+                if isinstance(error, BadRequest) or not ttl_s or time.monotonic() - last_s > ttl_s:
+                    raise
+            time.sleep(ttl_s / 3)
+    return OK
+
+
+def _show_leases(client: Client, args: argparse.Namespace) -> int:
+    if args.json:
+        say_pages(args, _list(client), "leases")
+    elif sheet := sheet_for(args, ("lease", "ttl", "keys", "remaining"), "lease"):
+        for page in _list(client):
+            sheet.show(page["leases"])
+    else:
+        leases = [one for page in _list(client) for one in page["leases"]]
+        rows = [[one["lease"], one["ttl"], one["keys"], one.get("remaining", "-")] for one in leases]
+        show_table(["LEASE", "TTL", "KEYS", "SECONDS LEFT"], rows)
+    return OK
+
+
+def _list(client: Client) -> Iterator[dict[str, Any]]:
+    """The replies that list all leases. Only the leader knows how long they still live."""
+    request: dict[str, Any] = {"op": "lease_list"}
+    client.status()  # so that the client learns who leads
+    while True:
+        reply = client.call(request)
+        yield reply
+        if not reply.get("more"):
+            return
+        request["from"] = reply["leases"][-1]["lease"] + 1

@@ -1,0 +1,225 @@
+"""The command line: `python -m ddb` or `bin/ddb`.
+
+Each command is a function that gets a client and the arguments, and returns an exit code (arguments.py). All arguments
+are checked before anything is sent.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import errno
+import os
+import sys
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from ddb.client.generated.client import Client, connect
+from ddb.client.transport.servers import using
+from ddb.config import USAGE
+from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable
+from ddb.tools.admin import cluster_status
+from ddb.tools.cli.arguments import (
+    COMMANDS,
+    DEFAULT_SERVER,
+    GROUPS,
+    NO_DISCOVER_VARIABLE,
+    Command,
+    default_server,
+    explain,
+    find,
+    parse,
+    runs_here,
+    servers_in,
+    split,
+    suggestion,
+    switched_on,
+)
+from ddb.tools.cli.console import (
+    BROKEN_PIPE,
+    ERROR,
+    INTERRUPTED,
+    OK,
+    UNREACHABLE,
+    NotFound,
+    UsageError,
+    complain,
+    give_up,
+    say,
+    speak_utf8,
+    stand_in,
+)
+from ddb.util.version import __version__
+
+UNREACHABLE_S: Final = 1.0
+REASON_S: Final = 0.5  # of the time-out, to find out why there was no answer
+
+ELSEWHERE: Final = {
+    "set": "put",
+    "delete": "del",
+    "rm": "del",
+    "ls": "scan",
+    "list": "scan",
+    "keys": "scan",
+    "info": "status",
+    "start": "up",
+    "subscribe": "watch",
+    "member": "members",
+    "endpoint": "status",
+    "exists": "get",
+    "expire": "lease",
+    "ttl": "lease",
+    "setex": "lease",
+    "setnx": "put",
+    "multi": "txn",
+    "monitor": "watch",
+    "version": "--version",
+}
+"""What other programs call our commands."""
+
+OVERVIEW: Final = """\
+ddb {version}, a replicated key/value database
+
+  ddb COMMAND [OPTION …]
+
+{commands}
+
+`ddb COMMAND --help` explains a command. `ddb up` starts a local cluster to try.
+`ddb registry` and `ddb node` run the servers of a real deployment.
+
+Commands connect to {server} unless you set --server or $DDB_SERVER. For a
+secured cluster, pass --credentials FILE or set $DDB_CREDENTIALS.
+
+Exit codes: 0 ok, 1 error, 2 invalid arguments, 3 not found, 4 condition not met,
+5 no leader or no connection, 6 outcome unknown (the write may have been applied)."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command line `argv` (the process's own when None) and return the exit code."""
+    stand_in()
+    speak_utf8()
+    try:
+        return guarded(lambda: run(sys.argv[1:] if argv is None else argv))
+    except BrokenPipeError:  # the reader has seen enough: `ddb scan | head`
+        give_up(sys.stdout)
+        return BROKEN_PIPE
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def guarded(work: Callable[[], int]) -> int:
+    """Run `work` and return its exit code. Print an error as one sentence. Broken pipes and Ctrl-C are left to the
+    caller.
+    """
+    try:
+        code = work()
+        sys.stdout.flush()
+        return code
+    except DdbError as error:
+        complain(error.message)
+        return error.exit_code
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        if error.errno == errno.EBADF:
+            complain("Standard input or output is closed.")
+        else:
+            complain(f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}.")
+        return USAGE if error.filename else ERROR  # the user has named the file
+
+
+def run(argv: Sequence[str], client: Client | None = None) -> int:
+    """Run a command line and return its exit code. `client` is the shell's, which its commands share. Raises DdbError,
+    OSError and KeyboardInterrupt.
+    """
+    name, words = split(argv)
+    if name == "help":
+        name, words = split([*words, "--help"])
+    own = words[: words.index("--")] if "--" in words else words
+    wants_help = "--help" in own or "-h" in own
+    if not name and (wants_help or "--version" in own):
+        say(overview() if wants_help else f"ddb {__version__}")
+        return OK
+    if not name:
+        sys.stderr.write(f"{overview()}\n")
+        return USAGE
+    if name not in COMMANDS:
+        low = name.lower()
+        close = f"Did you mean {ELSEWHERE[low]}?" if low in ELSEWHERE else suggestion(low, COMMANDS)
+        raise UsageError(f"There is no command {name!r}. {close or '`ddb --help` lists them all.'}")
+    one = find(name)
+    if not runs_here(name):  # it says so, whatever the arguments are
+        return one.run(None, argparse.Namespace())
+    if wants_help:
+        say(explain(one))
+        return OK
+    args = parse(one, words)
+    if not one.online:
+        return one.run(None, args)
+    # Through the environment, both reach the commands of a shell and of a script that holds a lock.
+    with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
+        return _run_online(one, args, client)
+
+
+def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -> int:
+    is_like_the_shell = args.server is None and args.timeout is None and args.credentials is None
+    args.timeout = args.timeout or one.timeout_s
+    if client is not None:
+        if args.credentials is None:
+            args.server = args.server or ",".join(client.given)
+        if is_like_the_shell and not one.discover:
+            return _ask(one, client, args)
+    args.server = args.server or servers_in(args.credentials) or default_server()
+    with connected(args.server, args.timeout - _reason_s(args), one.discover and args.discover) as client:
+        return _ask(one, client, args)
+
+
+def connected(servers: str, timeout_s: float, discover: bool) -> Client:
+    """A client of the nodes in `--server`, or of the cluster whose registry is named there. Raises a DdbError."""
+    if not servers.startswith("registry="):
+        return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=UNREACHABLE_S)
+    client = connect(servers, timeout_s=timeout_s, discover=discover)
+    try:
+        client.status()  # so that `client.servers` has the nodes
+    except BaseException:
+        client.close()
+        raise
+    return client
+
+
+def _reason_s(args: argparse.Namespace) -> float:
+    return float(min(REASON_S, args.timeout / 4))
+
+
+def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
+    """Run a command. If the cluster does not answer, ask all its members why."""
+    try:
+        return one.run(client, args)
+    except DdbError as error:
+        if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
+            reason = cluster_status.trouble(cluster_status.ask_all_of(client, _reason_s(args) / 2, args.discover))
+            if reason and isinstance(error, Timeout):
+                raise type(error)(f"The outcome is unknown. {reason}") from None
+            if reason:
+                raise NoLeader(reason) from None
+        if isinstance(error, BadRequest) and error.message.startswith("`op` must be"):
+            raise BadRequest(
+                f"{args.server} does not know this command. If it is a registry, use --server registry={args.server}."
+            ) from None
+        if isinstance(error, BadRequest) and "lease_grant" in error.message:
+            raise NotFound(error.message.replace("lease_grant", "`ddb lease grant`")) from None
+        if isinstance(error, Unreachable) and any(server in error.message for server in client.servers):
+            if args.server == DEFAULT_SERVER:
+                hint = "Start a cluster with `ddb up`, or choose another with --server or DDB_SERVER."
+                raise Unreachable(f"{error.message} {hint}") from None
+            if args.server == os.environ.get("DDB_SERVER"):
+                raise Unreachable(f"{error.message} These addresses come from DDB_SERVER.") from None
+        raise
+
+
+def overview() -> str:
+    """The text of `ddb --help`."""
+    groups = [
+        "\n".join(f"  {name:12}{find(name).summary}" for names in group.values() for name in names) for group in GROUPS
+    ]
+    return OVERVIEW.format(version=__version__, commands="\n\n".join(groups), server=DEFAULT_SERVER)

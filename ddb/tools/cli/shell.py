@@ -1,0 +1,305 @@
+"""The interactive shell: the same commands, one after another, with one client.
+
+Lines are kept in $XDG_STATE_HOME/ddb/history, which only the user can read. The shell reads and writes that file
+itself, because GNU readline and macOS's libedit have different formats and functions for it. Without either of them,
+all else works.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+import shlex
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NoReturn, TextIO
+
+import ddb.util.text
+from ddb.client.generated.client import Client
+from ddb.config import USAGE, seconds
+from ddb.errors import DdbError
+from ddb.tools.admin.cluster_status import dimmed, wants_colour
+from ddb.tools.cli import main
+from ddb.tools.cli.arguments import COMMANDS, command, find, split
+from ddb.tools.cli.completion import last_word, offers
+from ddb.tools.cli.console import INTERRUPTED, OK, UsageError, complain, say
+from ddb.tools.cli.formats import ALL_FORMATS
+from ddb.tools.cli.shell_words import Unfinished, words_of
+from ddb.util.plural import plural
+
+try:
+    import readline
+except ImportError:  # a Python that was built without it
+    readline = None  # type: ignore[assignment]
+
+HISTORY_LINES: Final = 10_000
+
+OWN_HELP: Final = r"""
+The shell's own commands:
+
+  \timing           toggle showing how long each command takes
+  \watch S COMMAND  run COMMAND every S seconds until Ctrl-C
+  \o [FORMAT]       set the output format (table, json, csv or raw), or reset it
+  exit, \q          leave the shell, like Ctrl-D"""
+_OWN: Final = re.compile(r"\s*(\\watch\s+\S+|\\(?:timing|watch|o|q|\?)(?!\S)|)")
+"""The beginning of a line that is meant for the shell itself. It may be empty."""
+
+Execute = Callable[[Sequence[str]], int]
+"""Runs the words of one command, prints its result, and returns its exit code."""
+
+
+class Script:
+    """Stands in for standard input that is a script, so that no command reads the script as its `-`."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self.isatty = stream.isatty
+        self._lines = ddb.util.text.stream(stream.buffer, "surrogateescape") if hasattr(stream, "buffer") else stream
+
+    def readline(self) -> str:
+        """The next line. Raises UsageError."""
+        try:
+            return self._lines.readline().removeprefix("\ufeff")  # `cat one two` has a byte order mark for each
+        except UnicodeDecodeError as error:
+            raise UsageError(f"The script is not valid {error.encoding.upper()}, so the rest was not run.") from None
+
+    @property
+    def buffer(self) -> NoReturn:
+        """The stream that `-` reads. Raises UsageError."""
+        raise UsageError("Standard input is the script itself. Read a file instead.")
+
+
+class Shell:
+    """Runs the commands on standard input. `client` is for completion."""
+
+    def __init__(self, client: Client, execute: Execute) -> None:
+        self.interactive = sys.stdin.isatty()
+        self._client = client
+        self._execute = execute
+        self._begun = ""  # the lines so far of a command that isn't finished
+        self._candidates: list[str] = []
+        self._last_kept = ""  # in the history
+        self._is_timing = False
+        self._format: str | None = None
+
+    def run(self) -> int:
+        """Run commands until the end of the input. Returns the exit code of the last failed command, or 0 on a
+        terminal."""
+        code, number, begun_at = OK, 0, 0  # lines, and where the last command began
+        reason = ""  # why that command is not finished
+        self._greet()
+        self._prepare_editing()
+        while self.interactive or code != INTERRUPTED:
+            try:
+                line = self._begun + input(("...> " if self._begun else "ddb> ") if self.interactive else "")
+                number += 1
+                begun_at = begun_at if self._begun else number
+                if line.lstrip().startswith("#"):
+                    continue
+                try:
+                    own, words = _read(line)
+                except Unfinished as unfinished:
+                    reason = unfinished.reason
+                    self._begun = line[:-1] if reason == "backslash" else f"{line}\n"
+                    continue
+                self._begun = ""
+                if [*own, *words] in (["exit"], ["quit"], [r"\q"]):
+                    break
+                if own or words:
+                    self._keep(line)
+                    code = self._run(own, words) or code
+            except EOFError:
+                break
+            except KeyboardInterrupt:
+                self._begun, code = "", INTERRUPTED
+                sys.stdout.flush()
+                sys.stderr.write("\n")
+                sys.stderr.flush()
+        if self.interactive:
+            say("")
+            return OK
+        if self._begun:
+            mark = "bracket" if reason == "bracket" else "quote"
+            complain(f"A {mark} on line {begun_at} is not closed, so the rest of the script was not run.")
+            return USAGE
+        return code
+
+    def _run(self, own: Sequence[str], words: Sequence[str]) -> int:
+        """Run the shell's `own` command with `words`, or else these. Returns the exit code."""
+        match [*own, *words]:
+            case ["help" | "?" | r"\?"]:
+                say(f"{main.overview()}\n{OWN_HELP}")
+            case ["help" | "?" | r"\?", "timing" | "o" | "q" | "exit"]:
+                say(OWN_HELP.lstrip())
+            case ["?" | r"\?", *about]:
+                return self._execute(["help", *about])
+            case _ if not own:
+                return self._timed(words)
+            case [r"\timing"]:
+                self._is_timing = not self._is_timing
+                say(f"timing is {'on' if self._is_timing else 'off'}")
+            case [r"\o"]:
+                self._format = None
+            case [r"\o", form] if form in ALL_FORMATS:
+                self._format = form
+            case [r"\watch", pause, _, *_]:
+                return self._repeat(pause, words)
+            case _:
+                complain(f"{own[0]} can't be used like this. See `help`.")
+                return USAGE
+        return OK
+
+    def _timed(self, words: Sequence[str]) -> int:
+        """Run a command in the shell's format, if it has that."""
+        name, _ = split(words)
+        has_format = name in COMMANDS and find(name).json and self._format in find(name).formats
+        began_s = time.perf_counter()
+        code = self._execute([f"--output={self._format}", *words] if has_format else words)
+        if self._is_timing:
+            say(dimmed(f"took {(time.perf_counter() - began_s) * 1000:.1f} ms", wants_colour(sys.stdout)))
+        return code
+
+    def _repeat(self, pause: str, words: Sequence[str]) -> int:
+        """Run a command every `pause` seconds. Only Ctrl-C ends that."""
+        try:
+            pause_s = seconds(0.05, 86400)(pause)
+        except argparse.ArgumentTypeError as error:
+            complain(rf"\watch: {error}.")
+            return USAGE
+        while True:
+            heading = f"{time.strftime('%H:%M:%S')}, every {pause_s:g} s; Ctrl-C to stop: {' '.join(words)}"
+            say(dimmed(heading, wants_colour(sys.stdout)))
+            self._timed(words)
+            sys.stdout.flush()
+            time.sleep(pause_s)
+
+    def _greet(self) -> None:
+        """Show the cluster and how to get help."""
+        if not self.interactive:
+            return
+        try:
+            status = self._client.status(timeout_s=1.0)
+            leader = (status.get("leader") or {}).get("name", "nobody")
+            members = plural(len(status.get("members", ())), "member")
+            say(f"ddb {status['version']}, {members}, led by {leader}. Type help, or press Tab.")
+        except DdbError as error:
+            complain(f"No server has answered yet. {error.message}")
+
+    # ---------------------------------------------------------- completion
+
+    def complete(self, text: str, state: int) -> str | None:
+        """Return the candidate number `state` for `text`, as readline asks for it."""
+        if state == 0:
+            self._candidates = []
+            assert readline is not None
+            with contextlib.suppress(DdbError):
+                self._candidates = self.candidates(readline.get_line_buffer(), readline.get_begidx(), len(text))
+        return self._candidates[state] if state < len(self._candidates) else None
+
+    def candidates(self, line: str, begin: int, length: int) -> list[str]:
+        """What the `length` characters of `line` from `begin` on can become. Raises DdbError.
+
+        readline has its own idea of where a word begins. So these are whole words, without what stands before that
+        place.
+        """
+        whole = self._begun + line[: begin + length]
+        if re.fullmatch(r"\\\w*", whole):
+            return [f"{name} " for name in (r"\o", r"\timing", r"\watch") if name.startswith(whole)]
+        given, typed, start = last_word(whole)
+        if whole.startswith(r"\watch"):
+            given = given[2:]
+        skip = len(self._begun) + begin - start  # of a word that began before readline sees its beginning
+        mark = '"' if whole[start : start + 1] == '"' else "'"
+        found = offers(self._client, given, typed)
+        return [(quoted(text, mark) + " " * is_whole)[max(skip, 0) :] for text, is_whole in found if text]
+
+    # ------------------------------------------------------------- history
+
+    def _prepare_editing(self) -> None:
+        """Prepare readline, and load the history."""
+        if readline is None or not self.interactive:
+            return
+        readline.set_completer(self.complete)
+        readline.set_completer_delims(" \t\n")
+        is_libedit = getattr(readline, "backend", "") == "editline" or "libedit" in (readline.__doc__ or "")
+        readline.parse_and_bind("bind ^I rl_complete" if is_libedit else "tab: complete")
+        if hasattr(readline, "set_auto_history"):  # the stand-ins for Windows lack it
+            readline.set_auto_history(False)
+        with contextlib.suppress(OSError, ValueError):  # ValueError: the locale can't spell a line
+            for line in _read_history():
+                self._last_kept = line
+                readline.add_history(line)
+
+    def _keep(self, line: str) -> None:
+        """Add a line to the history, unless it begins with a blank or repeats the last one."""
+        if readline is None or not self.interactive or line[0].isspace() or "\n" in line:
+            return
+        if line != self._last_kept:
+            self._last_kept = line
+            readline.add_history(line)
+            with contextlib.suppress(OSError):
+                _write_history([line], "a")
+
+
+def _read(line: str) -> tuple[list[str], list[str]]:
+    """The words of `line`: those for the shell itself, and the others. Raises Unfinished."""
+    _, own, rest = _OWN.split(line, 1)
+    return own.split(), words_of(rest)
+
+
+def quoted(text: str, mark: str) -> str:
+    """Quote `text` with `mark`, if it needs that to be one word."""
+    if mark == '"' and shlex.quote(text) != text:
+        return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    return shlex.quote(text)
+
+
+def history_file() -> Path:
+    """The file of the history, by the XDG Base Directory Specification."""
+    place = os.environ.get("XDG_STATE_HOME", "")
+    base = Path(place) if os.path.isabs(place) else Path.home() / ".local" / "state"  # "must be absolute", it says
+    return base / "ddb" / "history"
+
+
+def _read_history() -> list[str]:
+    """The last lines of the history. The file is shortened to these."""
+    saved = [line for line in ddb.util.text.read(history_file(), "surrogateescape").split("\n") if line]
+    lines = saved
+    if saved[:1] == ["_HiStOrY_V2_"]:  # libedit has written it for an earlier version
+        lines = [line.replace(r"\040", " ").replace(r"\134", "\\") for line in saved[1:]]
+    lines = lines[-HISTORY_LINES:]
+    if lines != saved:
+        _write_history(lines, "w")
+    return lines
+
+
+def _write_history(lines: Sequence[str], mode: str) -> None:
+    file = history_file()
+    file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    file.touch(0o600)
+    with file.open(mode, encoding="utf-8", errors="surrogateescape") as out:
+        out.writelines(f"{line}\n" for line in lines)
+
+
+@command(
+    examples=("ddb shell", "ddb shell < script"),
+    json=False,
+    exit_codes="that of the last command that failed, or 0 on a terminal",
+)
+def shell(client: Client, args: argparse.Namespace) -> int:
+    """Run commands interactively, with completion and history.
+
+    Type commands without `ddb`, and quote as in any shell: put user/7 '{"age": 41}' -t json
+
+    In a transaction or with -t json, JSON needs no quotes and can span several lines. A # starts a comment if it is a
+    word by itself or starts the line. `help` also lists the shell's own commands.
+
+    Tab completes commands, options and keys. Ctrl-C cancels the current line or command, and Ctrl-D exits. History is
+    saved in ~/.local/state/ddb/history, except for lines that start with a space.
+    """
+    if not sys.stdin.isatty() and not isinstance(sys.stdin, Script):
+        sys.stdin = Script(sys.stdin)
+    return Shell(client, lambda words: main.guarded(lambda: main.run(words, client))).run()

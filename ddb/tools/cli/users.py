@@ -1,0 +1,126 @@
+"""The commands user and secure."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.client.generated.client import Client
+from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
+from ddb.errors import DdbError
+from ddb.security.credentials import Credentials, hash_token, new_token
+from ddb.tools.cli.arguments import Argument, command, servers_in, utf8
+from ddb.tools.cli.console import OK, UsageError, is_utf8, one_key, say, say_json, show, show_table
+
+RIGHTS: Final = {"r": "r", "rw": "rw", "none": ""}
+
+
+def _right(text: str) -> tuple[str, str]:
+    """A `kind` for what --allow takes."""
+    prefix, colon, right = text.rpartition(":")
+    if not colon or right not in RIGHTS or not is_utf8(prefix):
+        raise argparse.ArgumentTypeError(f"{text!r} is not PREFIX:r, PREFIX:rw or PREFIX:none")
+    return prefix, RIGHTS[right]
+
+
+@command(
+    Argument("add|allow|remove|list", "the action"),
+    Argument("[NAME]", "the user's name", utf8),
+    Argument("--allow PREFIX:RIGHT …", 'grant r, rw or none on a prefix; ":r" covers all keys (repeatable)', _right),
+    Argument("--admin", "make the user an administrator, with full access"),
+    Argument("--metrics", "allow only reading the metrics, for monitoring systems"),
+    Argument("--file FILE", "with add: where to write the credentials (default: NAME.ddb)", Path),
+    examples=(
+        "ddb user add app --allow jobs/:rw --allow config/:r",
+        "ddb user add ada --admin",
+        "ddb user add prometheus --metrics",
+        "ddb user allow app --allow config/:none",
+        "ddb user remove app",
+        "ddb user list",
+    ),
+)
+def user(client: Client, args: argparse.Namespace) -> int:
+    """Manage the users of a secured cluster and their rights.
+
+    `add` writes a credentials file that only you can read. Hand it to the person or program that needs it;
+    docs/security.md explains how to use it. `allow` changes the rights on the prefixes you name. Revoked rights end
+    immediately, even for open watches.
+
+    Run this with an administrator's credentials, or on a node's host with --server DIR/ddb.sock, where DIR is the
+    node's data directory.
+    """
+    action = args.choice
+    allow = {"": "admin"} if args.admin else {"": "metrics"} if args.metrics else dict(args.allow)
+    if (args.name is None) != (action == "list"):
+        raise UsageError(f"`ddb user {action}` takes {'no' if action == 'list' else 'a'} user name.")
+    if args.admin + args.metrics + bool(args.allow) > 1:
+        raise UsageError("Give only one of --admin, --metrics and --allow.")
+    if bool(allow) != (action in ("add", "allow")):
+        raise UsageError(f"`ddb user {action}` takes {'no rights' if allow else '--allow, --admin or --metrics'}.")
+    if args.file is not None and action != "add":
+        raise UsageError(f"`ddb user {action}` takes no --file.")
+    if action == "list":
+        return _list(client, args)
+    if action == "add":
+        return _add(client, args, allow)
+    if not args.admin:
+        users = client.call({"op": "user_list"})["users"]
+        if [user["name"] for user in users if user["allow"].get("") == "admin"] == [args.name]:
+            raise UsageError(f"{args.name} is the only administrator. Add another first: `ddb user add NAME --admin`.")
+    if action == "remove":
+        reply = client.call({"op": "user_remove", "name": args.name})
+        return show(args, reply, f"{args.name} was removed at revision {reply['rev']}")
+    reply = client.call({"op": "user_allow", "name": args.name, "allow": allow})
+    return show(args, reply, f"{args.name} may use: {_shown(reply['allow'])}")
+
+
+def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int:
+    """Write the credentials first, so that no user is without them."""
+    path = args.file or Path(f"{args.name}.ddb")
+    if args.file is None and path.name != f"{args.name}.ddb":
+        raise UsageError(f"{args.name!r} can't be used as a file name. Add --file FILE.")
+    authority = client.call({"op": "authority"})["authority"]
+    registry = [server for server in servers_in(os.environ.get(VARIABLE)).split(",") if server.startswith(OF_REGISTRY)]
+    credentials = Credentials([*(member.address for member in client.members()), *registry], authority, new_token())
+    try:
+        credentials.save(path)
+    except FileExistsError:
+        raise UsageError(f"{path} already exists. Remove it, or choose another file with --file.") from None
+    request = {"op": "user_add", "name": args.name, "hash": hash_token(credentials.token), "allow": allow}
+    try:
+        reply = client.call(request)
+    except DdbError as error:
+        if error.definite:
+            path.unlink()
+        raise
+    return show(args, {**reply, "file": str(path)}, f"saved the credentials of {args.name} to {path}")
+
+
+def _list(client: Client, args: argparse.Namespace) -> int:
+    reply = client.call({"op": "user_list"})
+    if args.json:
+        say_json(reply)
+        return OK
+    rows = [[user["name"], _shown(user["allow"])] for user in reply["users"]]
+    show_table(["USER", "MAY USE"], rows) if rows else say("There are no users.")
+    return OK
+
+
+def _shown(allow: dict[str, Any]) -> str:
+    if allow.get("") == "admin":
+        return "everything (administrator)"
+    shown = [right if right == "metrics" else f"{one_key(prefix)}:{right}" for prefix, right in sorted(allow.items())]
+    return ", ".join(shown) or "nothing"
+
+
+@command(examples=("ddb secure",))
+def secure(client: Client, args: argparse.Namespace) -> int:
+    """Require credentials from all clients from now on.
+
+    This is the last step in securing a running cluster (docs/security.md). First restart each node with --join and give
+    every client its credentials. A cluster that was secured from the start does not need this command.
+    """
+    reply = client.call({"op": "secure"})
+    return show(args, reply, f"clients need credentials as of revision {reply['rev']}")

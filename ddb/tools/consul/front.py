@@ -1,0 +1,97 @@
+"""A running front: its server, its watch of the cluster, and the tasks that end expired sessions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import socket
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from ddb.aio import Client, Compacted, DdbError, Forbidden, Unauthorized, Watch
+from ddb.net.addresses import BACKLOG
+from ddb.tools.consul.api import Agent, Api, explained
+from ddb.tools.consul.layout import ROOT
+from ddb.tools.consul.queries import Queries
+from ddb.tools.consul.server import Connection, Guard, Limiter
+from ddb.tools.consul.sessions import Reaper, Sessions
+
+log = logging.getLogger(__name__)
+
+PROBE_EVERY_S: Final = 2.0
+RETRY_S: Final = 0.5
+REAPING_TASKS: Final = 16
+
+
+async def serve(
+    db: Client, listeners: Sequence[socket.socket], agent: Agent, guard: Guard, on_ready: Callable[[], None]
+) -> None:
+    """Serve at the `listeners` until SIGTERM or Ctrl-C. Raises a DdbError if the cluster refuses the credentials."""
+    loop = asyncio.get_running_loop()
+    stopped = asyncio.Event()
+    async with db:
+        await _check_rights(db)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stopped.set)
+        queries = Queries(db)
+        sessions = Sessions(db)
+        reaper = Reaper(db, sessions)
+        connect = partial(Connection, Api(db, agent, queries, sessions).answer, guard, Limiter())
+        async with asyncio.TaskGroup() as group:
+            works = [_follow(db, queries, reaper), reaper.sweep(), *(reaper.reap() for _ in range(REAPING_TASKS))]
+            tasks = [group.create_task(work) for work in works]
+            servers = [await loop.create_server(connect, sock=listener, backlog=BACKLOG) for listener in listeners]
+            on_ready()
+            await stopped.wait()
+            for server in servers:
+                server.close()
+            for task in tasks:
+                task.cancel()
+
+
+async def _check_rights(db: Client) -> None:
+    """Raise an error if the cluster refuses this front. A cluster that is down may come back, so that is no error."""
+    try:
+        # The cluster checks the right to write, but never runs this branch.
+        await db.txn(else_={"op": "put", "key": ROOT, "value": None}, timeout_s=PROBE_EVERY_S)
+    except (Unauthorized, Forbidden):
+        raise
+    except DdbError:
+        pass  # `_follow` reports it
+
+
+async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
+    """Tell the `queries` and the `reaper` of every change. Never returns."""
+    is_failing = False
+    while True:
+        try:
+            async with db.watch(prefix=ROOT) as watch:
+                if is_failing:
+                    log.warning("The cluster answers again.")
+                is_failing = False
+                queries.wake_all()
+                reaper.sweep_soon()
+                while True:
+                    event = await watch.wait(PROBE_EVERY_S)
+                    if event is not None:
+                        queries.wake(event.key)
+                        reaper.note(event)
+                    elif not await _is_current(db, watch):
+                        break
+        except Compacted:
+            pass  # this front fell behind, and starts afresh
+        except DdbError as error:
+            if not is_failing:
+                log.warning("The front can't use the cluster, and keeps trying. %s", explained(error))
+            is_failing = True
+            queries.wake_all(error)
+            await asyncio.sleep(RETRY_S)
+
+
+async def _is_current(db: Client, watch: Watch) -> bool:
+    """Whether a quiet `watch` can be trusted. It waits for ever if the cluster is out of reach, and then this raises a
+    DdbError. It also waits if a new cluster with lower revisions has taken over the addresses."""
+    watched_rev = watch.rev
+    return (await db.scan(ROOT, limit=1, keys_only=True)).rev >= watched_rev

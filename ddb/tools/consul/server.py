@@ -1,0 +1,265 @@
+"""The front's HTTP server: connections, their limits, and who may ask.
+
+Invariants:
+- A request is refused from its head if its `Host`, `Origin` or token is wrong. Its body is not kept.
+- A connection has one request in work, and reads only a little ahead.
+- Idle connections can't lock others out. If the server is full, it closes the one that has been idle for longest, and
+  first those that never sent an accepted request.
+- If a caller hangs up, its blocking query stops waiting. Its write goes on, as in Consul.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import resource
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from ddb.errors import DdbError, Forbidden, TooLarge
+from ddb.net.http import HttpError, HttpParser, Request, Response, render
+from ddb.net.http_api import refuse_foreign_origin
+from ddb.tools.consul.api import UNKNOWN, text
+
+log = logging.getLogger(__name__)
+
+BODY_BYTES_MAX: Final = 512 << 10
+CONNECTIONS_MAX: Final = 4096
+DESCRIPTORS_KEPT: Final = 128  # for the connections to the cluster, and those that are being accepted
+HELD_BYTES_MAX: Final = 128 << 20  # requests and unsent responses of all connections
+SMALL_BYTES: Final = 16 << 10  # a connection may always hold so much, so that sessions can be renewed
+AHEAD_BYTES_MAX: Final = 64 << 10  # a connection that is not read can't tell that its caller has hung up
+STALL_S: Final = 30.0  # for the rest of a request, and for taking some of a response
+LINGER_S: Final = 10.0
+TLS_HELLO: Final = b"\x16\x03"
+TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu looks for these words
+FULL: Final = "The front holds too much data for other connections. Try again later."
+
+Answer = Callable[[Request], Awaitable[Response]]
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """Admits callers with the `token`, if there is one. Web pages may write only if they come from `allow_hosts`."""
+
+    token: str | None = None
+    allow_hosts: tuple[str, ...] = ()
+
+    @property
+    def host_names(self) -> set[str]:
+        """The names that `Host` may have."""
+        return {name.lower().removesuffix(".") for name in ("localhost", socket.gethostname(), *self.allow_hosts)}
+
+    def check(self, request: Request) -> None:
+        """Raise Forbidden unless `request` is allowed."""
+        if request.method not in ("GET", "HEAD"):
+            refuse_foreign_origin(request, self.allow_hosts)
+        given = request.query.get("token") or request.headers.get("x-consul-token") or request.token or ""
+        if self.token is not None and not hmac.compare_digest(given.encode(), self.token.encode()):
+            cause = "The token is wrong" if given else "There is no token"
+            raise Forbidden(f"Permission denied. {cause}. Put the one from the front's file in CONSUL_HTTP_TOKEN.")
+
+
+class Limiter:
+    """Counts the connections of one front, and the memory that they hold."""
+
+    def __init__(self) -> None:
+        descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.connections_max = CONNECTIONS_MAX
+        if descriptors_max != resource.RLIM_INFINITY:
+            self.connections_max = min(CONNECTIONS_MAX, max(descriptors_max - DESCRIPTORS_KEPT, descriptors_max // 2))
+        self._held: dict[asyncio.Transport, int] = {}
+        self._held_bytes = 0
+        self._new: dict[asyncio.Transport, None] = {}  # without an accepted request so far, oldest first
+        self._idle: dict[asyncio.Transport, None] = {}  # between two requests, oldest first
+
+    def admit(self, connection: asyncio.Transport) -> bool:
+        """Count a new `connection`. Returns False if the server is full of busy ones."""
+        if len(self._held) >= self.connections_max:
+            victim = next(iter(self._new or self._idle), None)
+            if victim is None:
+                return False
+            self.remove(victim)
+            victim.abort()
+        self._held[connection] = 0
+        self._new[connection] = None
+        return True
+
+    def remove(self, connection: asyncio.Transport) -> None:
+        self.note_busy(connection)
+        self._held_bytes -= self._held.pop(connection, 0)
+
+    def note_busy(self, connection: asyncio.Transport) -> None:
+        self._new.pop(connection, None)
+        self._idle.pop(connection, None)
+
+    def note_idle(self, connection: asyncio.Transport) -> None:
+        if connection in self._held:
+            self._idle[connection] = None
+
+    def hold(self, connection: asyncio.Transport, size_bytes: int) -> bool:
+        """Count `size_bytes` for `connection` from now on. Returns False if the others have used up the memory."""
+        if connection not in self._held:
+            return False
+        others_bytes = self._held_bytes - self._held[connection]
+        self._held[connection] = size_bytes
+        self._held_bytes = others_bytes + size_bytes
+        return size_bytes <= SMALL_BYTES or others_bytes < HELD_BYTES_MAX
+
+
+class Connection(asyncio.Protocol):
+    """One caller's connection. A task answers its requests in order."""
+
+    def __init__(self, answer: Answer, guard: Guard, limiter: Limiter) -> None:
+        self._answer = answer
+        self._guard = guard
+        self._limiter = limiter
+        self._parser: HttpParser | None = HttpParser(BODY_BYTES_MAX, guard.host_names, needs_length=False)
+        self._requests: deque[Request | bytes] = deque()
+        self._changed = asyncio.Event()  # input has come or ended, an answer is ready, or the output has gone
+        self._has_hung_up = False
+        self._ahead_bytes = 0  # received since no request was waiting
+
+    # --- what asyncio calls -----------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport: asyncio.Transport = transport
+        transport.set_write_buffer_limits(0)
+        self._task = asyncio.create_task(self._serve(self._limiter.admit(transport)))
+
+    def data_received(self, data: bytes) -> None:
+        if self._parser is not None:
+            if data.startswith(TLS_HELLO) and not len(self._parser):
+                self._parser.error = HttpError(400, "The front speaks HTTP, not HTTPS.")
+            self._requests += self._parser.feed(data)
+            self._ahead_bytes += len(data)
+            if self._requests and self._ahead_bytes > AHEAD_BYTES_MAX:
+                self._transport.pause_reading()
+            self._changed.set()
+
+    def eof_received(self) -> bool:
+        self._has_hung_up = True
+        self._changed.set()
+        return True  # a caller that only shuts down its sending side still gets its answers
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._limiter.remove(self._transport)
+        self.eof_received()
+
+    def resume_writing(self) -> None:
+        self._changed.set()
+
+    # --- the task ---------------------------------------------------------------------------------------------------
+
+    async def _serve(self, is_admitted: bool) -> None:
+        try:
+            if is_admitted:
+                await self._serve_requests()
+            else:
+                await self._refuse(HttpError(429, "The front has too many connections. Start another one for more."))
+        except OSError:
+            pass  # the caller has stalled, or is gone
+        finally:
+            self._transport.abort()
+
+    async def _serve_requests(self) -> None:
+        try:
+            while await self._serve_one():
+                self._limiter.note_idle(self._transport)
+        except DdbError as error:
+            await self._refuse(error)
+
+    async def _serve_one(self) -> bool:
+        """Answer the next request. Returns whether another may follow. Raises a DdbError to refuse the connection."""
+        request = await self._receive()
+        if request is None:
+            return False
+        self._limiter.note_busy(self._transport)
+        try:
+            response = await self._respond(request)
+        except Exception:
+            log.exception("A bug has ended a request")
+            response = text(500, f"{UNKNOWN} This is a bug in ddb, and the front's log has the details.")
+        if not self._limiter.hold(self._transport, len(response.body or b"")):
+            response = text(429, FULL) if request.method == "GET" else text(500, f"{UNKNOWN} {FULL}")
+        self._transport.write(render(response, request))
+        del response
+        await self._flush()
+        return request.keep_alive
+
+    async def _respond(self, request: Request) -> Response:
+        """The response to `request`. A blocking query gets it at once if its caller hangs up."""
+        if request.method != "GET" or "index" not in request.query:
+            return await self._answer(request)
+        answering = asyncio.ensure_future(self._answer(request))
+        answering.add_done_callback(lambda _: self._changed.set())
+        while not (answering.done() or self._has_hung_up):
+            await self._wait(None)
+        if answering.cancel():  # of two values for `wait`, the first counts
+            return await self._answer(replace(request, target=request.target.replace("?", "?wait=1ns&", 1)))
+        return answering.result()
+
+    async def _receive(self) -> Request | None:
+        """The next request, or None if the caller has hung up. Raises a DdbError if it is refused."""
+        parser = self._parser
+        assert parser is not None
+        while True:
+            if self._requests:
+                request = self._requests.popleft()
+                if isinstance(request, bytes):  # 100 Continue
+                    self._transport.write(request)
+                    continue
+                self._check(request, len(request.body))
+                self._resume()
+                return request
+            if parser.error is not None:
+                raise parser.error
+            if self._has_hung_up:
+                return None
+            self._check(parser.head, len(parser))
+            self._resume()
+            await self._wait(STALL_S if len(parser) else None)
+
+    def _check(self, request: Request | None, size_bytes: int) -> None:
+        if request is not None:
+            self._guard.check(request)
+        if not self._limiter.hold(self._transport, size_bytes):
+            raise HttpError(429, FULL)
+
+    def _resume(self) -> None:
+        if not self._requests and not self._has_hung_up:
+            self._ahead_bytes = 0
+            self._transport.resume_reading()
+
+    async def _wait(self, timeout_s: float | None) -> None:
+        self._changed.clear()
+        async with asyncio.timeout(timeout_s):
+            await self._changed.wait()
+
+    async def _flush(self) -> None:
+        """Wait until the response is sent. Raises TimeoutError if the caller takes nothing of it for STALL_S."""
+        while unsent := self._transport.get_write_buffer_size():
+            try:
+                await self._wait(STALL_S)
+            except TimeoutError:
+                if self._transport.get_write_buffer_size() == unsent:
+                    raise
+
+    async def _refuse(self, error: DdbError) -> None:
+        """Answer with `error`, and discard the rest of the input. If the connection closed with unread input, the
+        caller would get a reset instead of the answer."""
+        self._parser = None
+        self._requests.clear()
+        self._limiter.hold(self._transport, 0)
+        status = error.status if isinstance(error, HttpError) else 403
+        response = text(413, TOO_LARGE) if isinstance(error, TooLarge) else text(status, error.message)
+        self._transport.write(render(response, None))
+        self._transport.write_eof()
+        self._resume()
+        async with asyncio.timeout(LINGER_S):
+            while not self._has_hung_up:
+                await self._wait(None)

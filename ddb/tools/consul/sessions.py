@@ -1,0 +1,277 @@
+"""Sessions: they hold locks, and end when they are destroyed or not renewed in time.
+
+A lease can only delete keys, while the end of a session may have to change them. So the lease deletes only
+`alive/ID`. Every front watches for that, and the quickest one releases the session's locks.
+
+Invariants:
+- A session lasts at least twice its TTL after the last renewal, as in Consul. Patroni depends on the factor.
+- The first step of ending a session deletes `alive/ID`, and the last one `session/ID`. So any front can finish the work
+  of one that was killed.
+- The lock delay of a key begins in the transaction that releases it, or has passed by then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import math
+import random
+import uuid
+from dataclasses import dataclass, replace
+from functools import partial
+from time import monotonic
+from typing import Any, Final
+
+from ddb.aio import Attempt, BadRequest, Client, DdbError, Event, Forbidden, Item, Overloaded
+from ddb.net.http import HttpError
+from ddb.tools.consul.formats import SECOND_NS, Fields, duration_ns, json_of
+from ddb.tools.consul.layout import ALIVE, SESSION, Entry, delay_of, marks_of
+from ddb.tools.consul.verbs import Entries
+
+log = logging.getLogger(__name__)
+
+TTL_MAX_S: Final = 24 * 3600
+DELAY_DEFAULT_S: Final = 15
+DELAY_MIN_S: Final = 0.001  # up to here there is none: Patroni asks for this because Consul takes 0 for the default
+DELAY_MAX_S: Final = 60.0
+NODE_CHECK: Final = "serfHealth"
+STEP_KEYS_MAX: Final = 200  # so that the reply fits into a session of a cluster that was not upgraded
+STEP_BYTES_MAX: Final = 2 << 20
+READS_MAX: Final = 8  # at a time, so that a step stays small even if all their values are large
+CHOICE_MAX: Final = 256  # the next expired session is chosen from so many of the newest
+SWEEP_EVERY_S: Final = 60.0
+RETRY_S: Final = 1.0
+
+
+def read_settings(body: bytes, node: str, ttl_min_s: float) -> dict[str, Any]:
+    """The settings of the session that `body` asks for, as Consul shows them. Raises HttpError."""
+    try:
+        fields = Fields(json_of(body) if body else None)
+        checks = [*fields.listed("Checks"), *fields.listed("NodeChecks")]
+        checks += [Fields(check).get("ID", "") for check in fields.listed("ServiceChecks")]
+        has_default_check = fields.given.keys().isdisjoint(("checks", "nodechecks"))
+        settings = {
+            "Name": fields.get("Name", ""),
+            "Node": fields.get("Node", node),
+            "LockDelay": _lock_delay_ns(fields.given.get("lockdelay")),
+            "Behavior": fields.get("Behavior", "") or "release",
+            "TTL": fields.get("TTL", ""),
+            "NodeChecks": [NODE_CHECK] if has_default_check or checks else [],
+            "ServiceChecks": None,
+        }
+    except ValueError as error:
+        raise HttpError(400, f"Request decode failed: {error}") from None
+    _check(settings, node, ttl_min_s)
+    for check in checks:
+        if check != NODE_CHECK:
+            raise HttpError(500, f"Missing check '{check}' registration")
+    return settings
+
+
+def _lock_delay_ns(given: Any) -> int:
+    if given is None:
+        return DELAY_DEFAULT_S * SECOND_NS
+    delay_ns = duration_ns(given) if isinstance(given, str) else given
+    if type(delay_ns) not in (int, float) or abs(delay_ns) >= 1 << 63:
+        raise ValueError("LockDelay must be a duration or a number")
+    delay_ns = max(int(delay_ns), 0)
+    return delay_ns * SECOND_NS if delay_ns < 1000 else delay_ns  # Consul takes small numbers for seconds
+
+
+def _check(settings: dict[str, Any], node: str, ttl_min_s: float) -> None:
+    if not settings["Node"]:
+        raise HttpError(500, "Must provide Node")
+    if settings["Behavior"] not in ("release", "delete"):
+        raise HttpError(500, f"Invalid Behavior setting '{settings['Behavior']}'")
+    try:
+        ttl_ns = duration_ns(settings["TTL"] or "0")
+    except ValueError as error:
+        raise HttpError(500, f"Session TTL '{settings['TTL']}' invalid: {error}") from None
+    if ttl_ns and not ttl_min_s <= ttl_ns / SECOND_NS <= TTL_MAX_S:
+        raise HttpError(500, f"Invalid Session TTL '{ttl_ns}', must be between [{ttl_min_s:g}s=24h0m0s]")
+    if settings["Node"].lower() != node.lower():
+        raise HttpError(500, "Missing node registration")
+
+
+def is_session(item: Item) -> bool:
+    """Whether a front wrote `item`, which stands among the sessions. Fronts leave all other keys there alone."""
+    match item.value:
+        case {"Node": str(), "LockDelay": int(), "Behavior": str()}:
+            return True
+    return False
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The result of one step of ending a session."""
+
+    is_last: bool
+    delay_lease: int | None
+
+
+class Sessions:
+    """Creates, renews and ends sessions. All methods raise a DdbError if the cluster does not answer."""
+
+    def __init__(self, db: Client) -> None:
+        self._db = db
+        self._dead_since_s: dict[str, float] = {}  # of the sessions that got no lease for their lock delay
+
+    async def create(self, settings: dict[str, Any]) -> str:
+        """Create a session, and return its id."""
+        session = str(uuid.uuid4())
+        ttl_s = duration_ns(settings["TTL"] or "0") / SECOND_NS
+        lease = await self._lease(2 * ttl_s) if ttl_s else None
+        async for attempt in self._db.transaction():
+            async with attempt as tx:
+                tx.put(ALIVE + session, lease, lease=lease)
+                tx.put(SESSION + session, settings)
+        return session
+
+    async def renew(self, session: str) -> Item | None:
+        """Give `session` its full time again, and return its item. Returns None if it has ended."""
+        alive, item = await asyncio.gather(self._db.get(ALIVE + session), self._db.get(SESSION + session))
+        if alive is not None and (alive.value is None or await self._keep_alive(alive)):
+            return item
+        await self.end(session)  # so that the caller never finds a lock that this session still holds
+        return None
+
+    async def _keep_alive(self, alive: Item) -> bool:
+        with contextlib.suppress(BadRequest):
+            await self._db.lease_keepalive(alive.value)
+            return True
+        with contextlib.suppress(BadRequest):
+            await self._db.call({"op": "lease_list", "lease": alive.value})
+            return False  # its time is over, and its end is on the way
+        if await self._db.get(alive.key) is not None:  # the lease exists, but the cluster hides it from this user
+            raise Forbidden("A front of another ddb user created this session. Give all fronts the same credentials.")
+        return False
+
+    async def end(self, session: str) -> None:
+        """End `session` if it exists, and release or delete the keys that it has locked."""
+        alive, item = await asyncio.gather(self._db.get(ALIVE + session), self._db.get(SESSION + session))
+        if item is not None and is_session(item):
+            await self._release_all(session, item.value)
+            if alive is not None and alive.value is not None:
+                with contextlib.suppress(DdbError):  # it has no key, and expires anyway
+                    await self._db.lease_revoke(alive.value)
+        self._dead_since_s.pop(session, None)
+
+    async def _release_all(self, session: str, settings: dict[str, Any]) -> None:
+        delay_s = min(settings["LockDelay"] / SECOND_NS, DELAY_MAX_S)
+        if monotonic() - self._dead_since_s.get(session, math.inf) >= delay_s:
+            delay_s = 0.0
+        step = Step(False, None)
+        while not step.is_last:
+            try:
+                step = await self._db.transact(partial(self._step, session, settings["Behavior"], delay_s))
+            except Overloaded:
+                # The cluster may have no lease left for the delay. Then the locks stay until the delay is over.
+                await self._db.delete(ALIVE + session)
+                self._dead_since_s.setdefault(session, monotonic())
+                raise
+            except BadRequest as error:
+                if "lease" not in error.fields:
+                    raise
+                delay_s *= 2  # the delay's lease ended before the commit
+            else:
+                if step.delay_lease is not None:  # let the delay count from the commit
+                    with contextlib.suppress(DdbError):
+                        await self._db.lease_keepalive(step.delay_lease)
+
+    async def _lease(self, ttl_s: float) -> int:
+        """Grant a lease, and return its id."""
+        try:
+            return (await self._db.lease(ttl_s)).id
+        except Overloaded as error:
+            raise Overloaded(f"A session's TTL and its lock delay each need a lease of ddb. {error.message}") from None
+
+    async def _step(self, session: str, behavior: str, delay_s: float, tx: Attempt) -> Step:
+        """Release as many locks of `session` as fit into one transaction."""
+        prefix = marks_of(session)
+        page = await self._db.scan(prefix, limit=STEP_KEYS_MAX, keys_only=True)
+        # The last step reads the marks in the transaction, which then conflicts with a lock taken meanwhile.
+        marks = [item.key for item in page] if page.more else [mark async for mark, _ in tx.items(prefix)]
+        entries = Entries(tx)
+        released: list[Entry] = []
+        size = 0
+        until_s = monotonic() + self._db.timeout_s / 4  # far from the cluster, the reads could take all the time
+        while marks and size < STEP_BYTES_MAX and monotonic() < until_s:
+            some, marks = marks[:READS_MAX], marks[READS_MAX:]
+            for mark in some:
+                tx.delete(mark)
+            found = await asyncio.gather(*(entries.get(mark.removeprefix(prefix)) for mark in some))
+            size += sum(len(entry.value) for entry in found if entry)
+            released += [entry for entry in found if entry and entry.session == session]
+        for entry in released:
+            if behavior == "delete":
+                entries.delete(entry)
+            else:
+                entries.put(entry, replace(entry, session=""))
+        await entries.save()
+        lease = None
+        if released and delay_s > DELAY_MIN_S:
+            lease = await self._lease(delay_s)
+            for entry in released:
+                tx.put(delay_of(entry.key), entry.key, lease=lease)
+        is_last = not marks and not page.more
+        tx.delete(ALIVE + session)
+        if is_last:
+            tx.delete(SESSION + session)
+        return Step(is_last, lease)
+
+
+class Reaper:
+    """Ends the sessions whose `alive/` key is gone."""
+
+    def __init__(self, db: Client, sessions: Sessions) -> None:
+        self._db = db
+        self._sessions = sessions
+        self._expired: dict[str, None] = {}  # oldest first
+        self._has_work = asyncio.Event()
+        self._must_sweep = asyncio.Event()
+
+    def note(self, event: Event) -> None:
+        """Learn from a change in the cluster."""
+        if event.kind == "delete" and event.key.startswith(ALIVE):
+            self._expired[event.key.removeprefix(ALIVE)] = None
+            self._has_work.set()
+
+    def sweep_soon(self) -> None:
+        """Look at all sessions, because some changes may have been missed."""
+        self._must_sweep.set()
+
+    async def reap(self) -> None:
+        """End one expired session after another. Several tasks may run this. Never returns."""
+        while True:
+            while not self._expired:
+                self._has_work.clear()
+                await self._has_work.wait()
+            # A new one does not wait behind a backlog, and different fronts rarely take the same one.
+            session = random.choice(list(itertools.islice(reversed(self._expired), CHOICE_MAX)))
+            del self._expired[session]
+            try:
+                await self._sessions.end(session)
+            except DdbError as error:
+                log.warning("The expired session %s still holds its locks. %s", session, error.message)
+                await asyncio.sleep(RETRY_S)
+                self._expired[session] = None
+
+    async def sweep(self) -> None:
+        """Look for expired sessions that no change has told of, such as those of an import. Never returns."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SWEEP_EVERY_S):
+                    await self._must_sweep.wait()
+            self._must_sweep.clear()
+            try:
+                # In this order, a session that is created in between does not look expired.
+                known = {key.removeprefix(SESSION) async for key in self._db.keys(SESSION)}
+                alive = {key.removeprefix(ALIVE) async for key in self._db.keys(ALIVE)}
+            except DdbError:
+                await asyncio.sleep(RETRY_S)
+                self.sweep_soon()
+            else:
+                self._expired |= dict.fromkeys(known - alive)
+                self._has_work.set()

@@ -1,0 +1,302 @@
+"""Writes and transactions. A PUT or DELETE of one key is a transaction with one operation.
+
+The front reads the keys, decides what Consul would do, and commits on the condition that nothing it read has changed.
+After a conflict it starts again (`Client.transaction`).
+
+Invariants:
+- A refusal rests on a value that was read, and nothing is written then. Any trouble with the cluster is a DdbError, so
+  an unknown outcome never looks like a refusal.
+- A key that names a session has that session's mark. Only a session that is alive gets new marks.
+- A write that changes nothing leaves the key's revision as it is, and so wakes no query.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+from weakref import WeakValueDictionary
+
+from ddb.aio import Attempt, Client, Overloaded, TooLarge
+from ddb.net.http import HttpError
+from ddb.tools.consul.formats import quoted, session_id
+from ddb.tools.consul.layout import ALIVE, KV, UNCOMMITTED, Entry, delay_of, marks_of
+
+RESULTS_MAX: Final = 20_000
+RESULT_BYTES_MAX: Final = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """One operation of a transaction."""
+
+    verb: str
+    key: str
+    value: bytes = b""
+    flags: int = 0
+    index: int = 0
+    session: str = ""
+
+
+class Refused(Exception):
+    """The condition of an operation does not hold. Outside a transaction, Consul answers `false`."""
+
+
+class RolledBack(Exception):
+    """Nothing was written. `errors` has the cause for each operation that failed, by its position."""
+
+    def __init__(self, errors: dict[int, Refused | HttpError]) -> None:
+        self.errors = errors
+
+
+class Entries:
+    """The entries as one attempt at a transaction sees them. Its own writes stay here until `save`."""
+
+    def __init__(self, tx: Attempt) -> None:
+        self.tx = tx
+        self._written: dict[str, Entry | None] = {}
+
+    async def get(self, key: str) -> Entry | None:
+        return self._written[key] if key in self._written else await self._stored(key)
+
+    async def tree(self, prefix: str) -> list[Entry]:
+        keys = {key.removeprefix(KV) async for key, _ in self.tx.items(KV + prefix)}
+        keys.update(key for key in self._written if key.startswith(prefix))
+        return [entry for key in sorted(keys) if (entry := await self.get(key))]
+
+    def put(self, old: Entry | None, new: Entry) -> Entry:
+        """Write `new` over `old`, and return it with its indexes."""
+        if old is not None and old == new:
+            return old
+        new = replace(new, create_index=old.create_index if old else UNCOMMITTED, modify_index=UNCOMMITTED)
+        self._written[new.key] = new
+        return new
+
+    def delete(self, old: Entry) -> None:
+        self._written[old.key] = None
+
+    async def save(self) -> None:
+        """Add the writes to the attempt, with the marks of the locks that they take and release."""
+        for key, new in self._written.items():
+            old = await self._stored(key)
+            if new is None:
+                self.tx.delete(KV + key)
+            else:
+                self.tx.put(KV + key, new.stored(), anew=old is not None and new.create_index == UNCOMMITTED)
+            old_session, new_session = (entry.session if entry else "" for entry in (old, new))
+            if old_session not in ("", new_session):
+                self.tx.delete(marks_of(old_session) + key)
+            if new_session not in ("", old_session):
+                self.tx.put(marks_of(new_session) + key, None)
+
+    async def _stored(self, key: str) -> Entry | None:
+        item = await self.tx.item(KV + key)
+        return Entry.of(item) if item else None
+
+
+# --- the verbs: each gets the key's present entry, and returns the entries for the response -------------------------
+
+
+async def _set(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    # Consul keeps the holder of the lock, but resets its count.
+    return [entries.put(old, Entry(op.key, op.value, op.flags, 0, old.session if old else ""))]
+
+
+async def _cas(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if op.index != (old.modify_index if old else 0):
+        raise Refused(f"failed to set key {quoted(op.key)}, index is stale")
+    return await _set(entries, op, old)
+
+
+async def _lock(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    session = session_id(_session_in(op))
+    if await entries.tx.item(ALIVE + session) is None:
+        raise HttpError(500, f"invalid session {quoted(op.session)}")
+    before = old or Entry(op.key)
+    if before.session not in ("", session):
+        raise Refused(f"failed to lock key {quoted(op.key)}, lock is already held")
+    lock_index = before.lock_index if before.session else before.lock_index + 1
+    return [entries.put(old, Entry(op.key, op.value, op.flags, lock_index, session))]
+
+
+async def _unlock(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    session = _session_in(op).lower()
+    if old is None or old.session != session:
+        raise Refused(f"failed to unlock key {quoted(op.key)}, lock isn't held, or is held by another session")
+    return [entries.put(old, Entry(op.key, op.value, op.flags, old.lock_index))]
+
+
+def _session_in(op: Operation) -> str:
+    if not op.session:
+        raise HttpError(500, "missing session")
+    return op.session
+
+
+async def _delete(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if old is not None:
+        entries.delete(old)
+    return []
+
+
+async def _delete_cas(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if old is not None and old.modify_index != op.index:
+        raise Refused(f"failed to delete key {quoted(op.key)}, index is stale")
+    return await _delete(entries, op, old)
+
+
+async def _delete_tree(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    for entry in await entries.tree(op.key):
+        entries.delete(entry)
+    return []
+
+
+async def _get(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if old is None:
+        raise Refused(f"key {quoted(op.key)} doesn't exist")
+    return [old]
+
+
+async def _get_or_empty(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    return [old or Entry(op.key, create_index=0, modify_index=0)]
+
+
+async def _get_tree(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    return await entries.tree(op.key)
+
+
+async def _check_session(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if old is None:
+        raise Refused(f"failed to check session, key {quoted(op.key)} doesn't exist")
+    if old.session != op.session.lower():
+        sessions = f"{quoted(old.session)} != {quoted(op.session)}"
+        raise Refused(f"failed session check for key {quoted(op.key)}, current session {sessions}")
+    return [old]
+
+
+async def _check_index(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if old is None:
+        raise Refused(f"failed to check index, key {quoted(op.key)} doesn't exist")
+    if old.modify_index != op.index:
+        indexes = f"{old.modify_index} != {op.index}"
+        raise Refused(f"failed index check for key {quoted(op.key)}, current modify index {indexes}")
+    return [old]
+
+
+async def _check_not_exists(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
+    if old is not None:
+        raise Refused(f"key {quoted(op.key)} exists")
+    return []
+
+
+Verb = Callable[[Entries, Operation, Entry | None], Awaitable[list[Entry]]]
+WRITES: Final[dict[str, Verb]] = {
+    "set": _set,
+    "cas": _cas,
+    "lock": _lock,
+    "unlock": _unlock,
+    "delete": _delete,
+    "delete-cas": _delete_cas,
+    "delete-tree": _delete_tree,
+}
+GETS: Final[dict[str, Verb]] = {"get": _get, "get-or-empty": _get_or_empty, "get-tree": _get_tree}
+VERBS: Final[dict[str, Verb]] = {
+    **WRITES,
+    **GETS,
+    "check-session": _check_session,
+    "check-index": _check_index,
+    "check-not-exists": _check_not_exists,
+}
+
+
+# --- transactions ---------------------------------------------------------------------------------------------------
+
+
+async def _admit(entries: Entries, op: Operation) -> list[Entry]:
+    """The checks that Consul makes on all operations before it runs any."""
+    if not op.key and op.verb != "delete-tree":
+        raise Refused("Must provide key")
+    if op.verb == "lock" and await entries.tx.item(delay_of(op.key)) is not None:
+        raise Refused(f"failed to lock key {quoted(op.key)} due to lock delay")
+    return []
+
+
+async def _apply(entries: Entries, op: Operation) -> list[Entry]:
+    if op.verb not in VERBS:
+        raise Refused(f"unknown KV verb {quoted(op.verb)}")
+    found = await VERBS[op.verb](entries, op, await entries.get(op.key))
+    return found if op.verb in GETS else [replace(entry, value=b"") for entry in found]
+
+
+async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry] | RolledBack:
+    """Run the `operations`, and return their results. Raises TooLarge."""
+    await asyncio.gather(*(tx.item(KV + key) for key in {op.key for op in operations}))  # in one round trip
+    entries = Entries(tx)
+    results: list[Entry] = []
+    errors: dict[int, Refused | HttpError] = {}
+    size = 0
+    for phase in (_admit, _apply):
+        for position, op in enumerate(operations):
+            try:
+                found = await phase(entries, op)
+            except (Refused, HttpError) as error:
+                errors[position] = error
+            else:
+                results += found
+                size += sum(len(entry.key) + len(entry.value) for entry in found)
+            if size > RESULT_BYTES_MAX or len(results) > RESULTS_MAX:
+                raise TooLarge(f"It may return {RESULTS_MAX} entries, with {RESULT_BYTES_MAX} bytes in all.")
+        if errors:
+            return RolledBack(errors)
+    await entries.save()
+    return results
+
+
+def _committed(entry: Entry, rev: int) -> Entry:
+    created, modified = (rev if index == UNCOMMITTED else index for index in (entry.create_index, entry.modify_index))
+    return replace(entry, create_index=created, modify_index=modified)
+
+
+class Transactions:
+    """Runs the transactions of one front."""
+
+    def __init__(self, db: Client) -> None:
+        self._db = db
+        self._queues: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def run(self, operations: Sequence[Operation]) -> list[Entry]:
+        """Run the `operations` atomically, and return their results. Raises RolledBack or a DdbError."""
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + self._db.timeout_s
+        keys = {op.key for op in operations if op.verb in WRITES}
+        if any(op.verb.endswith("-tree") for op in operations):
+            keys.add("")  # these take turns, because each may need much memory
+        async with self._turn(keys, deadline_s):
+            async for attempt in self._db.transaction(timeout_s=max(deadline_s - clock(), 0.0)):
+                async with attempt as tx:
+                    outcome = await _attempt(tx, operations)
+                    if isinstance(outcome, RolledBack) and len(operations) == 1:
+                        raise outcome  # one cause is true as it was read. Several need a commit to be true together
+        if isinstance(outcome, RolledBack):
+            raise outcome
+        return [_committed(entry, tx.commit_rev) for entry in outcome]
+
+    async def delete_tree(self, prefix: str) -> None:
+        """Delete all keys with `prefix`, without reading them. If they are too many for one step, take several."""
+        try:
+            await self._db.txn(then={"op": "delete_range", "prefix": KV + prefix})
+        except TooLarge:
+            await self._db.delete_prefix(KV + prefix)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, keys: set[str], deadline_s: float) -> AsyncIterator[None]:
+        """Wait for this front's earlier writes to `keys`. Otherwise they would all conflict, and some would starve."""
+        async with contextlib.AsyncExitStack() as queues:
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    for key in sorted(keys):  # in one order, so that no two transactions wait for each other
+                        await queues.enter_async_context(self._queues.setdefault(key, asyncio.Lock()))
+            except TimeoutError:
+                raise Overloaded("Earlier writes to this key are still waiting, so this one was not sent.") from None
+            yield

@@ -1,0 +1,204 @@
+"""One server as a child process: a registry or a node, with its own log.
+
+`ddb.start_node`, `ddb.testing`, `ddb up`, `ddb verify` and the tests of ddb all run their servers with this class.
+
+Invariants:
+- A child ends with the process that has started it, whichever thread did that (process/parent.py).
+- A child has a process group of its own, so Ctrl-C reaches only its parent.
+- A child stays in its parent's session. So if the parent dies, the child's group is orphaned, and the kernel resumes a
+  frozen child (POSIX, `_exit`). The exception is a container whose first process is in that session, too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import sysconfig
+import time
+import weakref
+from dataclasses import dataclass, field
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Final
+
+from ddb.errors import StartupError
+from ddb.process import parent
+from ddb.tracing.faults import FILE as FAULTS_VARIABLE
+
+FAULTS: Final = "faults"
+"""The file beside the logs in which nodes write the faults that the live page asks for."""
+LISTENING: Final = re.compile(rb"listening on (\S+:\d+)\D")
+POLL_S: Final = 0.01
+STOP_TIMEOUT_S: Final = parent.LEAVE_S
+SIGNAL_TIMEOUT_S: Final = 10.0  # a process that waits for its disk obeys even SIGKILL and SIGSTOP late
+
+_PACKAGE_PATH: Final = str(Path(__file__).resolve().parents[3])  # a directory, or ddb.pyz
+_MESSAGE: Final = re.compile(r"^(?:[\d-]{10} [\d:,]{12} ([A-Z]+) )?(\S.*(?:\n[ \t].*)*)", re.MULTILINE)
+
+
+def server_command(module: str, *flags: str) -> list[str]:
+    """The command that runs `ddb.node` or `ddb.registry`."""
+    return [sys.executable, "-P", "-m", module, *flags]  # -P: nothing is imported from the current directory
+
+
+@dataclass(slots=True)
+class Child:
+    """One server process. Signals to a server that does not run do nothing."""
+
+    name: str
+    command: list[str]
+    log: Path
+    join: str = field(default="", repr=False)  # the join code, in a secured cluster
+    process: subprocess.Popen[bytes] = field(init=False, repr=False, compare=False)  # of the last start
+    address: str = ""
+    log_start: int = 0  # the size of the log when the process was last started
+    faults: Path | None = None  # with this file, a node offers the operation `fault` (tracing/faults.py)
+    cwd: Path | None = None
+    inherited: tuple[int, ...] = ()  # descriptors that the server keeps open until it ends
+
+    # --- start --------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the process, or restart it with the same data and address. Does not wait until it is ready."""
+        log = os.open(self.log, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)  # the registry logs a join code
+        try:
+            parent.trim_log(log, parent.LOG_BYTES_KEPT)
+            self.log_start = os.fstat(log).st_size
+            self.process = self._create_process(log)
+        finally:
+            os.close(log)
+
+    def _create_process(self, log: int) -> subprocess.Popen[bytes]:
+        variables = {**self._environment(), parent.PID: str(os.getpid())}
+        if self.join:
+            variables["DDB_JOIN"] = self.join  # other users can read a command line
+        if self.faults:
+            variables[FAULTS_VARIABLE] = str(self.faults)
+        stdin, held = os.pipe()  # the server leaves when `held` is closed
+        try:
+            process = subprocess.Popen(
+                self.command,
+                stdin=stdin,
+                stdout=log,
+                stderr=log,
+                cwd=self.cwd,
+                env=variables,
+                process_group=0,
+                pass_fds=self.inherited,
+            )
+        except BaseException:  # after Ctrl-C, the process may exist all the same
+            os.close(held)
+            raise
+        finally:
+            os.close(stdin)
+        weakref.finalize(process, os.close, held).atexit = False
+        return process
+
+    def _environment(self) -> dict[str, str]:
+        """The environment has this package on the path, so that a checkout works from any directory."""
+        # DDB_… variables would add options that nobody has given.
+        clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
+        given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
+        own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
+        standard = sysconfig.get_path("stdlib")  # no file beside the package may shadow a standard module
+        path = [*own, standard, os.path.join(standard, "lib-dynload"), _PACKAGE_PATH]
+        return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
+
+    def wait_listening(self, timeout_s: float) -> None:
+        """Wait until the server has logged its `address`, which it then keeps for a restart.
+
+        Raises StartupError if it ends first, or after `timeout_s`. In the second case, it still runs.
+        """
+        deadline = time.monotonic() + timeout_s
+        while not (found := LISTENING.search(self.output())):
+            if not self.running or time.monotonic() >= deadline:
+                raise self.failure("did not start in time" if self.running else "did not start")
+            time.sleep(POLL_S)
+        self.address = found[1].decode()
+        if "--port" in self.command:
+            self.command[self.command.index("--port") + 1] = self.address.rpartition(":")[2]
+
+    # --- look ---------------------------------------------------------------------------------------------------
+
+    @property
+    def running(self) -> bool:
+        """Whether the process has started and not ended. A frozen one is running."""
+        return hasattr(self, "process") and self.process.poll() is None
+
+    @property
+    def pid(self) -> int:
+        """The process id of the last start."""
+        return self.process.pid
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code of the last start, or the negative number of the signal that ended it. None while it runs."""
+        return self.process.poll()
+
+    def output(self) -> bytes:
+        """The output of the process since it was last started."""
+        with contextlib.suppress(FileNotFoundError), self.log.open("rb") as log:
+            log.seek(self.log_start)
+            return log.read()
+        return b""
+
+    def last_message(self) -> str:
+        """The last warning or error in the log, or else the last message, with its indented continuation lines."""
+        found = _MESSAGE.findall(self.output().decode(errors="replace"))
+        messages = [text for level, text in found if level != "INFO"] or [text for _, text in found]
+        return str(messages[-1]) if messages else "it logged nothing"
+
+    def failure(self, what: str) -> StartupError:
+        """An error that says `what` happened, like "did not start", followed by the server's last message."""
+        return StartupError(f"{self.name} {what}: {self.last_message()} (its log: {self.log})")
+
+    # --- signals ------------------------------------------------------------------------------------------------
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal, and return at once."""
+        if self.running:
+            self.process.send_signal(number)
+
+    def freeze(self) -> None:
+        """Stop the process with SIGSTOP. Its connections stay open, and it answers nothing."""
+        self.send_signal(signal.SIGSTOP)
+        # The kernel resumes an orphan only if it has already stopped. On macOS, `waitid` needs Python 3.13.
+        deadline = time.monotonic() + SIGNAL_TIMEOUT_S
+        with contextlib.suppress(ChildProcessError):
+            while hasattr(os, "waitid") and self.running and time.monotonic() < deadline:
+                if os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT):
+                    return
+                time.sleep(POLL_S / 10)
+
+    def resume(self) -> None:
+        """Let a frozen process go on."""
+        self.send_signal(signal.SIGCONT)
+
+    def terminate(self) -> None:
+        """Tell the server to leave gracefully, even if it is frozen, and return at once."""
+        self.send_signal(signal.SIGTERM)
+        self.resume()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for the process to end. Returns whether it has."""
+        deadline = time.monotonic() + timeout_s
+        while self.running and time.monotonic() < deadline:
+            time.sleep(POLL_S / 5)
+        return not self.running
+
+    def kill(self) -> None:
+        """End the process with SIGKILL, and wait until it is gone. That loses no acknowledged write."""
+        self.send_signal(signal.SIGKILL)
+        self.wait(SIGNAL_TIMEOUT_S)
+
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Let the server leave gracefully. Kill it after `timeout_s`, or if the wait is interrupted."""
+        try:
+            self.terminate()
+            self.wait(timeout_s)
+        finally:
+            self.kill()

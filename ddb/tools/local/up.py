@@ -1,0 +1,91 @@
+"""`ddb up`: runs a local cluster until Ctrl-C, and tells a person or a program how to use it."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.tools.admin import cluster_status
+from ddb.tools.local.child import FAULTS, Child
+from ddb.tools.local.fault_injection import FaultInjector
+from ddb.tools.local.interrupts import Interrupts
+from ddb.tools.local.local_cluster import Say, Settings, addresses_of, cluster, views_of
+
+POLL_S: Final = 0.1
+
+
+def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -> int:
+    """Run the cluster until Ctrl-C or SIGTERM, and return the exit code. `say` gets each line for the user.
+
+    `announce` gets the registry and the nodes when they are ready. Raises the errors of `cluster`.
+    """
+    with Interrupts() as interrupts, contextlib.suppress(KeyboardInterrupt):
+        with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
+            injector = FaultInjector(settings.directory.resolve() / FAULTS, children, say)
+            announce(children)
+            # An interrupt within `Popen.poll` can leave its lock held, and then nobody could wait for that process.
+            with interrupts.deferred():
+                while not interrupts.requested:
+                    injector.poll()
+                    time.sleep(POLL_S)
+        say(f"Stopped. The data is in {settings.directory}. Run the same command again to resume.")
+    return 0
+
+
+def description(settings: Settings, children: list[Child]) -> dict[str, Any]:
+    """The cluster as JSON, for programs."""
+    registry, *nodes = children
+    leader = cluster_status.leader_of(views_of(settings, nodes))
+    return {
+        "ok": True,
+        "servers": addresses_of(nodes),
+        "nodes": [{"name": node.name, "address": node.address, "pid": node.pid} for node in nodes],
+        "leader": leader.name if leader else None,
+        "registry": registry.address,
+        "credentials": settings.credentials or None,
+        "data_dir": str(settings.directory.resolve()),
+    }
+
+
+def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator[str]:
+    """The cluster's status, and commands to try."""
+    registry, *nodes = children
+    views = views_of(settings, nodes)
+    leader = cluster_status.leader_of(views)
+    leading = next((node for node in nodes if leader and node.name == leader.name), nodes[0])
+    watched = next((node for node in nodes if node is not leading), leading)  # the reader is about to kill the leader
+    yield from cluster_status.status_lines(views, colour)
+    yield ""
+    yield f"The registry is at {registry.address}; data and logs are in {settings.directory}."
+    yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{watched.address}/"
+    yield "In another terminal, try:"
+    yield ""
+    yield f"  export DDB_SERVER={addresses_of(nodes)}"
+    if settings.credentials:
+        yield f"  export DDB_CREDENTIALS={shlex.quote(settings.credentials)}"
+    ddb = _program()
+    yield f"  {ddb} put city Oslo"
+    yield f"  {ddb} get city"
+    if len(nodes) >= 3:  # two have no majority without the leader
+        yield f"  kill -9 {leading.pid}    # {leading.name}, the leader"
+        yield f"  {ddb} get city"
+    yield f"  {ddb} status"
+    yield ""
+    yield "Ctrl-C stops all of it."
+
+
+def _program() -> str:
+    """This program as the user called it."""
+    called = sys.argv[0]
+    name = Path(called).name
+    if name == "__main__.py":
+        return f"{Path(sys.executable).name} -m ddb"
+    if name.endswith(".pyz"):
+        return f"{Path(sys.executable).name} {shlex.quote(called)}"
+    return name if shutil.which(name) == called else shlex.quote(called)

@@ -1,0 +1,526 @@
+"""A simulated cluster: a registry, nodes and clients on simulated hosts, and an operator who restarts what has ended.
+
+The programs are the production ones, put together as their own `main` does. The operator does what the documentation
+says, and no more: start a node again, with an empty data directory if it was removed from the cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.client.transport.servers import Knowledge
+from ddb.cluster.repair import set_data_aside
+from ddb.cluster.voters import VOTERS_MIN, failures_survived
+from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
+from ddb.discovery.founder_grant import GrantFile
+from ddb.errors import CorruptLog, CorruptStore, DdbError, Removed, Superseded
+from ddb.net.limits import Limits
+from ddb.node import Node
+from ddb.protocol.messages import Role
+from ddb.raft import WritesLost
+from ddb.registry import Registry
+from ddb.storage.data_directory import CorruptIdentity, lacks
+from ddb.tools.sim.clients import Caller, Client
+from ddb.tools.sim.clock import Clock
+from ddb.tools.sim.disk import Crash, SimDisk
+from ddb.tools.sim.host import PORT, Host, SimOperatingSystem
+from ddb.tools.sim.invariants import History, Invariants, Violation
+from ddb.tools.sim.lease_clients import LeaseClient, SessionClient
+from ddb.tools.sim.lease_invariants import LeaseInvariants
+from ddb.tools.sim.network import Network
+from ddb.tools.sim.trace import RareEvents, Trace
+from ddb.tools.sim.watchers import Changes, Watcher
+from ddb.tools.verify import hostile_values
+from ddb.tools.verify.history import Operation
+from ddb.tracing.observer import observe
+
+NODES_MAX: Final = 7
+JOINING_MAX: Final = 2  # nodes that faults may add
+TICK_S_MAX: Final = 0.2  # a leader that ticks more slowly than every lease_expiry.LATE_S counts as paused
+REGISTRY_TICK_S: Final = 0.3  # 0.1 in production; that would only make the simulation slower
+RESTART_S: Final = 1.0  # how soon the operator starts a program again, unless a fault says otherwise
+LEADER_SHARE: Final = 0.6  # of the faults that hit one node, so many hit the leader
+NO_FALSE_ALARM: Final = "no node says that writes are lost while all disks keep their promises (raft.py)"
+UNDAMAGED: Final = "a node never refuses an undamaged disk (docs/architecture.md)"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a run consists of: the settings of the programs, and the numbers of clients."""
+
+    nodes: int
+    election: str
+    clients: int
+    keys: int
+    pace_s: float
+    expect: int
+    timing: Timing
+    bounds: Bounds
+    policy: CheckpointPolicy
+    segment_bytes_max: int
+    replace_after_s: float
+    skew: bool  # whether the clocks run at different rates
+    sessions: int = 0  # how many of the clients use a session
+    lease_clients: int = 0
+    session_unused_s: float = 3600.0
+    watchers: int = 0
+    registry_ttl_s: float = 3.0
+
+
+def draw_plan(rng: random.Random, nodes: int, election: str) -> Plan:
+    """Draw a plan at random. Small batches, small segments and frequent snapshots find more than the defaults would.
+
+    Faults find bugs, not busy healthy clusters. So ticks, heartbeats and clients are slower than by default."""
+    small = rng.random() < 0.7
+    calm = rng.choice([1.0, 1.0, 2.0])
+    return Plan(
+        nodes=nodes,
+        election=election,
+        clients=rng.choice([2, 3, 4]),
+        keys=rng.choice([1, 3, 6]),
+        pace_s=rng.choice([0.6, 1.2, 2.4]),
+        expect=nodes if rng.random() < 0.5 else 1,
+        timing=Timing(
+            tick_s=min(rng.choice([0.05, 0.1, 0.1, 0.15, 0.15]) * calm, TICK_S_MAX),
+            heartbeat_s=rng.choice([0.2, 0.3, 0.3]) * calm,
+            election_timeout_s=0.75 * calm,
+        ),
+        bounds=replace(
+            Bounds(),
+            append_bytes_max=rng.choice([60, 200, 1 << 20]),
+            appends_in_flight_max=rng.choice([1, 2, 4]),
+            batches_in_flight_max=rng.choice([1, 2, 4]),
+            batch_cost_max=rng.choice([1, 2, 4096]),
+            snapshot_chunk_bytes=rng.choice([3000, 256 << 10]),
+        ),
+        policy=CheckpointPolicy(
+            entries=rng.choice([3, 10, 40]) if small else 100_000,
+            bytes=rng.choice([100, 64 << 20, 64 << 20, 64 << 20]),
+            retain_entries=rng.choice([0, 2, 20]),
+        ),
+        segment_bytes_max=rng.choice([1 << 10, 8 << 10]) if small else 64 << 10,
+        replace_after_s=rng.choice([3.0, 8.0]),
+        skew=rng.random() < 0.3,
+        sessions=rng.choice([0, 1, 2]),
+        lease_clients=rng.choice([0, 0, 1, 2]),
+        session_unused_s=rng.choice([1.0, 4.0, 3600.0]),
+        watchers=rng.choice([0, 0, 1, 2]),
+        registry_ttl_s=rng.choice([3.0, 6.0, 6.0]),
+    )
+
+
+class RegistryProgram:
+    """The registry, put together as in its `main`."""
+
+    def __init__(self, system: SimOperatingSystem, ttl_s: float) -> None:
+        self.file = GrantFile(Path("/registry"), system.disk)
+        self.service = Registry(self.file, ttl_s, system.loop.now)
+        self.listener = system.listen("registry", PORT, Limits())
+        self.listener.serve(self.service)
+        system.loop.every(REGISTRY_TICK_S, self.service.tick)
+
+    def __repr__(self) -> str:
+        return repr(self.service)
+
+    def close(self) -> None:
+        self.listener.close()
+        self.file.close()
+
+
+class Cluster:
+    """All hosts of a run. `count(event)` counts rare events, and `trace(line)` gets the trace, if there is one."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        plan: Plan,
+        rng: random.Random,
+        count: Callable[[str], None],
+        trace: Callable[[str], None] | None,
+    ) -> None:
+        self.plan = plan
+        self.rng = rng
+        self.count = count
+        self.trace = trace
+        self.clock = clock
+        self.network = Network(clock, random.Random(rng.getrandbits(64)), count)
+        self.hosts: dict[str, Host] = {}
+        self.history = History()
+        self.lease_invariants = LeaseInvariants(count, lambda: clock.now, self.hosts)
+        self.changes = Changes(self.history)
+        self.nodes: list[str] = []
+        self.clients: list[Client] = []
+        self.lease_clients: list[LeaseClient] = []
+        self.watchers: list[Watcher] = []
+        self.operations: list[Operation] = []
+        self.restart_s: dict[str, float] = {}  # host -> when to start it again, after its next exit
+        self.healed = False
+        self.may_lose_writes = False  # a disk has lost what it acknowledged, and nobody could notice in time
+        self.corrupted: set[str] = set()  # hosts with a flipped bit on their disk
+        self._damaged: dict[str, tuple[str, int]] = {}  # host -> the id whose data it lost, and what was committed then
+        self._copies: dict[str, tuple[SimDisk, tuple[str, ...]]] = {}  # the disk of a host, and the voters at that time
+        self._old_voters: dict[str, tuple[str, ...]] = {}  # that a host knew when its disk was restored
+        self._starting: set[str] = set()  # hosts whose start is scheduled
+        self._temporary: Host | None = None
+        registry = self._host("registry")
+        registry.boot = lambda system: RegistryProgram(system, plan.registry_ttl_s)
+        registry.start()
+        for _ in range(plan.nodes):
+            self.join()
+        self._operator = self._host("operator")
+
+    def _host(self, name: str) -> Host:
+        host = self.hosts[name] = Host(name, self.clock, self.network, random.Random(self.rng.getrandbits(64)))
+        host.on_exit = self._exited
+        return host
+
+    # --- nodes
+
+    def join(self) -> None:
+        """Start another node, unless there are too many."""
+        most = min(NODES_MAX, self.plan.nodes + JOINING_MAX)
+        if len(self.nodes) >= most or (self.clock.now and not self.registry_knows):
+            return
+        name = f"n{len(self.nodes) + 1}"
+        self.nodes.append(name)
+        host = self._host(name)
+        host.busy = self.rng.choice([0.0, 0.1, 0.5])
+        if self.plan.skew:
+            host.rate = 0.97 + 0.06 * self.rng.random()
+        host.boot = lambda system: self._boot_node(host, system)
+        host.start()
+
+    def join_for(self, seconds: float) -> None:
+        """Start a node by mistake, and end it for good after so long."""
+        if self._temporary is not None or not self.has_cluster or not self.registry_knows:
+            return
+        host = self._temporary = self._host("temporary")
+        host.boot = lambda system: self._boot_node(host, system)
+        host.start()
+        self.clock.after(seconds, None, self._end_temporary)
+
+    def _end_temporary(self) -> None:
+        """End the temporary node. If that would be one voter too many, try again later. After the faults it stays."""
+        if self.healed or self.node("temporary") is None:
+            return
+        if self.may_lose_data("temporary"):
+            self.hosts["temporary"].die(power=False)
+        else:
+            self.clock.after(RESTART_S, None, self._end_temporary)
+
+    def _boot_node(self, host: Host, system: SimOperatingSystem) -> Node:
+        plan = self.plan
+        settings = NodeSettings(
+            data_dir=Path("/") / host.name,
+            registry=("registry", PORT),
+            host=host.name,
+            port=PORT,
+            name=host.name,
+            election=plan.election,
+            expect=plan.expect,
+            replace_after_s=plan.replace_after_s,
+            policy=plan.policy,
+            timing=plan.timing,
+            bounds=plan.bounds,
+            segment_bytes_max=plan.segment_bytes_max,
+            session_unused_s=plan.session_unused_s,
+            ballast_bytes=8 << 10,
+        )
+        if host.superseded is not None:
+            why, host.superseded = str(host.superseded), None
+            set_data_aside(settings.data_dir, why, system)
+            self.count("outdated data set aside")
+        node = Node(settings, system)
+        invariants, events = Invariants(host.name, node, self.history), RareEvents(node, self.count)
+        observers = [invariants, events, self.lease_invariants]
+        if self.trace is not None:
+            self.trace(f"{host.name} has started: {node!r}")
+            observers.append(Trace(host.name, node, self.trace))
+        for observer in observers:
+            observe(node.engine.replica, node.engine.log_writer, observer)
+        self.lease_invariants.watch(node)
+
+        def turn_done(host: Host) -> None:
+            for observer in observers:
+                observer.turn_done()
+
+        host.on_turn_done = turn_done
+        return node
+
+    def node(self, name: str) -> Node | None:
+        """The node that runs on the host `name`."""
+        program = self.hosts[name].program
+        return program if isinstance(program, Node) else None
+
+    @property
+    def running(self) -> list[Node]:
+        """The nodes that run."""
+        return [host.program for host in self.hosts.values() if isinstance(host.program, Node)]
+
+    @property
+    def leader(self) -> str | None:
+        """The host of the leader of the highest term."""
+        leading = [node for node in self.running if node.engine.replica.state.is_leader]
+        return max(leading, key=lambda node: node.engine.replica.raft.term).identity.name if leading else None
+
+    @property
+    def has_cluster(self) -> bool:
+        """Whether a running node belongs to a cluster."""
+        return any(node.engine.replica.raft.commit for node in self.running)
+
+    @property
+    def all_belong(self) -> bool:
+        """Whether all nodes run and belong to the cluster."""
+        return all(
+            (node := self.node(name)) is not None and node.identity.cluster_id is not None for name in self.nodes
+        )
+
+    @property
+    def registry_knows(self) -> bool:
+        """Whether the registry knows the cluster. After it has lost its memory, no new node may start before it has
+        heard of the cluster again, or it would found a second one (discovery/founder_grant.py)."""
+        program = self.hosts["registry"].program
+        return isinstance(program, RegistryProgram) and program.service.cluster is not None
+
+    # --- what faults need
+
+    def victim(self, where: float) -> str:
+        """The node that a fault hits, by a number from [0, 1)."""
+        if where < LEADER_SHARE and (leader := self.leader) in self.nodes:
+            return leader
+        return self.nodes[int(where * 1000) % len(self.nodes)]
+
+    def nodes_from(self, where: float) -> list[str]:
+        """All nodes in random order, the victim first."""
+        first = self.victim(where)
+        others = [name for name in self.nodes if name != first]
+        random.Random(int(where * 2**32)).shuffle(others)
+        return [first, *others]
+
+    def _may_be_damaged(self, hosts: set[str], votes_given_up: int) -> bool:
+        """Whether the others are a majority, also after so many more voters have left."""
+        rafts = [node.engine.replica.raft for node in self.running]
+        configs = [config for raft in rafts for index, config in raft._configs if index > raft.commit]
+        configs += [raft.config_at(raft.commit) for raft in rafts]
+        smallest = min((len(config.voters) for config in configs if config.members), default=0)
+        return len(hosts) <= (max(smallest - votes_given_up, min(smallest, VOTERS_MIN)) - 1) // 2
+
+    def may_lose_data(self, name: str) -> bool:
+        """Whether the cluster survives if the disk of `name` loses durable data now. If so, it counts as damaged."""
+        if any(self.node(n) is None for n in self.nodes if n not in self.damaged):
+            return False  # it is unknown what the log of that node holds
+        leaving = sum(node.is_leaving for node in self.running)
+        if not self.has_cluster or not self._may_be_damaged({*self.damaged, name}, leaving):
+            return False
+        node = self.node(name)
+        if node is None:
+            # The host may have a new member by now, which votes beside the lost one until that is forgotten.
+            configs = [config for other in self.running for _, config in other.engine.replica.raft._configs]
+            ids = {member.id for config in configs for member in config.members if member.name == name}
+            return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data is lost
+        if name in self._damaged and self._damaged[name][0] != node.identity.id:
+            return False
+        self._damaged[name] = (node.identity.id, self.history.committed)
+        return True
+
+    @property
+    def damaged(self) -> dict[str, tuple[str, int]]:
+        """The hosts that have lost data and not recovered it yet: the member's id, and what was committed then."""
+        self._damaged = {host: was for host, was in self._damaged.items() if not self._has_recovered(host, *was)}
+        return self._damaged
+
+    def _has_recovered(self, name: str, id: str, committed: int) -> bool:
+        """Whether the member `id` has its data again, or is no member any more."""
+        node = self.node(name)
+        if node is not None and node.identity.id == id:
+            return not node.engine.replica.state.corrupt and node.engine.replica.machine.applied >= committed
+        leader = self.node(self.leader) if self.leader is not None else None
+        if leader is None or not leader.engine.replica.raft.has_committed_in_term:
+            return False
+        raft = leader.engine.replica.raft
+        if any(node.engine.replica.raft.term > raft.term for node in self.running):
+            return False  # it has been replaced, and does not know that yet
+        return raft.config_at(raft.commit).member(id) is None and raft.config.member(id) is None
+
+    def copy_disk(self, name: str, voters: tuple[str, ...]) -> None:
+        """Copy the disk of `name`, which is down. The last node there knew these `voters`."""
+        self._copies[name] = self.hosts[name].disk.copy(), voters
+
+    def may_restore(self, name: str) -> bool:
+        """Whether there is a copy of the disk of `name`, and all other nodes have seen a later start of that node.
+
+        Nodes that go back to when they were a majority, perhaps a single one, would be a cluster of their own if they
+        reach none of the others.
+        """
+        node = self.node(name)
+        if node is None or name not in self._copies:
+            return False
+        copy, voters = self._copies[name]
+        back = {id for id, _ in self.damaged.values()} | {node.identity.id}
+        for then in (voters, *[self._old_voters.get(host, ()) for host in self.damaged]):
+            if len(back.intersection(then)) > len(then) // 2:
+                return False
+        identity = json.loads(copy.content(node.identity.data.path / "identity.json"))
+        others = [
+            other.identity.data.identity.seen.get(node.identity.id) for other in self.running if other is not node
+        ]
+        return identity["id"] == node.identity.id and all(
+            seen and lacks(identity["starts"], seen[0]) for seen in others
+        )
+
+    def restore_disk(self, name: str) -> None:
+        """Replace the disk of `name`, which is down, by its older copy."""
+        disk, (copy, self._old_voters[name]) = self.hosts[name].disk, self._copies.pop(name)
+        self.history.forget(json.loads(copy.content(Path("/") / name / "identity.json"))["id"])
+        disk.wipe()
+        for path in copy.names:
+            disk.put(path, copy.content(path))
+        self.count("older copy of a disk restored")
+
+    def wipe(self, name: str) -> None:
+        """Erase the disk of `name`, which is down."""
+        self.hosts[name].disk.wipe()
+        self.corrupted.discard(name)
+        self.count("disk wiped")
+
+    def kill(self, name: str, power: bool, restart_s: float) -> None:
+        """Kill the program on `name`, and start it again `restart_s` later."""
+        host = self.hosts[name]
+        if host.program is not None or host.crash_in is not None:
+            host.die(power)
+        self._start_in(name, restart_s)
+
+    def terminate(self, name: str, restart_s: float) -> None:
+        """Ask the node on `name` to stop, as SIGTERM does, and start it again `restart_s` after it has ended."""
+        node, host = self.node(name), self.hosts[name]
+        damaged = set(self.damaged)
+        if damaged and not self._may_be_damaged(damaged, votes_given_up=1):
+            return  # the leader may take the vote of this node before it notices that another one is gone
+        if node is not None and not host.paused:
+            self.restart_s[name] = restart_s
+            host.happens(node.leave, ())
+
+    def heal(self) -> None:
+        """End all faults, and start everything soon."""
+        self.healed = True
+        self.network.chances.loss = self.network.chances.repeat = self.network.chances.reorder = 0.0
+        for host in list(self.hosts.values()):
+            host.crash_in = host.crash_only = None
+            host.disk.faults.clear()
+            host.disk.room_bytes = None
+            if host.paused:
+                host.resume()
+
+    # --- the operator
+
+    def _exited(self, host: Host, error: BaseException | None) -> None:
+        """The program on `host` has ended with `error`, or has left if that is None."""
+        name = host.name
+        why = str(error or "it has left")
+        restart_s = self.restart_s.pop(name, RESTART_S)
+        if isinstance(error, Crash):
+            why = "it crashed"
+            host.die(power=host.rng.random() < 0.6)
+            self.count("crash between two effects")
+        elif isinstance(error, Removed):
+            if self.registry_knows:  # otherwise the operator waits, and the node is told again
+                self.wipe(name)
+                self.count("removed node joined as a new one")
+        elif isinstance(error, CorruptLog | CorruptStore | CorruptIdentity):
+            if name not in self.corrupted:
+                raise Violation(UNDAMAGED, name, why)
+            if self.registry_knows:  # otherwise the operator waits: a node without data might found a second cluster
+                self.wipe(name)
+                self.count("damaged node joined as a new one")
+        elif isinstance(error, WritesLost) and not self.may_lose_writes:
+            raise Violation(NO_FALSE_ALARM, name, why)
+        elif isinstance(error, Superseded):
+            self.corrupted.discard(name)
+        elif error is not None:
+            self.count("ended by itself: " + why.split("(")[0].split(":")[0].strip())
+        if self.trace is not None:
+            self.trace(f"{name} has ended: {why}")
+        self._start_in(name, min(restart_s, RESTART_S) if self.healed else restart_s)
+
+    def _start_in(self, name: str, delay_s: float) -> None:
+        if name not in self._starting and name != "temporary":
+            self._starting.add(name)
+            self.clock.after(delay_s, None, self._start, name)
+
+    def _start(self, name: str) -> None:
+        self._starting.discard(name)
+        if self.hosts[name].program is None:
+            self.hosts[name].start()
+
+    def ask(
+        self,
+        request: dict[str, Any],
+        at: str | None = None,
+        timeout_s: float = 3.0,
+        done: Callable[[dict[str, Any] | DdbError], None] = lambda reply: None,
+    ) -> None:
+        """Send a request of the operator to the cluster, or to the node `at`."""
+        addresses = [f"{name}:{PORT}" for name in self.nodes]
+        caller = Caller(self._operator, Knowledge(addresses), random.Random(self.rng.getrandbits(64)))
+        caller.call(request, f"{at}:{PORT}" if at else None, timeout_s, done)
+
+    # --- clients
+
+    def start_clients(self, rng: random.Random) -> None:
+        """Start all clients."""
+        addresses = [f"{name}:{PORT}" for name in self.nodes]
+        keys = list(hostile_values.KEYS[: self.plan.keys])
+        plan, leases = self.plan, self.lease_invariants
+
+        def hosts(prefix: str, count: int) -> list[tuple[Host, random.Random]]:
+            return [(self._host(f"{prefix}{n + 1}"), random.Random(rng.getrandbits(64))) for n in range(count)]
+
+        for host, own in hosts("c", max(1, plan.clients - plan.sessions)):
+            self.clients.append(Client(host, addresses, keys, own, plan.pace_s, self._record))
+        for host, own in hosts("s", plan.sessions):
+            self.clients.append(SessionClient(host, addresses, keys, own, plan.pace_s, self._record, leases))
+        for host, own in hosts("l", plan.lease_clients):
+            self.lease_clients.append(LeaseClient(host, addresses, own, leases))
+        for host, own in hosts("w", plan.watchers):
+            self.watchers.append(Watcher(host, addresses, own, self.changes, self.count, self.trace))
+
+    def _record(self, operation: Operation) -> None:
+        self.operations.append(operation)
+        if self.trace is not None:
+            self.trace(f"{operation}")
+
+    # --- the end
+
+    def why_not_settled(self) -> str | None:
+        """What is missing until all nodes agree and survive as many failures as they can. None if nothing is."""
+        for name in self.nodes:
+            if self.node(name) is None:
+                return f"{name} is down"
+        leader = self.node(self.leader) if self.leader is not None else None
+        if leader is None or not leader.engine.replica.raft.has_committed_in_term:
+            return "there is no leader"
+        if leader.engine.replica.state.full_members:
+            return f"the disks of {leader.engine.replica.state.full_members} are full, as far as {leader!r} knows"
+        applied, digest = leader.engine.replica.machine.applied, leader.engine.replica.machine.table.digest
+        config = leader.engine.replica.raft.config
+        survives = failures_survived(
+            config, leader.identity.id, leader.cluster.autopilot.health(), leader.cluster.autopilot.timeouts
+        )
+        count = len(self.nodes) + (self._temporary is not None and self._temporary.program is not None)
+        if survives != (count - 1) // 2:
+            return f"{count} nodes survive {survives} failures, with the voters {config.voters}"
+        ids = {member.id for member in config.members}
+        for node in self.running:
+            machine, raft = node.engine.replica.machine, node.engine.replica.raft
+            if node.identity.id not in ids:
+                return f"{node!r} is not among the members {sorted(ids)}"
+            if (machine.applied, machine.table.digest) != (applied, digest) or node.engine.replica.state.corrupt:
+                return f"{node!r} has not the state of {leader!r}"
+            if raft.role is not Role.LEADER and raft.leader != leader.identity.id:
+                return f"{node!r} does not follow {leader!r}"
+        return None

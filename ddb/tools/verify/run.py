@@ -1,0 +1,482 @@
+"""`ddb verify`: checks whether what clients see of a running cluster is linearizable.
+
+Clients ask all nodes for a while, and the checker judges what they were told. Errors show only where clients meet, so
+few keys are in use at a time, and the clients send their requests at regular moments, close together. In the end every
+key is read once more, so that a lost write is noticed.
+
+- The cluster's own data is not touched. All keys have a new prefix, and are removed at the end.
+- An operation of unknown outcome is never repeated. Each one may double what the checker has to try, so keys with
+  several of them are replaced by new ones.
+- A long run is judged in rounds with their own keys, so memory and time are bounded.
+- The first Ctrl-C ends the load, and what was seen is judged. The second one ends everything.
+
+With `faults`, a cluster of its own is started in a temporary directory, and its nodes are killed, frozen and restarted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import secrets
+import shutil
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from ddb.client.generated.client import Client, connect
+from ddb.client.transport.servers import using
+from ddb.errors import DdbError, Timeout, Unreachable, WrongCluster
+from ddb.tools.admin import cluster_status
+from ddb.tools.local import local_cluster
+from ddb.tools.local.interrupts import Interrupts
+from ddb.tools.verify.checker import check
+from ddb.tools.verify.faults import Nemesis
+from ddb.tools.verify.history import BadHistory, Operation, Outcome
+from ddb.tools.verify.report import Findings
+from ddb.tools.verify.workload import KEYS_OF_FAMILY, MIX, Family, Fault, Request, Script
+from ddb.util.plural import plural
+
+OPERATION_S: Final = 1.0
+ROUND_OPERATIONS: Final = 20_000
+FAMILY_OPERATIONS: Final = 300
+FAMILY_UNKNOWN_MAX: Final = 3
+CLIENTS_OF_FAMILY: Final = 4
+CONFIGURATIONS_MAX: Final = 50_000  # of one family: some seconds
+LOOK_S: Final = 0.05
+SILENCE_S: Final = 10.0
+TIMEOUT_S: Final = 5.0  # for requests that are no part of the load
+UNREACHABLE_S: Final = 1.0
+RETURN_S: Final = 20.0  # for a node to come back after a fault
+MESSAGE_CHARACTERS_MAX: Final = 300
+ANY_NODE_SHARE: Final = 0.4  # of the requests; the client chooses the node for the others
+AVOIDED_S: Final = 1.5  # how long, at most, a client avoids a node that did not answer
+
+Progress = Callable[[str], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The options of `ddb verify`. With `faults`, a cluster of `nodes` is started, and `servers` are not asked.
+
+    `rate` is the number of operations a second of all clients. `keys` are in use at a time, rounded up to whole
+    families. None means a family for every four clients, and at least two.
+    """
+
+    servers: tuple[str, ...]
+    seconds: float = 10.0
+    clients: int = 8
+    keys: int | None = None
+    rate: int = 1000
+    mix: Mapping[str, int] = field(default_factory=lambda: MIX)
+    timeout_s: float = OPERATION_S
+    seed: int | None = None
+    faults: tuple[Fault, ...] = ()
+    nodes: int = local_cluster.NODES
+    election: str | None = None
+    secure: bool = False
+    discover: bool = True  # whether all members are asked, or only `servers`
+
+    @property
+    def families(self) -> int:
+        """How many families of keys are in use at a time."""
+        if self.keys is None:
+            return max(2, self.clients // CLIENTS_OF_FAMILY)
+        return -(-self.keys // KEYS_OF_FAMILY)
+
+
+def run(settings: Settings, progress: Progress) -> Findings:
+    """Verify, and return what was found. `progress` gets a line for the user several times a second.
+
+    Raises a DdbError if there is no cluster to ask, StartupError if none can be started, and KeyboardInterrupt at the
+    second Ctrl-C.
+    """
+    seed = secrets.randbelow(1 << 32) if settings.seed is None else settings.seed
+    findings = Findings(seed, f"verify/{secrets.token_hex(4)}/")
+    with Interrupts() as interrupts:
+        if settings.faults:
+            _with_own_cluster(settings, findings, interrupts, progress)
+        else:
+            addresses = _nodes_of(settings.servers) if settings.discover else list(settings.servers)
+            with _scratch(addresses, findings, interrupts):
+                _Run(settings, addresses, findings, interrupts, progress).run()
+    return findings
+
+
+def _with_own_cluster(settings: Settings, findings: Findings, interrupts: Interrupts, progress: Progress) -> None:
+    """Start a cluster and verify it. Its data and logs stay if something was found."""
+    directory = Path(tempfile.mkdtemp(prefix="ddb-verify-"))
+    wanted = local_cluster.Settings(
+        directory, settings.nodes, port=0, election=settings.election, throwaway=True, secure=settings.secure
+    )
+    keep = True
+    try:
+        progress(f"starting {settings.nodes} nodes")
+        with local_cluster.cluster(wanted, lambda line: None) as (_, *nodes), using(wanted.credentials):
+            nemesis = Nemesis(nodes, settings.faults, random.Random(f"{findings.seed}/nemesis"))
+            addresses = [node.address for node in nodes]
+            _Run(settings, addresses, findings, interrupts, progress, nemesis).run()
+        keep = findings.refuted or bool(findings.trouble)
+    except KeyboardInterrupt:
+        keep = False
+        raise
+    finally:
+        if keep:
+            findings.directory = directory
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def _nodes_of(servers: Sequence[str]) -> list[str]:
+    """The addresses of the members that answer. Raises a DdbError if the cluster can't serve, or there are several."""
+    with connect(servers, timeout_s=TIMEOUT_S, unreachable_s=UNREACHABLE_S) as client:
+        client.call({"op": "count", "prefix": "verify/"})
+    cluster_of = {view.address: view.status.get("cluster") for view in cluster_status.ask_all(servers) if view.status}
+    clusters = set(filter(None, cluster_of.values()))
+    if len(clusters) > 1:
+        raise WrongCluster(f"{', '.join(servers)} belong to different clusters, which share no data.")
+    return [address for address, cluster in cluster_of.items() if cluster or not clusters] or list(servers)
+
+
+# ---------------------------------------------------------------- one run
+
+
+class _Run:
+    """Rounds of load, each of which is judged, until the time is up or something is found."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        addresses: list[str],
+        findings: Findings,
+        interrupts: Interrupts,
+        progress: Progress,
+        nemesis: Nemesis | None = None,
+    ) -> None:
+        self._settings = settings
+        self._addresses = addresses
+        self._findings = findings
+        self._interrupts = interrupts
+        self._progress = progress
+        self._nemesis = nemesis
+        self._keys = _Keys(settings.families)
+        self._origin_s = time.monotonic()
+        self._left_s = settings.seconds
+        self._silent_s = 0.0
+        self._clients = [
+            _Worker(f"c{number}", self._clock, settings, addresses, findings, self._keys)
+            for number in range(1, settings.clients + 1)
+        ]
+
+    def run(self) -> None:
+        """Do all rounds, and note the results in the findings."""
+        findings = self._findings
+        with contextlib.ExitStack() as stack:
+            for client in self._clients:
+                stack.callback(client.close)
+            try:
+                while self._left_s > 0 and not self._interrupts.requested and findings.exit_code_so_far == 0:
+                    self._round()
+            except KeyboardInterrupt:
+                stack.pop_all()  # closing a client would wait for its request
+                raise
+        if self._nemesis is not None:
+            findings.faults = Counter({fault.value: count for fault, count in self._nemesis.done.items()})
+
+    def _round(self) -> None:
+        """Put load on the cluster, read all keys once more, and judge the history."""
+        self._keys.renew()
+        with self._interrupts.deferred():
+            history = self._load()
+            if self._left_s <= 0 or self._interrupts.requested or self._findings.trouble:
+                self._heal()
+            history += self._read_all()
+        self._findings.count(history)
+        self._judge(history)
+
+    def _clock(self) -> float:
+        return round(time.monotonic() - self._origin_s, 6)
+
+    def _load(self) -> list[Operation]:
+        """One round of load. Returns what the clients did."""
+        stopping = threading.Event()
+        threads = [threading.Thread(target=client.work, args=(stopping,), daemon=True) for client in self._clients]
+        began_s = looked_s = time.monotonic()
+        end_s = began_s + self._left_s
+        acknowledged = -1
+        try:
+            for thread in threads:
+                thread.start()
+            while looked_s < end_s and (working := next((thread for thread in threads if thread.is_alive()), None)):
+                working.join(LOOK_S)
+                now_s = time.monotonic()
+                before, acknowledged = acknowledged, sum(client.acknowledged for client in self._clients)
+                self._check_silence(before != acknowledged, min(now_s - looked_s, 10 * LOOK_S))
+                looked_s = now_s
+                if self._interrupts.requested or self._findings.trouble or any(c.failure for c in self._clients):
+                    break
+                if self._nemesis is not None:
+                    self._nemesis.tick()
+                self._progress(self._status(self._findings.seconds + looked_s - began_s))
+        finally:
+            stopping.set()
+        took_s = time.monotonic() - began_s
+        for thread in threads:
+            thread.join()
+        self._left_s -= took_s
+        self._findings.seconds += took_s
+        for client in self._clients:
+            if client.failure is not None:
+                raise client.failure
+        return [operation for client in self._clients for operation in client.take()]
+
+    def _check_silence(self, acknowledged: bool, passed_s: float) -> None:
+        """End the run if the cluster has acknowledged nothing for a while."""
+        if self._nemesis is not None and self._nemesis.trouble:
+            self._findings.fail(self._nemesis.trouble)
+        errors = [client.error for client in self._clients if client.error is not None]
+        if acknowledged or not errors:
+            self._silent_s = 0.0
+            return
+        self._silent_s += passed_s
+        if self._silent_s >= SILENCE_S:
+            self._fail_silent(errors[0])
+
+    def _fail_silent(self, error: DdbError) -> None:
+        self._findings.fail(
+            f"The cluster acknowledged nothing for {SILENCE_S:g} s. The last failure: {error.message}",
+            Unreachable.exit_code,
+        )
+
+    def _status(self, seconds: float) -> str:
+        failed, unknown = (sum(getattr(client, name) for client in self._clients) for name in ("failed", "unknown"))
+        done = sum(client.acknowledged for client in self._clients)
+        nodes = f", {self._nemesis}" if self._nemesis is not None else ""
+        return (
+            f"{seconds:.0f} s: {plural(done, 'operation')} acknowledged, {failed:,} failed, {unknown:,} unknown{nodes}"
+        )
+
+    def _heal(self) -> None:
+        if self._nemesis is not None:
+            self._progress("waiting until all nodes are back")
+            if not self._nemesis.heal(RETURN_S):
+                self._findings.fail(self._nemesis.trouble or f"Not all is well after {RETURN_S:g} s: {self._nemesis}.")
+
+    def _read_all(self) -> list[Operation]:
+        """Read each key of the round, in turn at all nodes. A node that fails is asked again only if all have failed.
+
+        If none answers for `SILENCE_S`, the other keys stay unread. An election takes less time than that.
+        """
+        self._progress("reading all keys once more")
+        keys = [key for family in self._keys.used for key in family.keys]
+        history: list[Operation] = []
+        addresses = list(self._addresses)
+        answered_s = self._clock()
+        with connect(addresses, discover=False, timeout_s=self._settings.timeout_s) as client:
+            while (number := len(history)) < len(keys):
+                at = addresses[number % len(addresses)]
+                request = {"op": "get", "key": keys[number]}
+                operation, error = _ask(client, "end", request, self._findings.prefix, at, self._clock)
+                if error is None:
+                    history.append(operation)
+                    answered_s = self._clock()
+                elif len(addresses) > 1:
+                    addresses.remove(at)
+                elif self._clock() - answered_s < SILENCE_S:
+                    addresses = list(self._addresses)
+                    time.sleep(LOOK_S)
+                else:
+                    self._findings.unread = len(keys) - number
+                    self._fail_silent(error)
+                    break
+        return history
+
+    def _judge(self, history: list[Operation]) -> None:
+        self._progress(f"checking {plural(len(history), 'operation')}")
+        began_s = time.monotonic()
+        try:
+            verdict = check(history, configurations_max=CONFIGURATIONS_MAX)
+        except BadHistory as error:
+            self._findings.verdict = None  # the one on the round before would look like a pass
+            self._findings.fail(
+                f"The cluster gave an answer that makes no sense: {error.message[:MESSAGE_CHARACTERS_MAX]}"
+            )
+        else:
+            self._findings.judge(verdict, time.monotonic() - began_s)
+
+
+class _Worker:
+    """One client of the load. It keeps what it was told.
+
+    `error` is the error of its last operation, None if that was acknowledged. `failure` is an unexpected exception.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        clock: Callable[[], float],
+        settings: Settings,
+        addresses: Sequence[str],
+        findings: Findings,
+        keys: _Keys,
+    ) -> None:
+        self._name = name
+        self._clock = clock
+        self._prefix = findings.prefix
+        self._rng = random.Random(f"{findings.seed}/{name}")
+        self._script = Script(name, settings.mix, self._rng)
+        self._client = connect(list(addresses), discover=False, timeout_s=settings.timeout_s)
+        self._addresses = addresses
+        self._avoided_until = dict.fromkeys(addresses, 0.0)
+        self._keys = keys
+        self._step_s = settings.clients / settings.rate
+        self._quota = -(-ROUND_OPERATIONS // settings.clients)
+        self._history: list[Operation] = []
+        self.acknowledged = self.failed = self.unknown = 0
+        self.error: DdbError | None = None
+        self.failure: BaseException | None = None
+
+    def work(self, stopping: threading.Event) -> None:
+        """Do one round, on its own thread."""
+        try:
+            for _ in range(self._quota):
+                self._operation()
+                moment_s = self._clock()
+                if stopping.wait(self._step_s - moment_s % self._step_s):
+                    return
+        except BaseException as failure:  # the main thread raises it
+            self.failure = failure
+
+    def _operation(self) -> None:
+        family = self._keys.pick(self._rng)
+        request = self._script.next(family)
+        at = self._place(request)
+        operation, self.error = _ask(self._client, self._name, request, self._prefix, at, self._clock)
+        self._history.append(operation)
+        if at is not None and isinstance(self.error, Timeout | Unreachable):
+            self._avoided_until[at] = self._clock() + self._rng.uniform(0, AVOIDED_S)
+        if operation.outcome is Outcome.DONE:
+            self.acknowledged += 1
+            self._script.heard(request, operation.reply or {})
+        elif operation.outcome is Outcome.NOT_DONE:
+            self.failed += 1
+        else:
+            self.unknown += 1
+            self._keys.add_unknown(family)
+
+    def _place(self, request: Request) -> str | None:
+        """The node to ask. None if the client chooses."""
+        anywhere = self._rng.random() < ANY_NODE_SHARE or request.get("read") == "stale"
+        at = self._rng.choice(self._addresses)
+        return at if anywhere and self._avoided_until[at] <= self._clock() else None
+
+    def take(self) -> list[Operation]:
+        """What it did since the last call."""
+        history, self._history = self._history, []
+        return history
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._client.close()
+
+
+def _ask(
+    client: Client, name: str, request: Request, prefix: str, at: str | None, clock: Callable[[], float]
+) -> tuple[Operation, DdbError | None]:
+    """Do one operation on keys with `prefix`. Returns it without the prefix, and its error. Its request names the node
+    if the client did not choose it."""
+    asked, whole = request if at is None else {**request, "at": at}, _prefixed(request, prefix)
+    called = clock()
+    try:
+        reply, error = client.call(whole, at=at), None
+    except DdbError as failure:
+        reply, error = {"ok": False, "error": failure.code, "message": failure.message}, failure
+    return Operation(name, asked, called, clock(), _without(reply, prefix)), error
+
+
+def _prefixed(request: Request, prefix: str) -> Request:
+    """The request with `prefix` before all keys."""
+    whole: Request = {name: prefix + request[name] for name in ("key", "prefix") if name in request}
+    for part in ("if", "then", "else", "ops"):
+        if part in request:
+            inner = request[part]
+            whole[part] = [_prefixed(i, prefix) for i in inner] if isinstance(inner, list) else _prefixed(inner, prefix)
+    return {**request, **whole}
+
+
+def _without(value: Any, prefix: str) -> Any:
+    """A JSON value without `prefix` in its strings."""
+    if isinstance(value, str):
+        return value.removeprefix(prefix)
+    if isinstance(value, dict):
+        return {name: _without(inner, prefix) for name, inner in value.items()}
+    return [_without(inner, prefix) for inner in value] if isinstance(value, list) else value
+
+
+class _Keys:
+    """The families of keys in use, `width` at a time. All threads share them.
+
+    A family is replaced after some hundred operations, or when the outcome of several is unknown.
+    """
+
+    def __init__(self, width: int) -> None:
+        self.used: list[Family] = []  # in this round
+        self._active: list[Family] = []
+        self._picked: Counter[Family] = Counter()
+        self._unknown: Counter[Family] = Counter()
+        self._width = width
+        self._count = 0
+        self._lock = threading.Lock()
+
+    def renew(self) -> None:
+        """Begin a round with new families."""
+        self.used = []
+        self._picked.clear()
+        self._unknown.clear()
+        self._active = [self._fresh() for _ in range(self._width)]
+
+    def pick(self, rng: random.Random) -> Family:
+        """A family for the next request."""
+        position = rng.randrange(self._width)
+        with self._lock:
+            family = self._active[position]
+            self._picked[family] += 1
+            if self._picked[family] >= FAMILY_OPERATIONS:
+                self._active[position] = self._fresh()
+        return family
+
+    def add_unknown(self, family: Family) -> None:
+        """Note that the outcome of an operation on `family` is unknown."""
+        with self._lock:
+            self._unknown[family] += 1
+            if self._unknown[family] >= FAMILY_UNKNOWN_MAX and family in self._active:
+                self._active[self._active.index(family)] = self._fresh()
+
+    def _fresh(self) -> Family:
+        self._count += 1
+        family = Family(f"{self._count}/")
+        self.used.append(family)
+        return family
+
+
+# ------------------------------------------------------------------ scratch
+
+
+@contextlib.contextmanager
+def _scratch(addresses: list[str], findings: Findings, interrupts: Interrupts) -> Iterator[None]:
+    """Remove all keys with the prefix at the end, also after a Ctrl-C."""
+    try:
+        yield
+    finally:
+        with interrupts.deferred():
+            try:
+                with connect(addresses, discover=False, timeout_s=TIMEOUT_S) as client:
+                    client.delete_prefix(findings.prefix)
+            except DdbError as error:
+                findings.fail(
+                    f"The keys under {findings.prefix} could not be removed: {error.message}", error.exit_code
+                )

@@ -1,1 +1,0 @@
-"""The linearizability checker, and `ddb verify`, which tries a living cluster."""

@@ -1,0 +1,223 @@
+"""A call leaves a silent node and waits for a busy one. Time is simulated here, so the bounds are exact.
+
+tests/cluster/test_silence.py freezes real nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from ddb import errors, wire
+from ddb.client.transport import aio_connections, connections, failover
+from ddb.client.transport.connecting import Choice
+from ddb.client.transport.failover import Answer, Exchange, Failed
+from ddb.client.transport.servers import NO_HEARTBEAT_S, Knowledge
+from ddb.protocol.operations import HEARTBEAT
+from ddb.tools.sim.host import Host
+from ddb.tools.sim.network import Listener
+from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
+from tests.support.simulated_tests import play_alone
+
+PROMISE = wire.encode(ok(heartbeats=True, address=A, members=3))
+
+
+OLD_PONG = wire.encode(ok(node="n1"))
+
+
+REPLY = wire.encode(ok(rev=7))
+
+
+IN_SESSION = {**PUT, "client": 7, "seq": 1}
+
+
+Script = Sequence[tuple[float, bytes | float]]
+"""When the node sends which payload. A number in its place pauses both sides for so long."""
+
+
+def with_threads(script: Script) -> tuple[Answer, float, bytes]:
+    """The answer that the blocking client gets from a node that follows `script`, when, and what it has sent."""
+    near, far = socket.socketpair()
+    now_s, left = 0.0, list(script)
+
+    def readable(link: object, timeout_s: float) -> bool:
+        nonlocal now_s
+        until_s = now_s + max(timeout_s, 0)
+        while left and left[0][0] <= until_s:
+            at_s, what = left.pop(0)
+            now_s = max(now_s, at_s)
+            if isinstance(what, bytes):
+                far.sendall(wire.frame(what))
+                return True
+            now_s += what
+        now_s = max(now_s, until_s)
+        return False
+
+    with (
+        near,
+        far,
+        mock.patch.object(time, "monotonic", lambda: now_s),
+        mock.patch.object(connections, "_dial", lambda *_: (near, None)),
+        mock.patch.object(connections.Link, "_readable", readable),
+    ):
+        return connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))[0], now_s, far.recv(1000)
+
+
+def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
+    """The same for asyncio."""
+
+    async def work() -> tuple[Answer, float, bytes]:
+        program = asyncio.get_running_loop().host  # type: ignore[attr-defined]
+        clock, node, service = program.clock, Host("a", program.clock, program.network, program.rng), mock.Mock()
+        Listener(node, wire.parse_address(A)).serve(service)
+
+        def happen(what: bytes | float) -> None:
+            if isinstance(what, bytes):
+                for end in node.ends.values():
+                    end.send(wire.frame(what))
+            else:
+                program.pause()
+                clock.after(what, None, program.resume)
+
+        for at_s, what in script:
+            clock.at(at_s, node, happen, what)
+        (answer,) = await aio_connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))
+        return answer, clock.now, wire.encode([call.args[0] for call in service.request.call_args_list])
+
+    return play_alone(work())
+
+
+def write(now_s: float) -> Exchange:
+    return failover.together(A, [failover.Call(knowing(A, B), PUT, None, 5.0, lambda: now_s, mock.Mock())])
+
+
+def beats(first_s: float, last_s: float) -> Script:
+    return [(first_s + n / 4, HEARTBEAT) for n in range(int(4 * (last_s - first_s)) + 1)]
+
+
+SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
+    "frozen at once": ([(0.1, PROMISE)], None, 1.7),
+    "frozen later": ([(0.1, PROMISE), *beats(0.25, 2.0)], None, 3.6),
+    "busy": ([(0.1, PROMISE), *beats(0.25, 4.5), (4.6, REPLY)], REPLY, 4.6),
+    "a heartbeat before the promise": ([(0.1, HEARTBEAT), (0.2, PROMISE), (0.3, REPLY)], REPLY, 0.3),
+    "busy beyond the deadline": ([(0.1, PROMISE), *beats(0.2, 6.0)], None, 5.0),
+    "far away": ([(0.9, PROMISE), *beats(1.0, 2.5), (2.6, REPLY)], REPLY, 2.6),
+    "its loop stalls": ([(0.1, PROMISE), (1.6, REPLY)], REPLY, 1.6),
+    "paused with the client": ([(0.1, PROMISE), (0.2, 3.0), (3.4, HEARTBEAT), (3.9, REPLY)], REPLY, 3.9),
+    "busy, of 5.0.0": ([(0.1, OLD_PONG), (4.6, REPLY)], REPLY, 4.6),
+    "a server that knows no ping": ([(0.1, wire.encode(no("bad_request"))), (3.0, REPLY)], REPLY, 3.0),
+}
+
+
+@pytest.mark.parametrize("client", [with_threads, with_asyncio])
+@pytest.mark.parametrize("node", SCRIPTS)
+def test_a_write_waits_as_long_as_heartbeats_come(
+    client: Callable[..., tuple[Answer, float, bytes]], node: str
+) -> None:
+    script, reply, ends_s = SCRIPTS[node]
+    answer, took_s, _ = client(script)
+    assert took_s == pytest.approx(ends_s, abs=0.01)
+    assert answer == reply if reply else isinstance(answer, Failed) and answer.late and answer.sent
+
+
+@pytest.mark.parametrize("client", [with_threads, with_asyncio])
+@pytest.mark.parametrize(
+    ("script", "failure", "ends_s"),
+    [([], Failed, 1.2), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
+)
+def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
+    client: Callable[..., tuple[Answer, float, bytes]], script: Script, failure: type, ends_s: float
+) -> None:
+    answer, took_s, sent = client(script)
+    assert b'"ping"' in sent and b'"put"' not in sent
+    assert took_s == pytest.approx(ends_s, abs=0.01)
+    assert isinstance(answer, failure) and not getattr(answer, "sent", False)
+
+
+@pytest.mark.parametrize(
+    ("knowledge", "at", "silence_s"),
+    [
+        (knowing(A, B), None, NO_HEARTBEAT_S),
+        (knowing(A, learnt=(A, B)), None, NO_HEARTBEAT_S),
+        (knowing(A, members=3), None, NO_HEARTBEAT_S),  # a balancer, perhaps
+        (knowing(A, learnt=(B,), members=1), None, None),  # two names of a single node
+        (knowing(A, B), A, None),
+    ],
+)
+def test_a_write_gives_up_early_only_if_another_node_could_serve_the_next(
+    knowledge: Knowledge, at: str | None, silence_s: float | None
+) -> None:
+    world = World(a=[ok()])
+    world.call(knowledge, PUT, at=at)
+    assert world.exchanges[0].silence_s == silence_s
+
+
+@pytest.mark.parametrize(("election_timeout_s", "silence_s"), [(0.1, NO_HEARTBEAT_S), (0.75, NO_HEARTBEAT_S), (5, 10)])
+def test_a_write_bears_a_pause_that_the_cluster_bears(election_timeout_s: float, silence_s: float) -> None:
+    knowledge = knowing(A, B)
+    knowledge.introduce(A, {"election_timeout": election_timeout_s})
+    world = World(a=[ok()])
+    world.call(knowledge, PUT)
+    assert world.exchanges[0].silence_s == silence_s
+
+
+def test_many_reads_leave_a_silent_node_as_soon_as_one() -> None:
+    calls = [failover.Call(knowing(A, B), GET, None, 5.0, lambda: 0.0, mock.Mock()) for _ in range(2000)]
+    assert failover.together(A, calls).silence_s == failover.READ_ATTEMPT_S
+
+
+@pytest.mark.parametrize(
+    ("request_", "timeout_max_s"),
+    [(IN_SESSION, 4.5), ({"op": "session_open"}, 4.5), ({"op": "delete_range"}, None), (GET, None)],
+)
+def test_a_busy_leader_may_take_all_the_time_for_a_write_that_can_not_be_done_twice(
+    request_: dict[str, Any], timeout_max_s: float | None
+) -> None:
+    world = World(a=[ok()])
+    world.call(knowing(A), request_)
+    sent = json.loads(world.exchanges[0].payloads[0])
+    assert (sent["timeout"], sent.get("timeout_max")) == (0.9, timeout_max_s)
+
+
+def test_later_calls_avoid_a_silent_node_under_all_its_names_though_a_follower_names_it() -> None:
+    world = World(a=[LOST], b=[LOST], c=[ok(leader=B)])
+    knowledge = knowing(A, B, C, leader=B, home=A)
+    for address, own_address in ((A, B), (B, B), (C, C)):
+        knowledge.introduce(address, {"address": own_address, "members": 3})
+    with pytest.raises(errors.OutcomeUnknown):
+        world.call(knowledge, PUT)
+    for _ in range(3):
+        world.call(knowledge, PUT)
+    assert [address for address, _ in world.asked] == [B, C, C, C]
+
+
+def test_an_address_that_leads_nowhere_says_nothing_of_the_tunnel_to_the_same_node() -> None:
+    knowledge = knowing(A, learnt=(B,))
+    knowledge.introduce(A, {"address": B, "members": 3})
+    knowledge.missed(B, 100.0, late=True)
+    assert knowledge.answering == {A} and not knowledge.is_shunned(A, 100.0)
+
+
+def test_after_a_silence_no_older_connection_to_that_address_is_used() -> None:
+    """Behind a balancer, each of them may lead to the frozen node."""
+    knowledge = knowing(A)
+    with mock.patch.object(time, "monotonic", side_effect=[99.0, 101.0]):
+        older, newer = Choice(knowledge, A), Choice(knowledge, A)
+    knowledge.missed(A, 100.0, late=True)
+    assert older.has_failed and not newer.has_failed
+
+
+def test_the_write_after_a_timeout_goes_to_another_node() -> None:
+    world = World(a=[no("timeout")], b=[ok()])
+    knowledge = knowing(A, B, leader=A)
+    with pytest.raises(errors.Timeout):
+        world.call(knowledge, PUT)
+    world.call(knowledge, PUT)
+    assert [exchange.address for exchange in world.exchanges] == [A, B]

@@ -1,0 +1,754 @@
+"""A client's decisions, step by step, in a world without sockets: what it does, in which order, and what it never
+does."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ddb import errors
+from ddb.client.transport import failover
+from ddb.client.transport.failover import Exchange, Failed
+from ddb.client.transport.servers import Knowledge
+from ddb.service.handlers import TIMEOUT_MAX_S
+from tests.support.processes import REPOSITORY, environment
+from tests.support.proving import examples, size
+from tests.support.scripted_servers import (
+    CUT,
+    GET,
+    LOST,
+    MOMENT_S,
+    PUT,
+    REFUSED,
+    REGISTRY,
+    STALE,
+    A,
+    Answer,
+    B,
+    C,
+    Step,
+    World,
+    eventful,
+    in_turn,
+    knowing,
+    no,
+    ok,
+)
+
+# Law 1: a write is never sent twice unless the first attempt surely did nothing
+
+
+def test_a_write_that_got_no_answer_is_not_sent_again() -> None:
+    world = World(a=[LOST], b=[ok(rev=1)])
+    with pytest.raises(errors.OutcomeUnknown, match="may or may not have happened") as caught:
+        world.call(knowing(A, B), PUT)
+    assert caught.value.definite is False
+    assert world.asked == [(A, "put")] and world.pauses == []
+
+
+@pytest.mark.parametrize("failure", [REFUSED, CUT])
+def test_a_write_that_surely_did_nothing_is_sent_to_the_next_server_at_once(failure: Failed) -> None:
+    world = World(a=[failure], b=[ok(rev=1)])
+    assert world.call(knowing(A, B), PUT)["rev"] == 1
+    assert world.asked == [(A, "put"), (B, "put")] and world.pauses == []
+
+
+@pytest.mark.parametrize("code", ["timeout", "internal", "read_only", "bad_request", "too_large", "a_new_one"])
+def test_a_write_that_was_answered_with_anything_but_try_again_is_over(code: str) -> None:
+    world = World(a=[no(code)], b=[ok(rev=1)])
+    with pytest.raises(errors.BY_CODE.get(code, errors.Internal)):
+        world.call(knowing(A, B), PUT)
+    assert world.asked == [(A, "put")]
+
+
+@pytest.mark.parametrize("answer", [b"220 mail ESMTP", b"[1]", b"", b"\xff"])
+def test_a_write_that_was_answered_with_nonsense_is_not_sent_again(answer: bytes) -> None:
+    world = World(a=[answer], b=[ok(rev=1)])
+    with pytest.raises(errors.DdbError) as caught:
+        world.call(knowing(A, B), PUT)
+    assert caught.value.definite is False
+    assert world.asked == [(A, "put")]
+
+
+@pytest.mark.parametrize("unknown", ["frobnicate", ["get"], None])
+def test_an_operation_that_it_does_not_know_is_treated_like_a_write(unknown: Any) -> None:
+    world = World(a=[LOST], b=[ok()])
+    with pytest.raises(errors.OutcomeUnknown):
+        world.call(knowing(A, B), {"op": unknown})
+    assert world.asked == [(A, unknown)]
+
+
+OUTCOMES = st.sampled_from(
+    [REFUSED, CUT, LOST, ok(), ok(leader=B), b"nonsense"]
+    + [no(code, leader=C) for code in ("no_leader", "not_leader", "overloaded", "shutting_down", "timeout", "internal")]
+)
+
+
+SURELY_NOTHING = {"no_leader", "not_leader", "overloaded", "shutting_down"}
+
+
+@given(outcomes=st.lists(OUTCOMES, max_size=30), seed=st.integers(0, 99), data=st.booleans())
+@examples(300)
+def test_in_no_world_is_a_write_sent_after_it_may_have_happened(outcomes: list[Answer], seed: int, data: bool) -> None:
+    script = in_turn([*outcomes, LOST])
+    told: list[Answer] = []
+
+    def serve(request: dict[str, Any]) -> Answer:
+        if request["op"] != "put":
+            return ok(nodes=[{"address": A}, {"address": C}], members=[{"address": B}], leader={"address": C})
+        told.append(script(request))
+        return told[-1]
+
+    world = World(a=serve, b=serve, c=serve, registry=serve)
+    world.rng = random.Random(seed)
+    knowledge = Knowledge([] if data else [A, B], REGISTRY if data else None)
+    began_s = world.now_s
+    try:
+        world.call(knowledge, PUT, timeout_s=2.0)
+    except errors.DdbError:
+        pass
+    for outcome in told[:-1]:
+        refused = isinstance(outcome, dict) and outcome.get("error") in SURELY_NOTHING
+        assert refused or (isinstance(outcome, Failed) and not outcome.sent)
+    assert world.now_s <= began_s + 2.0 + MOMENT_S
+
+
+@pytest.mark.parametrize("lost", [LOST, no("timeout"), CUT])
+def test_a_delete_range_says_whether_an_earlier_attempt_may_have_deleted_more(lost: Answer) -> None:
+    request = {"op": "delete_range", "prefix": "a"}
+    world = World(a=[lost, ok(deleted=5)])
+    assert world.call(knowing(A), request) == ok(deleted=5, **({} if lost is CUT else {"repeated": True}))
+    assert "repeated" not in world.call(knowing(A), request)
+
+
+@pytest.mark.parametrize("lost", [LOST, no("timeout"), CUT])
+@pytest.mark.parametrize("last", [LOST, no("read_only")])
+def test_an_error_is_not_definite_if_an_earlier_attempt_may_have_changed_something(lost: Answer, last: Answer) -> None:
+    # A session or a lease that nobody was told of does nothing, and runs out by itself.
+    for op in ("lease_revoke", "lease_grant", "session_open", "get"):
+        with pytest.raises(errors.DdbError) as raised:
+            World(a=[lost, last]).call(knowing(A), {"op": op})
+        assert raised.value.definite == (op != "lease_revoke" or (lost is CUT and last is not LOST))
+
+
+def test_a_refusal_is_not_definite_if_the_lease_may_have_ended_since_the_first_attempt() -> None:
+    world = World(a=[LOST, no("bad_request")])
+    call = failover.Call(knowing(A), {**PUT, "lease": 7}, None, 5.0, lambda: world.now_s, world.rng, repeat=True)
+    with pytest.raises(errors.BadRequest) as raised:
+        world.drive(call.run())
+    assert not raised.value.definite
+
+
+# Law 2: a read is repeated until its time is up
+
+
+@pytest.mark.parametrize("answer", [REFUSED, CUT, LOST, no("timeout"), no("no_leader"), b"nonsense"])
+def test_a_read_goes_on_to_the_next_server(answer: Answer) -> None:
+    world = World(a=[answer], b=[ok(found=False)])
+    assert world.call(knowing(A, B), GET) == ok(found=False)
+    assert world.asked == [(A, "get"), (B, "get")]
+
+
+def test_a_server_that_does_not_answer_gets_longer_from_round_to_round() -> None:
+    world = World(a=[LOST, LOST, LOST, ok(found=False)])
+    began_s = world.now_s
+    world.call(knowing(A, unreachable_s=60), GET, timeout_s=60)
+    spans = [e.deadline_s for e in world.exchanges]
+    assert spans[0] == began_s + failover.READ_ATTEMPT_S
+    given_s = [1, 2, 4, 8]
+    assert [json.loads(e.payloads[0])["timeout"] for e in world.exchanges] == [0.9 * s for s in given_s]
+
+
+def test_a_read_that_nobody_answers_in_time_is_unreachable_and_names_each_reason() -> None:
+    world = World(a=[REFUSED], b=[CUT])
+    with pytest.raises(errors.Unreachable) as caught:
+        world.call(knowing(A, B), GET)
+    assert caught.value.message == (
+        "No server answered: a:1 can't be reached (connection refused); b:2 did not answer (connection reset by peer)."
+    )
+
+
+@pytest.mark.parametrize(("request_", "answer"), [(GET, no("timeout")), (GET, no("no_leader")), (PUT, no("no_leader"))])
+def test_without_a_majority_the_error_says_how_many_nodes_answer(request_: dict[str, Any], answer: Answer) -> None:
+    with pytest.raises(errors.NoLeader) as caught:
+        World(a=[REFUSED], b=[answer], c=[CUT]).call(knowing(A, B, C), request_)
+    assert caught.value.message == (
+        "Only 1 of 3 nodes can be reached, and without a majority ddb neither reads nor writes: "
+        "a:1 can't be reached (connection refused); c:3 did not answer (connection reset by peer)."
+    )
+
+
+def test_only_what_the_last_round_heard_is_told() -> None:
+    world = World(a=[no("not_leader", leader=C), REFUSED], c=[CUT])
+    with pytest.raises(errors.Unreachable) as caught:
+        world.call(knowing(A, unreachable_s=0.1), PUT)
+    assert caught.value.message == "No server answered: a:1 can't be reached (connection refused)."
+
+
+def test_what_a_server_said_goes_before_what_none_said() -> None:
+    world = World(a=[REFUSED], b=[no("overloaded")], c=[CUT])
+    with pytest.raises(errors.Overloaded, match="The script says overloaded"):
+        world.call(knowing(A, B, C), PUT)
+
+
+# Law 3: it ends by its deadline; and patience
+
+
+@pytest.mark.parametrize("code", ["no_leader", "overloaded", "shutting_down"])
+def test_a_refusal_that_passes_is_waited_for(code: str) -> None:
+    world = World(a=[no(code), no(code), no(code), ok(rev=4)])
+    assert world.call(knowing(A), PUT)["rev"] == 4
+    assert len(world.pauses) == 3
+
+
+def test_the_pauses_double_up_to_a_limit_and_the_last_one_ends_before_the_deadline() -> None:
+    world = World(a=[no("no_leader")])
+    began_s = world.now_s
+    with pytest.raises(errors.NoLeader):
+        world.call(knowing(A), PUT, timeout_s=3.0)
+    doubling = [0.01, 0.02, 0.04, 0.08, 0.16, 0.32]
+    assert world.pauses[:6] == doubling and set(world.pauses[6:]) == {failover.BACKOFF_MAX_S}
+    assert began_s + 3.0 - failover.BACKOFF_MAX_S - MOMENT_S < world.now_s < began_s + 3.0
+
+
+def test_each_pause_is_drawn_from_all_that_is_below_its_bound() -> None:
+    drawn: list[list[float]] = []
+    for seed in range(200):
+        world = World(a=[no("no_leader")] * 4 + [ok(rev=1)])
+        world.rng = random.Random(seed)
+        world.call(knowing(A), PUT)
+        drawn.append(world.pauses)
+    for bound_s, pauses in zip([0.01, 0.02, 0.04, 0.08], zip(*drawn, strict=True), strict=True):
+        assert 0 <= min(pauses) < 0.1 * bound_s and 0.9 * bound_s < max(pauses) <= bound_s
+
+
+def test_a_refused_write_is_not_sent_again_if_there_is_no_time_for_an_answer() -> None:
+    def late(request: dict[str, Any]) -> Answer:
+        if request["op"] == "put":
+            world.now_s += 4.6
+        return no("no_leader")
+
+    world = World(a=late)
+    with pytest.raises(errors.NoLeader):
+        world.call(knowing(A), PUT, timeout_s=5.0)
+    assert [op for _, op in world.asked].count("put") == 1
+
+
+def test_the_time_runs_from_the_call_not_from_its_first_step() -> None:
+    world = World(a=[ok(rev=1)])
+    began_s = world.now_s
+    steps = world.begin(knowing(A), PUT, timeout_s=2.0)
+    world.now_s += 1.5
+    effect = next(steps)
+    assert isinstance(effect, Exchange) and effect.deadline_s == began_s + 2.0
+    assert json.loads(effect.payloads[0])["timeout"] == 0.4
+
+
+def test_an_attempt_gets_time_for_a_large_request_to_travel() -> None:
+    world = World(a=[ok(rev=1)])
+    began_s = world.now_s
+    world.call(knowing(A), {**PUT, "value": "x" * 8_000_000, "client": 7, "seq": 1}, timeout_s=30.0)
+    (exchange,) = world.exchanges
+    assert exchange.deadline_s == began_s + failover.READ_ATTEMPT_S + 8 and exchange.end_s == began_s + 30
+    assert b'"timeout":0.9' in exchange.payloads[0][-40:], "which begins when the server has read it"
+
+
+def test_a_server_is_given_less_time_than_the_client_takes() -> None:
+    world = World(a=[ok(rev=1)])
+    began_s = world.now_s
+    world.call(knowing(A), PUT, timeout_s=2.0)
+    (exchange,) = world.exchanges
+    assert exchange[:4] == (A, [b'{"op":"put","key":"k","value":1,"timeout":1.8}'], began_s + 2.0, began_s + 2.0)
+
+
+def test_what_the_request_says_of_time_is_the_calls_to_say_and_the_callers_object_is_left_alone() -> None:
+    world = World(a=[ok(rev=1)])
+    request = {**PUT, "timeout": 77}
+    world.call(knowing(A), request, timeout_s=1.0)
+    assert json.loads(world.exchanges[0].payloads[0])["timeout"] == 0.9 and request["timeout"] == 77
+
+
+def test_without_time_nothing_is_sent() -> None:
+    world = World(a=[ok(rev=1)])
+    with pytest.raises(errors.Unreachable, match="Time ran out before any server was asked"):
+        world.call(knowing(A), PUT, timeout_s=0)
+    assert world.effects == []
+
+
+def test_once_time_is_up_no_other_server_is_asked() -> None:
+    world = World(a=[LOST], b=[ok(found=False)])
+    with pytest.raises(errors.Unreachable, match="a:1 did not answer"):
+        world.call(knowing(A, B), GET, timeout_s=0.5)
+    assert world.asked == [(A, "get")]
+
+
+def test_where_nobody_can_be_reached_patience_is_shorter() -> None:
+    world = World(a=[REFUSED], b=[CUT])
+    began_s = world.now_s
+    with pytest.raises(errors.Unreachable):
+        world.call(knowing(A, B, unreachable_s=0.3), PUT, timeout_s=60)
+    assert world.now_s < began_s + 0.3 and len(world.exchanges) > 4
+
+
+def test_where_one_answers_and_can_not_serve_patience_is_not_shorter() -> None:
+    world = World(a=[REFUSED], b=[no("no_leader")])
+    began_s = world.now_s
+    with pytest.raises(errors.NoLeader):
+        world.call(knowing(A, B, unreachable_s=0.3), PUT, timeout_s=20)
+    assert world.now_s > began_s + 19
+
+
+# Where it goes
+
+
+def test_the_leader_that_a_reply_names_gets_the_next_request() -> None:
+    world = World(a=[ok(rev=1, leader=B)], b=[ok(rev=2)])
+    knowledge = knowing(A, B)
+    world.call(knowledge, PUT)
+    world.call(knowledge, GET)
+    world.call(knowledge, PUT)
+    assert world.asked == [(A, "put"), (B, "get"), (B, "put")]
+
+
+def test_without_discover_a_leader_with_another_address_is_not_followed() -> None:
+    world = World(a=[ok(leader=B), no("not_leader", leader=B), ok()], b=[ok()])
+    knowledge = knowing(A)
+    for _ in range(2):
+        world.call(knowledge, PUT)
+    assert world.asked == [(A, "put")] * 3 and knowledge.leader == A
+
+
+def test_the_leader_that_a_refusal_names_is_asked_at_once() -> None:
+    world = World(a=[no("not_leader", leader=C)], b=[ok(rev=1)], c=[ok(rev=2)])
+    knowledge = knowing(A, B, C)
+    assert world.call(knowledge, PUT)["rev"] == 2
+    assert world.asked == [(A, "put"), (C, "put")] and world.pauses == []
+    assert knowledge.leader == C
+
+
+def test_two_servers_that_name_one_another_are_asked_once_a_round() -> None:
+    world = World(a=[no("not_leader", leader=B), no("not_leader", leader=B), ok(rev=1)], b=[no("not_leader", leader=A)])
+    world.call(knowing(A, B), PUT)
+    assert world.asked == [(A, "put"), (B, "put"), (A, "put"), (B, "put"), (A, "put")]
+    assert len(world.pauses) == 2
+
+
+def test_a_leader_that_fails_is_forgotten() -> None:
+    world = World(a=[ok(rev=1, leader=B), ok(rev=2)], b=[REFUSED])
+    knowledge = knowing(A, B)
+    world.call(knowledge, PUT)
+    assert knowledge.leader == B
+    assert world.call(knowledge, PUT)["rev"] == 2
+    assert knowledge.leader == A and knowledge.home == A
+
+
+@pytest.mark.parametrize("request_", [PUT, GET, STALE])
+def test_a_server_that_is_silent_until_the_program_gives_up_is_asked_last(request_: dict[str, Any]) -> None:
+    world, knowledge = World(a=[ok()], b=[ok(leader=A)]), knowing(A, B, C, leader=A, home=A)
+    asked = []
+    for _ in range(4):
+        call = failover.Call(knowledge, request_, None, 5.0, lambda: world.now_s, world.rng)
+        steps = failover.run_together([call]) if len(asked) % 2 else call.run()
+        step = next(steps)
+        assert isinstance(step, Exchange)
+        asked.append(step.address)
+        world.now_s += 1
+        steps.close()
+    assert asked == [A, B, C, A]
+
+
+@pytest.mark.parametrize("request_", [PUT, GET, STALE])
+def test_a_silent_server_that_takes_all_the_time_of_a_call_does_not_take_that_of_the_next(
+    request_: dict[str, Any],
+) -> None:
+    world, knowledge = World(a=[LOST], b=[ok()]), knowing(A, B, answering=set())
+    with contextlib.suppress(errors.Unreachable):  # a write asks first whether the server is there
+        world.call(knowledge, request_, timeout_s=0.5)
+    assert world.call(knowledge, request_, timeout_s=0.5) == ok()
+
+
+@pytest.mark.parametrize("hint", ["nonsense", "host:99999", "", 7, None, ["a:1"], {"address": B}])
+def test_a_hint_that_is_no_address_is_no_hint(hint: Any) -> None:
+    world = World(a=[no("no_leader", leader=hint), ok(rev=1, leader=hint)])
+    knowledge = knowing(A)
+    world.call(knowledge, PUT)
+    assert knowledge.leader == A
+
+
+@pytest.mark.parametrize("request_", [STALE, {"op": "ping"}, {"op": "status"}, {"op": "log"}, {"op": "snapshot"}])
+def test_stale_reads_and_questions_about_a_node_stay_at_home(request_: dict[str, Any]) -> None:
+    world = World(a=[ok(leader=B)], b=[ok()])
+    knowledge = knowing(A, B)
+    world.call(knowledge, PUT)
+    world.call(knowledge, request_)
+    world.call(knowledge, PUT)
+    assert [address for address, _ in world.asked] == [A, A, B]
+    assert (knowledge.home, knowledge.leader) == (A, B)
+
+
+def test_a_home_that_fails_is_left_for_good() -> None:
+    world = World(a=[ok(), CUT, ok()], b=[ok()])
+    knowledge = knowing(A, B)
+    world.call(knowledge, STALE)
+    world.call(knowledge, STALE)
+    world.call(knowledge, STALE)
+    assert [address for address, _ in world.asked] == [A, A, B, B]
+
+
+def test_a_home_that_fails_a_write_is_left_for_good() -> None:
+    world = World(a=[ok(), CUT, ok()], b=[ok()])
+    knowledge = knowing(A, B)
+    world.call(knowledge, PUT)
+    world.call(knowledge, PUT)
+    world.call(knowledge, STALE)
+    assert [address for address, _ in world.asked] == [A, A, B, B]
+
+
+def test_a_leader_that_fails_a_question_of_another_kind_is_forgotten() -> None:
+    world = World(a=[ok(), CUT, ok()], b=[ok()])
+    knowledge = knowing(A, B)
+    world.call(knowledge, PUT)
+    world.call(knowledge, STALE)
+    world.call(knowledge, PUT)
+    assert [address for address, _ in world.asked] == [A, A, B, B]
+
+
+def test_a_question_at_an_address_goes_there_and_teaches_nothing() -> None:
+    world = World(a=[ok()], c=[ok(leader=B)])
+    knowledge = Knowledge([A], REGISTRY)
+    world.call(knowledge, {"op": "status"}, at=C)
+    assert world.asked == [(C, "status")]
+    assert (knowledge.home, knowledge.leader, knowledge.servers) == (None, None, (A,))
+
+
+def test_a_question_at_an_address_that_can_not_be_reached_is_over_at_once() -> None:
+    world = World(a=[ok()], c=[REFUSED])
+    with pytest.raises(errors.Unreachable, match="c:3 can't be reached"):
+        world.call(knowing(A), {"op": "status"}, at=C)
+    assert world.asked == [(C, "status")] and world.pauses == []
+
+
+def test_a_question_at_an_address_waits_for_that_server_alone() -> None:
+    world = World(c=[no("no_leader"), no("no_leader", leader=A), ok()], a=[ok()], registry=[ok(nodes=[])])
+    world.call(Knowledge([A], REGISTRY), GET, at=C)
+    assert world.asked == [(C, "get")] * 3
+
+
+# What it learns
+
+
+def test_the_first_server_that_serves_is_asked_who_the_others_are_once() -> None:
+    members = [{"address": A}, {"address": "http://b:2/"}, {"address": "nonsense"}, {"address": None}, 7]
+    world = World(a=lambda r: ok(members=members, leader={"address": B}) if r["op"] == "status" else ok(), b=[ok()])
+    knowledge = Knowledge([A])
+    world.call(knowledge, GET)
+    world.call(knowledge, GET)
+    assert world.asked == [(A, "get"), (A, "status"), (B, "ping"), (B, "get")]
+    assert knowledge.servers == (A, B) and knowledge.is_known(B)
+
+
+def test_after_a_failure_it_learns_again_and_lets_go_of_who_left() -> None:
+    members = in_turn([ok(members=[{"address": A}, {"address": B}]), ok(members=[{"address": A}, {"address": C}])])
+    world = World(a=lambda r: members(r) if r["op"] == "status" else ok(leader=B), b=[CUT])
+    knowledge = Knowledge([A])
+    world.call(knowledge, GET)
+    assert knowledge.servers == (A, B)
+    world.call(knowledge, GET)
+    assert world.asked[2:] == [(B, "ping"), (A, "get"), (A, "status")]
+    assert knowledge.servers == (A, C)
+
+
+def test_a_connection_to_the_leader_is_kept_whether_or_not_it_is_a_known_member() -> None:
+    world = World(a=lambda r: ok(members=[{"address": A}]) if r["op"] == "status" else ok(leader=B))
+    knowledge = Knowledge([A])
+    world.call(knowledge, GET)
+    assert knowledge.is_known(A) and knowledge.is_known(B) and not knowledge.is_known(C)
+
+
+@pytest.mark.parametrize("status", [REFUSED, LOST, b"nonsense", b"[1]", no("internal"), ok(members=7), ok(members=[])])
+def test_what_can_not_be_learnt_spoils_no_reply_and_no_knowledge(status: Answer) -> None:
+    world = World(a=lambda r: status if r["op"] == "status" else ok(rev=1))
+    knowledge = Knowledge([A], learnt=(B,))
+    began_s = world.now_s
+    assert world.call(knowledge, GET, timeout_s=9) == ok(rev=1)
+    assert knowledge.servers == (A, B)
+    assert world.now_s <= began_s + failover.ASIDE_S + MOMENT_S
+
+
+def test_one_of_the_calls_that_overlap_asks_who_the_others_are() -> None:
+    world = World(a=[ok(members=[])])
+    knowledge = Knowledge([A])
+    first, second = world.begin(knowledge, GET), world.begin(knowledge, GET)
+    assert [op(next(first)), op(next(second))] == ["get", "get"]
+    assert op(first.send([b'{"ok":true}'])) == "status"
+    with pytest.raises(StopIteration):
+        second.send([b'{"ok":true}'])
+
+
+def test_the_registry_is_asked_where_no_server_is_known() -> None:
+    world = World(registry=[ok(nodes=[{"address": B}, {"address": A}])], b=[ok(rev=1)])
+    knowledge = knowing(registry=REGISTRY, answering={A, B})
+    assert world.call(knowledge, PUT)["rev"] == 1
+    assert world.asked == [(REGISTRY, "nodes"), (B, "put")]
+    world.call(knowledge, PUT)
+    assert world.asked[2:] == [(B, "put")]
+
+
+def test_the_registry_is_asked_again_after_each_round_that_failed() -> None:
+    world = World(registry=[ok(nodes=[{"address": B}])], a=[REFUSED], b=[REFUSED, ok(rev=1)])
+    world.call(knowing(A, registry=REGISTRY), GET)
+    registry, a, b = (REGISTRY, "nodes"), (A, "get"), (B, "get")
+    assert world.asked == [a, registry, (B, "ping"), a, registry, b]
+
+
+def test_a_call_after_one_that_found_no_server_begins_with_the_registry() -> None:
+    world = World(registry=[LOST, ok(nodes=[{"address": B}])], a=[LOST], b=[ok(rev=1)])
+    knowledge = knowing(learnt=(A,), registry=REGISTRY)
+    for _ in range(2):  # the second one has time left for the server, though the registry is silent, too
+        with pytest.raises(errors.Unreachable):
+            world.call(knowledge, GET, timeout_s=1)
+    world.call(knowledge, GET, timeout_s=1)
+    registry, a, b = (REGISTRY, "nodes"), (A, "get"), (B, "get")
+    assert world.asked == [a, registry, a, registry, b]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "cause"),
+    [
+        (REFUSED, "registry at registry:9 can't be reached .connection refused"),
+        (LOST, "registry at registry:9 did not answer .no answer in time"),
+        (b"nonsense", "not valid JSON"),
+        (b"[1]", "is it a ddb server"),
+        (no("internal"), "The script says internal"),
+        (ok(nodes=[]), "registry at registry:9 names no node"),
+        (ok(nodes={"a": 1}), "registry at registry:9 names no node"),
+    ],
+)
+def test_a_registry_that_names_nobody_is_asked_until_time_is_up_and_the_error_says_why(
+    nodes: Answer, cause: str
+) -> None:
+    world = World(registry=[nodes])
+    began_s = world.now_s
+    with pytest.raises(errors.Unreachable, match=cause):
+        world.call(knowing(registry=REGISTRY), PUT, timeout_s=4)
+    assert len(world.exchanges) > 2 and world.now_s <= began_s + 4 + MOMENT_S
+
+
+def test_a_registry_that_refuses_the_client_says_so_at_once() -> None:
+    world = World(registry=[no("unauthorized")])
+    with pytest.raises(errors.Unauthorized):
+        world.call(knowing(registry=REGISTRY), GET)
+    assert len(world.effects) == 1
+
+
+@pytest.mark.parametrize("registry", [None, REGISTRY])
+def test_a_last_attempt_that_had_no_time_does_not_hide_the_cause(registry: str | None) -> None:
+    def answer(request: dict[str, Any]) -> Answer:
+        return REFUSED if world.now_s < 104.1 else LOST
+
+    world = World(a=answer, registry=answer)
+    with pytest.raises(errors.Unreachable, match="connection refused"):
+        world.call(knowing(*([] if registry else [A]), registry=registry), GET)
+    assert world.now_s > 104.1
+
+
+def test_only_learnt_addresses_must_show_their_cluster() -> None:
+    world = World(a=[no("not_leader", leader=B)], b=[ok()], c=[ok()], registry=[ok(nodes=[{"address": C}])])
+    knowledge = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
+    world.call(knowledge, PUT)
+    world.drive(failover.run_together([failover.Call(knowledge, PUT, None, 5, lambda: world.now_s, world.rng)]))
+    world.call(knowledge, GET, at=C)  # the caller has it from `servers`
+    assert {(e.address, e.check) for e in world.exchanges} == {(REGISTRY, False), (A, False), (B, True), (C, True)}
+    knowledge.learnt = ()
+    world.call(knowledge, GET, at=C)  # the caller gives it
+    assert (world.exchanges[-1].address, world.exchanges[-1].check) == (C, False)
+
+
+def balanced(*answers: Answer) -> World:
+    """A world in which A leads to a follower, and what the nodes call themselves leads nowhere."""
+    status, script = (
+        ok(members=[{"address": B}, {"address": C}], leader={"address": B}),
+        in_turn([*answers, ok(leader=B)]),
+    )
+    return World(a=lambda request: status if request["op"] == "status" else script(request), b=[LOST], c=[LOST])
+
+
+@pytest.mark.parametrize("request_", [PUT, GET])
+def test_a_leader_that_drops_packets_costs_a_moment_and_ever_more_rarely(request_: dict[str, Any]) -> None:
+    world, knowledge = balanced(), Knowledge([A])
+    for _ in range(600):
+        world.now_s += 1
+        began_s = world.now_s
+        world.call(knowledge, request_)
+        assert world.now_s - began_s < 0.25
+    assert {address for address, _ in world.asked} == {A, B} and world.asked.count((B, "ping")) <= 10
+    world.servers[B] = in_turn([ok()])
+    world.now_s += 120
+    for _ in range(2):
+        world.call(knowledge, request_)
+    assert world.asked[-1] == (B, request_["op"]), "it is followed when it can be reached"
+
+
+@pytest.mark.parametrize("hiccup", [CUT, no("no_leader"), no("shutting_down")])
+def test_after_a_hiccup_a_call_is_soon_back_at_the_address_that_works(hiccup: Answer) -> None:
+    world, knowledge = balanced(hiccup), Knowledge([A])
+    world.call(knowledge, PUT)
+    assert world.now_s < 100.5
+
+
+def test_refusals_that_pass_quickly_send_no_call_to_silent_addresses_again() -> None:
+    world, knowledge = balanced(*[no("overloaded")] * 5), Knowledge([A])
+    world.call(knowledge, PUT)
+    assert [address for address, _ in world.asked if address != A] == [B, C] and world.now_s < 101
+
+
+def test_a_silent_address_gets_more_time_while_the_one_that_works_goes_on_refusing() -> None:
+    def far(request: dict[str, Any]) -> Answer:
+        return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.5 else LOST
+
+    world = World(a=[no("no_leader")], b=far)
+    assert world.call(Knowledge([A], learnt=[B]), PUT) == ok()
+
+
+def test_a_learnt_address_gets_all_the_time_if_nothing_else_works() -> None:
+    def far(request: dict[str, Any]) -> Answer:
+        return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.9 else LOST
+
+    world = World(a=[LOST], b=far)
+    world.call(Knowledge([A], learnt=[B]), GET)
+    assert world.pauses == []
+
+
+def test_what_the_registry_does_not_know_is_not_forgotten() -> None:
+    world = World(registry=[ok(nodes=[])], a=[REFUSED, ok(rev=1)])
+    assert world.call(Knowledge([], REGISTRY, discover=False, learnt=(A,)), PUT)["rev"] == 1
+
+
+def test_an_answers_fields_are_the_errors_whatever_they_are_called() -> None:
+    world = World(a=[no("compacted", oldest=7, self=1, kind=2, id=3)])
+    with pytest.raises(errors.Compacted) as caught:
+        world.call(knowing(A), PUT)
+    assert caught.value.fields == {"oldest": 7, "self": 1, "kind": 2}
+
+
+# How it is driven
+
+
+def op(effect: Step) -> str:
+    assert isinstance(effect, Exchange)
+    return str(json.loads(effect.payloads[0])["op"])
+
+
+def test_before_its_first_write_to_a_server_it_asks_something_harmless() -> None:
+    world = World(a=[LOST], b=[ok()])
+    knowledge = knowing(A, B, answering=set())
+    for _ in range(2):
+        assert world.call(knowledge, PUT) == ok()
+    assert (
+        world.asked == [(A, "ping"), (B, "ping"), (B, "put"), (B, "put")] and world.now_s < 100 + failover.ASIDE_S + 1
+    )
+
+
+@pytest.mark.parametrize("discover", [False, True])
+def test_nothing_is_written_to_a_server_that_refuses_the_connection(discover: bool) -> None:
+    """It closes the connection after its refusal, so nobody would know whether the write was done."""
+    harmless = "status" if discover else "ping"
+    world = World(a=[no("unauthorized")], b=[no("overloaded")])
+    with pytest.raises(errors.Unauthorized):
+        world.call(knowing(B, A, answering=set(), discover=discover), PUT)
+    knowledge = knowing(A, answering=set(), discover=discover)
+    calls = [failover.Call(knowledge, PUT, None, 5, lambda: 0.0, world.rng) for _ in range(2)]
+    assert [type(outcome) for outcome in world.drive(failover.run_together(calls))] == [errors.Unauthorized] * 2
+    assert world.asked == [(B, harmless), (A, harmless), (A, harmless)]
+
+
+def test_a_server_that_fell_silent_is_asked_something_harmless_again() -> None:
+    world = World(a=lambda r: LOST if world.now_s < 101 and r["op"] == "put" else ok())
+    knowledge = knowing(A)
+    with pytest.raises(errors.OutcomeUnknown):
+        world.call(knowledge, PUT, timeout_s=2)
+    world.call(knowledge, PUT)
+    assert world.asked == [(A, "put"), (A, "ping"), (A, "put")]
+
+
+def steps_of(world: World, knowledge: Knowledge) -> int:
+    world.call(knowledge, PUT)
+    return len(world.effects)
+
+
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt, asyncio.CancelledError, GeneratorExit])
+@pytest.mark.parametrize("at", range(steps_of(*eventful())))
+def test_a_call_given_up_at_any_step_leaves_nothing_behind(at: int, interrupt: type[BaseException]) -> None:
+    world, knowledge = eventful()
+    steps = world.begin(knowledge, PUT)
+    effect = next(steps)
+    for _ in range(at):
+        effect = steps.send(world.perform(effect))
+    with pytest.raises(interrupt):
+        steps.throw(interrupt())
+    assert steps.gi_frame is None  # type: ignore[attr-defined]  # it wants nothing any more
+    world.effects.clear()
+    assert world.call(knowledge, PUT)["rev"] in (1, 2)
+    assert knowledge.servers == (A, B), "what was to be learnt is learnt the next time"
+
+
+def test_a_server_is_given_less_time_than_the_client_takes_and_no_more_than_it_takes_on() -> None:
+    for patience_s, given_s in ((10.0, 9.0), (1e-9, 0.001), (1e6, TIMEOUT_MAX_S)):
+        world = World(a=[ok()])
+        world.now_s = 0.0
+        world.call(knowing(A), PUT, patience_s)
+        assert json.loads(world.exchanges[0].payloads[0])["timeout"] == given_s
+
+
+def test_closing_a_call_that_waits_makes_no_further_step() -> None:
+    world = World(a=[ok()])
+    steps = world.begin(Knowledge([A]), PUT)
+    next(steps)
+    steps.close()
+    with pytest.raises(StopIteration):
+        next(steps)
+
+
+def test_a_request_that_is_no_json_is_refused_before_anything_is_sent() -> None:
+    world = World(a=[ok()])
+    with pytest.raises(errors.BadRequest):
+        world.call(knowing(A), {"op": "put", "key": "k", "value": float("nan")})
+    assert world.effects == []
+
+
+# Law 4: the same seed makes the same steps
+
+
+TRACE = """
+import random
+from tests.support.scripted_servers import PUT, eventful, no
+for seed in range(20):
+    world, knowledge = eventful()
+    world.rng = random.Random(seed)
+    world.call(knowledge, PUT)
+    print(world.effects, knowledge)
+"""
+
+
+@pytest.mark.proof
+def test_the_same_seed_makes_the_same_steps_in_every_process() -> None:
+    traces = {
+        subprocess.run(
+            [sys.executable, "-c", TRACE],
+            cwd=REPOSITORY,
+            env=environment(PYTHONHASHSEED=seed),
+            capture_output=True,
+            check=True,
+        ).stdout
+        for seed in size("01", "012")
+    }
+    assert len(traces) == 1 and traces.pop().count(b"Sleep(") >= 40

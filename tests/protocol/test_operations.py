@@ -1,0 +1,102 @@
+"""The table of operations agrees with the handlers, the commands, the rights and the documentation."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ddb.errors import Forbidden
+from ddb.protocol.operations import OPERATIONS, Action, Operation, Ordering, Retry, Who, properties
+from ddb.state.commands import WRITES
+from ddb.state.rights import Rights
+from tests.support.processes import REPOSITORY, environment
+from tests.support.secured import Talk, add_user, secured
+from tests.support.simulated import Simulated
+
+
+def test_the_writes_are_those_that_have_a_command() -> None:
+    assert {op for op, operation in OPERATIONS.items() if operation.action is Action.WRITE} == WRITES
+
+
+@pytest.mark.parametrize("op", OPERATIONS)
+def test_the_properties_of_an_operation_fit_together(op: str) -> None:
+    operation = OPERATIONS[op]
+    is_write = operation.action is Action.WRITE
+    assert is_write is (operation.ordering in (Ordering.WRITE, Ordering.RANGE_DELETE))
+    assert is_write or not operation.on_full_disk
+    assert is_write or operation.retry is not Retry.IN_SESSION
+    assert not (is_write and operation.between_members), "writes go to the leader in batches"
+    assert operation.takes_user or operation.who not in (Who.BY_KEYS, Who.OWNER), "only its handler can check that"
+    assert not (operation.without_leader and operation.who is Who.ADMINISTRATORS), "the right may have been taken away"
+
+
+@pytest.mark.parametrize("op", OPERATIONS)
+def test_each_operation_is_documented(op: str) -> None:
+    assert re.search(rf'[`"]{op}[`"]', (REPOSITORY / "docs/protocol.md").read_text(encoding="utf-8"))
+
+
+@pytest.mark.parametrize("op", ["of_a_later_version", "nodes", "", None, 7, ["get"], {"op": "get"}])
+def test_a_node_refuses_an_operation_that_is_not_declared(op: object) -> None:
+    one = Simulated(1)
+    one.settle()
+    assert Talk(one, one.leader, "").ask(op=op)["error"] == "bad_request"
+
+
+def test_an_operation_that_is_not_declared_is_never_repeated_nor_allowed() -> None:
+    assert {properties(op).retry for op in ("of_a_later_version", None, ["get"])} == {Retry.NEVER}
+    with pytest.raises(Forbidden, match="no rule"):
+        Rights({"": "rw"}).check(["of_a_later_version"])
+
+
+@pytest.mark.slow
+def test_an_operation_is_added_as_contributing_says(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "ddb", tmp_path / "ddb")
+    guide = (REPOSITORY / "CONTRIBUTING.md").read_text(encoding="utf-8")
+    changes = re.findall(r"```diff\n    (.*\n)   \+(.*\n)", guide)
+    for name, (context, added) in zip(("protocol/operations.py", "service/handlers.py"), changes, strict=True):
+        file = tmp_path / "ddb" / name
+        source = file.read_text(encoding="utf-8")
+        assert source.count(context) == 1
+        file.write_text(source.replace(context, context + added), encoding="utf-8")
+    program = """if True:
+        from tests.support.secured import Talk, add_user, secured
+        from tests.support.simulated import Simulated
+        with secured():
+            one = Simulated(1)
+            one.settle()
+            add_user(one, "bob", {"a": "r"})
+            print(Talk(one, one.leader, "bob").ask(op="uptime")["seconds"] > 0)
+            print(Talk(one, one.leader, "").ask(op="uptime")["error"])
+    """
+    command = [sys.executable, "-c", program]  # which finds the ddb in its directory first
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["True", "unauthorized"], done.stderr
+
+
+@pytest.mark.parametrize("who", [Who.ADMINISTRATORS, Who.MONITORS, Who.WRITERS, Who.USERS], ids=str)
+def test_a_handler_that_takes_the_user_gets_it_at_the_leader_and_need_not_check_who_may_ask(
+    who: Who, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def tell_user(request: dict, responder: Any, user: int = 0) -> None:
+        responder.reply(b'{"ok":true,"user":%d}' % user)
+
+    operation = Operation(Action.QUERY, who, Retry.HARMLESS, Ordering.READ, between_members=True, takes_user=True)
+    with secured():
+        three = Simulated(3, expect=3)
+        three.settle()
+        add_user(three, "bob", {"a": "r"})
+        add_user(three, "ada", {"": "admin"})
+        monkeypatch.setitem(OPERATIONS, "whoami", operation)
+        for node in three.cluster.running:
+            node.service._ops["whoami"] = operation, node.service._forwarding.at_leader(tell_user)
+            node.service._answered["whoami"] = node.service._answered["ping"]
+        for name in (three.leader, three.followers[0]):
+            of_bob, of_ada = (Talk(three, name, token).ask(op="whoami") for token in ("bob", "ada"))
+            assert of_ada["user"] > 0
+            assert 0 < of_bob["user"] != of_ada["user"] if who is Who.USERS else of_bob["error"] == "forbidden"

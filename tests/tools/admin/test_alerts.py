@@ -1,0 +1,78 @@
+"""The alerts of docs/monitoring.md fire when they should. Prometheus's own promtool judges, if it is installed."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from ddb.tools.admin import doctor
+from ddb.tracing import prometheus
+from ddb.util.histogram import Histogram
+from tests.support.manual import blocks
+from tests.support.processes import REPOSITORY
+
+GUIDE = (REPOSITORY / "docs" / "monitoring.md").read_text(encoding="utf-8")
+MINUTES = 90
+
+
+def fsyncs(took_s: float) -> dict[str, float]:
+    """The metrics of a hundred fsyncs that take so long."""
+    times = Histogram()
+    for _ in range(100):
+        times.add(took_s)
+    return doctor.samples(prometheus.text([("ddb_log_fsync_seconds", "", times)]))
+
+
+@pytest.mark.parametrize(("took_s", "is_slow"), [(0.066, False), (0.1, False), (0.101, True), (100, True)])
+def test_a_disk_is_slow_above_a_tenth_of_a_second(took_s: float, is_slow: bool) -> None:
+    shown = fsyncs(took_s)
+    assert shown['ddb_log_fsync_seconds_bucket{le="0.1"}'] == (0 if is_slow else 100)
+    assert any(doctor.CHECKS["fsync"]([doctor.Member("n1", {}, shown, 0.0)])) is is_slow
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool here")
+def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
+    config, rules = (block for _, block in blocks(GUIDE, "yaml"))
+    for name, content in (("prometheus.yml", config), ("ddb-rules.yml", rules), ("ddb-token", "")):
+        (tmp_path / name).write_text(content)
+    series = []
+
+    def add(name: str, labels: str, first: float, step: float = 0) -> None:
+        name = f"{name[:-1]},{labels}}}" if "{" in name else f"{name}{{{labels}}}"
+        series.append({"series": name, "values": f"{first:.0f}+{step:.0f}x{MINUTES}"})
+
+    for labels, tolerance, backup_s, took_s in (
+        ('job="ddb"', 1, 0, 0.099),
+        ('job="ddb-old"', 0, -3 * 86400, 0.101),
+        ('job="ddb",cluster="never"', 0, None, 0.066),
+    ):
+        leader, follower = (f'{labels},instance="{name}"' for name in ("n1", "n2"))
+        for node in (leader, follower):
+            add("ddb_has_leader", node, 1)
+            add("up", node, node == leader or "old" not in labels)
+        add("ddb_failure_tolerance", leader, tolerance)
+        if backup_s is not None:
+            add("ddb_last_backup_timestamp_seconds", leader, -5 * 86400)
+            add("ddb_last_backup_timestamp_seconds", follower, backup_s)
+        for name, count in fsyncs(took_s).items():
+            add(name, leader, 0, count)
+    firing = [
+        'alertname="DdbDown",job="ddb-old",instance="n2"',
+        'alertname="DdbSlowDisk",job="ddb-old",instance="n1"',
+        *(
+            f'alertname="{name}",{labels}'
+            for name in ("DdbNoFailureTolerated", "DdbNoBackup")
+            for labels in ('job="ddb-old"', 'job="ddb",cluster="never"')
+        ),
+    ]
+    expected = [{"labels": f'ALERTS{{alertstate="firing",{labels}}}', "value": 1} for labels in firing]
+    case = {"expr": "ALERTS", "eval_time": f"{MINUTES}m", "exp_samples": expected}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [case]}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["ddb-rules.yml"], "tests": [test]}))
+    for command in (["check", "config", "prometheus.yml"], ["test", "rules", "test.yml"]):
+        done = subprocess.run(["promtool", *command], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,104 @@
+"""The job of `ddb lock` and `ddb elect` ends with ddb, however that ends, and so does all that the job has started."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ddb.client.generated.client import Client
+from ddb.tools.cli import job_guard
+from tests.support.harness import wait
+from tests.support.processes import environment
+from tests.support.terminal import Terminal
+
+pytestmark = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="there is no /proc that shows processes")
+
+JOB = """
+trap '' HUP TERM
+sleep 1000 & child=$!
+setsid sleep 1000 & other_session=$!
+orphan=$(sleep 1000 >/dev/null & echo $!)
+other_group=$(timeout 1000 sleep 1000 >/dev/null & echo $!)
+echo $PPID $DDB_GUARD $$ $child $other_session $orphan $other_group > pids.new; mv pids.new pids
+wait
+"""
+
+
+def runs(pid: int) -> bool:
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+def holding(client: Client, command: str, script: str = JOB) -> list[str]:
+    return [sys.executable, "-m", "ddb", "--server", client.servers[0], command, "a 'job' 🔒", "--", "sh", "-c", script]
+
+
+@contextlib.contextmanager
+def started(file: Path) -> Iterator[list[int]]:
+    """The processes that `file` names, once it is there. None of them outlives the block."""
+    pids = [int(word) for word in wait(file.read_text, 30, "the job has started").split()]
+    try:
+        yield pids
+    finally:
+        for pid in filter(runs, pids):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("command", ["lock", "elect"])
+def test_the_job_and_its_children_end_if_ddb_is_killed(client: Client, tmp_path: Path, command: str) -> None:
+    argv = holding(client, command)
+    ddb = subprocess.Popen(argv, cwd=tmp_path, env=environment(), stdin=subprocess.DEVNULL, start_new_session=True)
+    try:
+        with started(tmp_path / "pids") as pids:
+            os.killpg(ddb.pid, signal.SIGKILL)  # as `kill -9 %1` does
+            wait(lambda: not any(map(runs, pids)), 30, "the job and its guard have ended")
+    finally:
+        ddb.kill()
+        ddb.wait()
+
+
+@pytest.mark.parametrize("end", ["killed", "lost"])
+def test_at_a_terminal_the_job_ends_and_the_rest_of_its_group_goes_on(client: Client, tmp_path: Path, end: str) -> None:
+    script = '"$@"; echo "ddb ended with $?"; read line; echo "then $line"'
+    argv = holding(client, "lock")
+    argv[-4:-4] = ["--ttl", "3"] if end == "lost" else []
+    with (
+        Terminal(["sh", "-c", script, "sh", *argv], tmp_path, environment(), False) as terminal,
+        started(tmp_path / "pids") as pids,
+    ):
+        if end == "killed":
+            os.kill(pids[0], signal.SIGKILL)
+        else:
+            for lease in client.leases():
+                client.lease_revoke(lease.id)
+        wait(lambda: not any(map(runs, pids)), 30, "the job and its guard have ended")
+        terminal.wait_for(f"ddb ended with {137 if end == 'killed' else 1}", 30)
+        terminal.type("more\n")
+        terminal.wait_for("then more", 30)
+
+
+def test_a_job_that_ends_by_itself_may_leave_a_process_and_leaves_no_guard(client: Client, tmp_path: Path) -> None:
+    argv = holding(client, "lock", "sleep 1000 & echo $DDB_GUARD $! > pids; exit 7")
+    done = subprocess.run(argv, cwd=tmp_path, env=environment(), stdin=subprocess.DEVNULL, start_new_session=True)
+    with started(tmp_path / "pids") as (guard, left):
+        assert (done.returncode, runs(guard), runs(left)) == (7, False, True)
+
+
+@pytest.mark.skipif(not Path("/bin/ps").exists(), reason="there is no ps")
+def test_without_proc_as_on_macos_ps_lists_the_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    ours = os.getpid(), os.getppid(), os.getpgrp()
+    assert ours in list(job_guard._processes())
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, "exists", lambda path: False)
+        patch.setattr(job_guard, "_read", lambda path: b"")
+        assert ours in list(job_guard._processes())

@@ -1,0 +1,65 @@
+"""With `--no-discover`, a command uses only the addresses that it was given."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ddb.client.generated.client import Client
+from ddb.tools.cli import main
+from ddb.tools.cli.arguments import COMMANDS, find, parse, split
+from tests.support import processes
+from tests.support.harness import Cluster
+
+
+def test_every_command_that_connects_has_the_flag_and_an_alias_may_give_it() -> None:
+    for one in map(find, COMMANDS):
+        assert bool(one.option("--no-discover")) == bool(one.option("--server")), one.name
+    assert split(["--no-discover", "--server", "h:1", "up", "--nodes", "1"]) == ("up", ["--nodes", "1"])
+
+
+@pytest.mark.parametrize(
+    ("text", "discovers"), [("", True), ("0", True), ("False", True), ("1", False), ("yes", False)]
+)
+def test_the_variable_does_what_the_flag_does(monkeypatch: pytest.MonkeyPatch, text: str, discovers: bool) -> None:
+    monkeypatch.setenv("DDB_NO_DISCOVER", text)
+    assert parse(find("status"), []).discover is discovers
+    assert parse(find("doctor"), ["--no-discover"]).discover is False
+
+
+def test_the_flag_reaches_the_client(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, connect = [], main.connect
+
+    def noting(*servers: Any, **options: Any) -> Client:
+        asked.append(options["discover"])
+        return connect(*servers, **options)
+
+    monkeypatch.setattr(main, "connect", noting)
+    for flags in (["--no-discover"], []):
+        assert main.run(["--server", client.servers[0], *flags, "lease", "list"]) == 0
+    assert asked == [False, True] and "DDB_NO_DISCOVER" not in os.environ
+
+
+def test_the_commands_of_a_shell_and_of_a_job_inherit_it(client: Client) -> None:
+    script = b"lock a -- sh -c 'echo $DDB_NO_DISCOVER'\n"
+    ran = processes.ddb(client.servers[0], "--no-discover", "shell", stdin=script)
+    assert (ran.returncode, ran.stdout) == (0, "1\n")
+
+
+@pytest.mark.slow
+def test_one_follower_is_enough_for_commands_that_would_look_for_the_leader(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 3) as cluster:
+        leader = cluster.leader()
+        follower = next(node for node in cluster.nodes if node is not leader)
+
+        def output_of(*argv: str) -> str:
+            ran = processes.ddb(follower.address, "--no-discover", "--timeout", "30", *argv)
+            assert ran.returncode == 0, ran.stderr
+            return ran.stdout
+
+        assert output_of("lock", "a", "--", "echo", "held") == "held\n"
+        assert json.loads(output_of("bench", "--seconds", "0.5", "--keys", "10", "--json"))["nodes"] == 1

@@ -1,0 +1,65 @@
+"""Run seeds, and print the story of a single one, or the violations of many."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import gc
+import multiprocessing
+import sys
+
+from tests.mutants.planting import planted
+from tests.tools.sim.programs.mended import MENDED
+from tests.tools.sim.programs.run import Run
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.sim.programs", description=__doc__)
+    parser.add_argument("--seed", type=int, help="the first seed; 1, or the one that finds the planted fault")
+    parser.add_argument("--seeds", type=positive, default=1, help="how many")
+    parser.add_argument("--step", type=positive, default=1, help="from one seed to the next; 10 keeps to one workload")
+    parser.add_argument("--jobs", type=positive, default=1, help="how many processes")
+    parser.add_argument("--plant", choices=MENDED, metavar="FAULT", help="put a mended fault back, and stop at a find")
+    options = parser.parse_args()
+    if options.seed is None:
+        options.seed = MENDED[options.plant].seed if options.plant else 1
+    gc.freeze()  # each run begins with a collection
+    if options.seeds == 1:
+        run = play(options.plant, options.seed)
+        print(run.story)
+        return int(run.violation is not None)
+    seeds = range(options.seed, options.seed + options.seeds * options.step, options.step)
+    runs = calls = idle = violations = 0
+    with multiprocessing.Pool(options.jobs) as pool:
+        for seed, done, violation in pool.imap(functools.partial(verdict, options.plant), seeds):
+            runs += 1
+            calls += done
+            idle += not done
+            if violation:
+                violations += 1
+                print(f"seed {seed}: {violation}", flush=True)
+                if options.plant:
+                    break
+    print(f"seeds: {runs}; calls that succeeded: {calls}; seeds without one: {idle}; violations: {violations}")
+    return int(violations > 0)
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return int(text)
+
+
+def play(fault: str | None, seed: int) -> Run:
+    with planted(MENDED[fault].bug) if fault else contextlib.nullcontext():
+        return Run(seed).play()
+
+
+def verdict(fault: str | None, seed: int) -> tuple[int, int, str]:
+    run = play(fault, seed)
+    return seed, run.done, str(run.violation or "")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

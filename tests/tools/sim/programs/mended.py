@@ -1,0 +1,148 @@
+"""Faults that the client had in 5.1.0 or on the way from there, each as a patch that puts it back.
+
+The simulator finds each within the first 1,000 seeds, of which 100 run its workload. `seed` is one that finds it, by
+the `invariant`. A change to the client or to the workloads may move that. To search again, begin with its last digit:
+
+    python -m tests.tools.sim.programs --plant NAME --seed DIGIT --step 10 --seeds 100
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tests.mutants.planting import Mutant, mutant
+from tests.tools.sim.programs import keys, program, recipes
+
+SEEDS = 1000
+RETRY = "ddb.client.transport.failover:"
+CORE = "ddb.client.aio.core:Core."
+RECIPES = "ddb.client.aio.locks:"
+
+
+class Mended(NamedTuple):
+    bug: Mutant
+    invariant: str
+    seed: int
+
+
+def _mended(name: str, seed: int, invariant: str, wrong: str, *texts: str) -> tuple[str, Mended]:
+    return name, Mended(mutant(name, wrong, *texts), invariant, seed)
+
+
+MENDED = dict(
+    [
+        _mended(
+            "no-deadline", 80, keys.IN_ORDER,
+            "a write has no deadline, so one that was given up arrives later",
+            "ddb.client.transport.handshake:Handshake.dated", "if expiry is None or self._clock_ms is None:", "if True:",
+        ),
+        _mended(
+            "ends-early", 240, keys.IN_ORDER,
+            "a call ends while its unanswered attempt can still begin",
+            RETRY + "_outwait", "if call.now() < at <= unless_after:", "if False:",
+        ),
+        _mended(
+            "write-after-cancel", 390, keys.IN_ORDER,
+            "the next write does not wait for a cancelled one",
+            RETRY + "_leaving_nothing_behind", "if first.knowledge.interrupted:", "if False:",
+        ),
+        _mended(
+            "close-after-cancel", 250, keys.IN_ORDER,
+            "`close` does not wait for a cancelled write",
+            "ddb.client.transport.aio_connections:Connections.close",
+            "await self._drive(outwait_interrupted(self.known, time.monotonic))", "pass",
+        ),
+        _mended(
+            "pipeline-order", 411, keys.SEEN,
+            "the writes of a pipeline don't name the one before, so a repeated one overtakes",
+            RETRY + "_encoded", "if before is not None:", "if False:",
+        ),
+        _mended(
+            "pipeline-read", 281, program.SUCCEEDS,
+            "writes that a node has refused are not sent again if a read behind them was answered",
+            RETRY + "_settle", "if again and call.is_query and call.harmless:", "if False:",
+        ),
+        _mended(
+            "overloaded-after-pause", 411, program.SUCCEEDS,
+            "a write that a paused node refuses as too old raises Overloaded",
+            RETRY + "Call.fail", "elif not error.retry:", 'elif not error.retry or "resend" in error.fields:',
+        ),
+        _mended(
+            "sessions-one-by-one", 301, program.SUCCEEDS,
+            "a long pipeline opens each session in a round trip of its own",
+            "ddb.client.aio.session_pool:SessionPool._open", "more = [OPEN] * (", "more = [] * (",
+        ),
+        _mended(
+            "fixed-limits", 220, program.SUCCEEDS,
+            "the first question to a node has one second, however far that is, so a far client never writes",
+            RETRY + "Call._ask", "silence_s, self.deadline_s,", "silence_s, min(self.now() + 1.0, self.deadline_s),",
+        ),
+        _mended(
+            "shared-line", 0, keys.SENT_ONCE,
+            "large writes that share a thin line all come too late, and are sent again",
+            "ddb.client.transport.deadlines:Pace.expiry", "BURST * sharing", "0",
+        ),
+        _mended(
+            "hidden-cause", 720, program.CAUSE,
+            "the refusal of a last attempt that came too late hides that there is no leader",
+            RETRY + "Call._clearer", 'if earlier is not None and "resend" in latest.fields:', "if False:",
+        ),
+        _mended(
+            "wait-limits-requests", 94, program.SUCCEEDS,
+            "with `wait_s=0`, a request has one second, whatever `timeout_s` is",
+            RECIPES + "Semaphore._stand_in_line", "None, self._db.timeout_s, True)", "None, 1.0, True)",
+        ),
+        _mended(
+            "free-lock-false", 54, recipes.FREE,
+            "`acquire` returns False if its leases run out, as if another program held the lock",
+            RECIPES + "Semaphore._acquire", "raise LockLost(", "return False\n        raise LockLost(",
+        ),
+        _mended(
+            "short-close", 264, recipes.RELEASED,
+            "`close` gives up on a slow cluster after two seconds, and leaves its locks to expire",
+            "ddb.client.aio.leases:end_all",
+            "send_last(db._connections, requests, len(along))", "db._connections.call_many(requests, 2.0, len(along))",
+        ),
+        _mended(
+            "barrier-stays", 127, recipes.NOTHING_LEFT,
+            "a barrier without `ttl_s` stays held if `hold` fails",
+            "ddb.client.aio.barriers:Barrier._hold_for_ever", "if is_sent and not is_held else", "if False else",
+        ),
+        _mended(
+            "close-loses-item", 48, recipes.ONCE,
+            "`close` does not wait until the item of a failed `get` is put back",
+            CORE + "close", "await finish_undos(self._connections, pending(self._known))", "pass",
+        ),
+        _mended(
+            "one-try-to-put-back", 48, recipes.ONCE,
+            "the item of a failed `get` gets one try, with the timeout that has just been too short",
+            CORE + "_undo", "while undo.is_pending and left_s():", "while False:",
+            CORE + "_undo", 'undo.give_up("No node has served it in time.")', "undo.answered(requests[-1], {})",
+            "ddb.client.aio.cleanup:try_undo", "max(undo.timeout_s, UNDO_MIN_S)", "undo.timeout_s",
+        ),
+        _mended(
+            "lost-claim", 49, recipes.NOT_LOST,
+            "a worker that has waited begins its block with a lease that is lost",
+            "ddb.client.aio.queues:Task._check", "if lease.lost:", "if False:",
+        ),
+        _mended(
+            "waiter-gives-up", 119, recipes.OUTLASTS,
+            "a waiter raises in an outage that is longer than its `timeout_s`",
+            RECIPES + "outlast_outage", "while deadline.wait_s:", "while False:",
+        ),
+        _mended(
+            "dropped-client", 209, recipes.DROPPED,
+            "a client that is garbage-collected stops renewing its lock, and says nothing",
+            "ddb.client.aio.leases:Lease.keep", 'name = f"ddb-lease-{self.id}"',
+            'name, forgettable = "", weakref.ref(self)\n'
+            "            async def keep(background):\n"
+            "                while lease := forgettable():\n"
+            "                    pause_s = await lease._renew(background)\n"
+            "                    del lease\n"
+            "                    if pause_s is None:\n"
+            "                        return\n"
+            "                    await background.sleep(pause_s)",
+            "ddb.client.aio.leases:Lease.keep", "Background(self._keep, name)", "Background(keep, name)",
+        ),
+    ]
+)  # fmt: skip

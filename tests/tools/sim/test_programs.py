@@ -1,0 +1,36 @@
+"""The seeded programs of tests/tools/sim/programs/ find nothing in the client, and each fault that is put back."""
+
+import pytest
+
+from tests.mutants.planting import planted
+from tests.support.proving import few, size
+from tests.tools.sim.programs.mended import MENDED, SEEDS
+from tests.tools.sim.programs.run import WORKLOADS, Run
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", few(range(size(3, 30) * len(WORKLOADS)), len(WORKLOADS)))
+def test_the_client_keeps_its_promises(seed):
+    run = Run(seed).play()
+    assert run.violation is None, run.story
+
+
+@pytest.mark.parametrize("name", few(MENDED, 3))
+def test_a_fault_that_is_put_back_is_found(name):
+    """The recorded seed comes first, to save time. Another version of asyncio may need another one."""
+    mended = MENDED[name]
+    seeds = [mended.seed, *range(mended.seed % len(WORKLOADS), SEEDS, len(WORKLOADS))]
+    with planted(mended.bug):
+        violations = (Run(seed).play().violation for seed in seeds)
+        assert mended.invariant in (violation.invariant for violation in violations if violation)
+
+
+def test_every_fault_still_fits_the_code():
+    for mended in MENDED.values():
+        with planted(mended.bug):
+            assert mended.seed < SEEDS
+
+
+def test_a_seed_gives_the_same_run_every_time():
+    first, second = (Run(8).play() for _ in range(2))
+    assert first.done > 5 and first.story == second.story

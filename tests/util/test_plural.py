@@ -1,0 +1,18 @@
+"""Counts in messages have the right grammatical number."""
+
+from __future__ import annotations
+
+import pytest
+
+from ddb.util.plural import plural
+
+
+@pytest.mark.parametrize(
+    ("count", "text"), [(0, "0 keys"), (1, "1 key"), (2, "2 keys"), (21, "21 keys"), (1001, "1,001 keys")]
+)
+def test_only_one_is_singular(count: int, text: str) -> None:
+    assert plural(count, "key") == text
+
+
+def test_a_result_for_scripts_has_no_commas() -> None:
+    assert plural(2500, "key", commas=False) == "2500 keys"
