@@ -1,4 +1,4 @@
-"""The part of a member's Raft state that its leadership works on: term, log, commit index, configurations and outbox.
+"""The Raft state that a member has in every role: term, log, commit index, configurations and outbox.
 
 `Raft` (raft.py) extends `RaftState` with roles, elections and the follower's half of replication. `Leadership`
 (replication.py) sees only `RaftState`, so it can't vote or change the member's role.
@@ -17,17 +17,18 @@ from ddb.raftlog import RaftLog
 
 @dataclass(slots=True)
 class Ready:
-    """The work that is due now. The `messages` are sent first, and the rest follows in the order of the fields."""
+    """The work that `Raft.ready` hands to its caller. The caller sends `messages` first, and does the rest in the order
+    of the fields."""
 
-    reset: tuple[int, int] | None = None  # save: a snapshot of this (index, term) replaces the log
-    hard_state: HardState | None = None  # save
+    reset: tuple[int, int] | None = None  # save: the log is emptied, and goes on after this (index, term)
+    hard_state: HardState | None = None  # save: a new term or vote
     batches: list[Batch] = field(default_factory=list)  # save; the first one may overwrite the end of the log
     messages: list[RaftMessage] = field(default_factory=list)  # send at once
     after_save: list[RaftMessage] = field(default_factory=list)  # send when everything handed out so far is on disk
     committed: list[Batch] = field(default_factory=list)  # apply
-    reads: list[tuple[int, int]] = field(default_factory=list)  # (request id, index): answer once it is applied
-    needs_snapshot: list[str] = field(default_factory=list)  # members that need more than the log still has
-    chunks: list[InstallSnapshot | SnapshotReply] = field(default_factory=list)  # parts of snapshots, and their answers
+    reads: list[tuple[int, int]] = field(default_factory=list)  # (request id, index): answer when that index is applied
+    needs_snapshot: list[str] = field(default_factory=list)  # ids of the members that must be sent a snapshot
+    chunks: list[InstallSnapshot | SnapshotReply] = field(default_factory=list)  # received, for the snapshot transfer
 
 
 class RaftState:
@@ -46,21 +47,27 @@ class RaftState:
         self.id = id
         self.timing = timing
         self.bounds = bounds
-        self.term = hard_state.term  # currentTerm in figure 2 of the paper
+        self.term = hard_state.term  # currentTerm in Figure 2 of the paper
         self.log = log
-        self.commit = max(applied, log.base_index)  # commitIndex
-        self.durable = log.last_index  # up to here, the log is on disk
-        self.digest: Digest | None = None  # for heartbeats and the answers to them (replica/digests.py)
+        self.commit = max(applied, log.base_index)  # commitIndex in Figure 2; all in a snapshot is committed
+        self.durable = log.last_index  # the last index that is on this member's disk
+        self.digest: Digest | None = None  # sent along with heartbeats and their replies (replica/digests.py)
         self._saved = hard_state  # the term and vote that are on disk
-        self._configs = [(log.base_index, config)]  # where each begins; a new leader may undo those after `commit`
+        # Each configuration with its index, oldest first. The older ones are kept because a new leader may delete an
+        # uncommitted one, and then the one before it is in force again.
+        self._configs = [(log.base_index, config)]
         self._configs += [(b.first, b.config) for b in log.batches() if b.config]
         self._out = Ready()
 
-    # --- configurations (dissertation §4) -----------------------------------------------------------------------
+    # --- configurations (diss. §4) ------------------------------------------------------------------------------
 
     @property
     def config(self) -> Configuration:
-        """The newest configuration in the log. It is in force before it is committed (dissertation §4.1)."""
+        """The newest configuration in the log. It is in force even before it is committed (diss. §4.1).
+
+        Followers learn of a commit later than the leader. If they waited for it, the leader could begin the next change
+        while a majority still used the configuration from two changes ago.
+        """
         return self._configs[-1][1]
 
     @property
@@ -69,27 +76,32 @@ class RaftState:
         return self._configs[-1][0]
 
     def config_at(self, index: int) -> Configuration:
-        """The configuration in force at `index`, for a snapshot there."""
+        """The configuration in force at `index`. A snapshot of `index` stores this one, because a newer one may still
+        be undone (§7)."""
         return next(config for at, config in reversed(self._configs) if at <= index)
 
     # --- the outbox ---------------------------------------------------------------------------------------------
 
     def need_snapshot(self, peer: str) -> None:
-        """The log can't help `peer`."""
+        """Ask the caller to send `peer` a snapshot, because log entries alone can't bring it up to date."""
         self._out.needs_snapshot.append(peer)
 
     @property
     def term_is_durable(self) -> bool:
-        """Whether the term is on disk, so that others may hear of it."""
+        """Whether the current term is on disk, so that messages may carry it."""
         return self._saved.term == self.term
 
     def send(self, message: RaftMessage, durable: bool = False) -> None:
-        """Send `message`: after the next save if it is `durable` or if its term is not on disk yet, else at once."""
+        """Queue `message` for `ready`. With `durable`, it leaves only when all changes so far are on disk.
+
+        Every message waits while the term is not on disk (Figure 2). Otherwise B could answer the leader of term 2,
+        crash, come back in term 1, and accept entries from that term's deposed leader.
+        """
         if durable or not self.term_is_durable:
             self._out.after_save.append(message)
         else:
             self._out.messages.append(message)
 
     def read_confirmed(self, request_id: int, index: int) -> None:
-        """This member's reads under `request_id` may be answered once `index` is applied."""
+        """Tell the caller that it may answer the reads of `request_id` once it has applied the log up to `index`."""
         self._out.reads.append((request_id, index))

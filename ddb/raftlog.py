@@ -1,8 +1,11 @@
 """The replicated log as a member keeps it in memory: which batch holds an index, and in which term.
 
-Batches adjoin, and each is kept or dropped as a whole. Everything up to `base_index` is covered by a snapshot and gone
-from here. The bytes of the newest batches stay in memory, because followers need them now. Those of older batches are
-read back from the disk when a follower lags.
+The log is a list of batches without gaps, and each batch is kept or dropped as a whole. The entries up to `base_index`
+are *compacted*: a snapshot covers them, so the log has dropped them (Raft §7). It remembers only the term of the last
+one, `base_term`, which the consistency check of the next append needs.
+
+The bytes of the newest batches stay in memory, because followers need them now. Those of older batches are *evicted*,
+and read back from the disk when a follower lags.
 """
 
 from __future__ import annotations
@@ -23,8 +26,8 @@ _TERM: Final = attrgetter("term")
 class RaftLog:
     """The batches after the entry (`base_index`, `base_term`).
 
-    `fetch(first)` reads the bytes of the batch that begins at `first` from the disk. About `bytes_max` are kept in
-    memory, and none of those up to `evicted_index`.
+    `fetch(first)` reads the bytes of the batch that begins at `first` from the disk. The log keeps about
+    `bytes_max` bytes in memory. The given `batches` up to `evicted_index` come without their bytes.
     """
 
     def __init__(
@@ -40,21 +43,22 @@ class RaftLog:
         self.base_term = self.last_term = base_term
         self._fetch = fetch
         self._batches: list[Batch] = []
-        self._firsts: list[int] = []  # the first index of each
+        self._first_indexes: list[int] = []  # the first index of each batch, for binary search
         self._bytes_max = bytes_max
         self._bytes_held = 0
         for batch in batches:
             self.append(batch)
-        self._oldest_held = bisect_right(self._firsts, evicted_index)  # the first batch with bytes in memory
+        # The position in `_batches` of the oldest batch whose bytes are in memory.
+        self._oldest_held = bisect_right(self._first_indexes, evicted_index)
 
     # --- changes ------------------------------------------------------------------------------------------------
 
     def append(self, batch: Batch) -> None:
-        """Add `batch`, which must begin right after the last index, in no earlier term."""
+        """Add `batch`, which must begin right after the last entry, and must not have a lower term."""
         invariant(batch.first == self.last_index + 1, "a batch begins right after the log's last entry")
         invariant(batch.term >= self.last_term, "terms never go back along the log")
         self._batches.append(batch)
-        self._firsts.append(batch.first)
+        self._first_indexes.append(batch.first)
         self._bytes_held += len(batch.data)
         self.last_index = batch.last
         self.last_term = batch.term
@@ -62,16 +66,16 @@ class RaftLog:
     def truncate(self, first: int) -> None:
         """Drop the batch that begins at `first`, and all that follow."""
         position = self._position(first)
-        invariant(self._firsts[position] == first, "a suffix is cut between two batches")
+        invariant(self._first_indexes[position] == first, "a suffix is cut between two batches")
         self._bytes_held -= sum(len(b.data) for b in self._batches[max(position, self._oldest_held) :])
         del self._batches[position:]
-        del self._firsts[position:]
+        del self._first_indexes[position:]
         self._oldest_held = min(self._oldest_held, position)
         self._set_last()
 
     def compact(self, index: int) -> None:
         """Drop the batches that end at or before `index`."""
-        position = bisect_right(self._firsts, index)
+        position = bisect_right(self._first_indexes, index)
         if position and self._batches[position - 1].last > index:
             position -= 1
         if not position:
@@ -81,20 +85,21 @@ class RaftLog:
         self.base_index = base.last
         self.base_term = base.term
         del self._batches[:position]
-        del self._firsts[:position]
+        del self._first_indexes[:position]
         self._oldest_held = max(0, self._oldest_held - position)
 
     def reset(self, index: int, term: int) -> None:
         """Drop everything. The log goes on after a snapshot of (`index`, `term`)."""
         self._batches.clear()
-        self._firsts.clear()
+        self._first_indexes.clear()
         self._bytes_held = self._oldest_held = 0
         self.base_index = index
         self.base_term = term
         self._set_last()
 
     def release(self, durable_index: int) -> None:
-        """Drop the oldest bytes from memory, down to `bytes_max`, as far as they are on disk."""
+        """Evict the bytes of the oldest batches until at most `bytes_max` are in memory. Batches after `durable_index`
+        keep theirs, because the disk could not give them back yet."""
         while self._bytes_held > self._bytes_max and self._oldest_held < len(self._batches):
             batch = self._batches[self._oldest_held]
             if batch.last > durable_index:
@@ -112,25 +117,26 @@ class RaftLog:
 
     @property
     def last_entry(self) -> tuple[int, int]:
-        """The term and index of the last entry. The log for which they are higher is more up to date (§5.4.1)."""
+        """The term and index of the last entry. Of two logs, the one with the higher pair is more up to date
+        (§5.4.1)."""
         return self.last_term, self.last_index
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`. None if it is not here."""
+        """The term of the entry at `index`. None if `index` is before `base_index` or after the end of the log."""
         if index == self.last_index:
             return self.last_term
         if index == self.base_index:
             return self.base_term
         if not self.base_index < index <= self.last_index:
             return None
-        return self._batches[bisect_right(self._firsts, index) - 1].term
+        return self._batches[bisect_right(self._first_indexes, index) - 1].term
 
     def batch_at(self, index: int) -> Batch:
-        """The batch that holds `index`, which must be here. Its bytes may be on disk only."""
+        """The batch that holds `index`, which must be in the log. Its `data` is empty if it was evicted."""
         return self._batches[self._position(index)]
 
     def begin_at(self, index: int) -> int:
-        """The first index of the batch that holds `index`, or will hold it."""
+        """The first index of the batch that holds `index`. Beyond the end of the log, that of the next new batch."""
         return self.batch_at(index).first if index <= self.last_index else self.last_index + 1
 
     def bytes_of(self, first: int) -> bytes:
@@ -138,12 +144,12 @@ class RaftLog:
         return self.batch_at(first).data or self._fetch(first)
 
     def term_begin(self, index: int) -> int:
-        """The first index here of the term of `index`."""
-        return self._firsts[bisect_left(self._batches, self.batch_at(index).term, key=_TERM)]
+        """The first index in the log whose entry has the same term as the entry at `index`."""
+        return self._first_indexes[bisect_left(self._batches, self.batch_at(index).term, key=_TERM)]
 
     def term_end(self, term: int, upto: int) -> int | None:
-        """The last index of `term` that ends a batch and is at most `upto`. None if there is none."""
-        position = min(bisect_right(self._batches, term, key=_TERM), bisect_right(self._firsts, upto)) - 1
+        """The last index of the last batch of `term` that ends at or before `upto`. None if there is no such batch."""
+        position = min(bisect_right(self._batches, term, key=_TERM), bisect_right(self._first_indexes, upto)) - 1
         if position >= 0 and self._batches[position].last > upto:
             position -= 1
         if position < 0:
@@ -152,19 +158,19 @@ class RaftLog:
 
     def count_after(self, index: int) -> int:
         """How many batches begin after `index`."""
-        return len(self._batches) - bisect_right(self._firsts, index)
+        return len(self._batches) - bisect_right(self._first_indexes, index)
 
     def batches(self, after: int = 0) -> list[Batch]:
-        """All batches that begin after `after`, without the bytes that are on disk only."""
-        return self._batches[bisect_right(self._firsts, after) :]
+        """All batches that begin after the index `after`. Evicted ones have an empty `data`."""
+        return self._batches[bisect_right(self._first_indexes, after) :]
 
     def after(self, index: int, bytes_max: int, upto: int | None = None) -> list[Batch]:
-        """The next batches that begin after `index`, with their bytes: about `bytes_max` of these, but at least one
-        batch if there is one. None begins after `upto`."""
+        """The batches that begin after `index` and no later than `upto`, with evicted bytes read back from the disk.
+        The list ends with the batch that reaches `bytes_max` bytes in total, so even a larger batch is returned."""
         found: list[Batch] = []
         size = 0
-        position = bisect_right(self._firsts, index)
-        end = len(self._batches) if upto is None else bisect_right(self._firsts, upto)
+        position = bisect_right(self._first_indexes, index)
+        end = len(self._batches) if upto is None else bisect_right(self._first_indexes, upto)
         while position < end and size < bytes_max:
             batch = self._batches[position]
             if not batch.data:
@@ -176,9 +182,9 @@ class RaftLog:
 
     @property
     def evicted_index(self) -> int:
-        """Up to this index, the bytes are on disk only."""
+        """The last index whose bytes are no longer in memory."""
         return self._batches[self._oldest_held - 1].last if self._oldest_held else self.base_index
 
     def _position(self, index: int) -> int:
         invariant(self.base_index < index <= self.last_index, "the index is in the log")
-        return bisect_right(self._firsts, index) - 1
+        return bisect_right(self._first_indexes, index) - 1

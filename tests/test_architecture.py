@@ -44,6 +44,7 @@ PURE = (
     "election",
     "raft",
     "raftlog",
+    "raft_losses",
     "raft_state",
     "replica/replica_state",
     "protocol/operations",

@@ -37,8 +37,8 @@ def rank(id: str, log: tuple[int, int] = (1, 1)) -> tuple[int, int, str, str]:
 
 
 VOTES = [
-    # the request's term, its last entry, whether the leader asked for it; whom the voter has chosen; whether it hears a
-    # leader
+    # Each row has the request (term, last entry, transfer), whom the voter has voted for, whether it hears a leader,
+    # and the expected decision.
     ((3, (2, 5), False), None, False, Vote.GRANT),
     ((3, (2, 5), False), "b", False, Vote.GRANT),
     ((3, (2, 5), False), "c", False, Vote.REFUSE),
@@ -70,14 +70,14 @@ def strategy(election: str, seed: int = 1) -> Election:
 
 
 def asking(election: str, view: View) -> Election:
-    """A strategy that has heard nobody for 10 s, and has just asked."""
+    """A strategy that has heard nobody for 10 s, and has just begun a pre-vote."""
     made = strategy(election)
     assert made.tick(10.0, view) is Move.PRE_VOTE
     return made
 
 
 def moves(election: Election, view: View, start: float, seconds: float) -> Iterator[tuple[float, Move]]:
-    """What `election` does by itself, with the times."""
+    """The moves that `election` makes when only time passes, each with its time."""
     for i in range(round(seconds / TICK_S)):
         now = start + i * TICK_S
         if move := election.tick(now, view):
@@ -191,7 +191,7 @@ EVENTS = st.sampled_from(["heard_leader", "suspect_leader", "tick", "asked", "an
 
 @both
 def test_no_member_waits_for_ever(election: str) -> None:
-    """Whatever came before: a member that hears nobody asks, or stands, within two time-outs."""
+    """Whatever came before: a member that hears nobody holds a pre-vote or campaigns within two timeouts."""
 
     @settings(deadline=None)
     @given(
@@ -369,7 +369,7 @@ def test_a_returning_highest_name_leaves_a_healthy_leader_alone(noticed: bool) -
 
 @pytest.mark.parametrize("seed", few(range(10), 3))
 def test_a_highest_name_that_can_be_pinged_but_not_win_blocks_nobody(seed: int) -> None:
-    """n5's questions and requests reach nobody, and its answers `alive` everybody."""
+    """n5's pre-votes and vote requests are lost, but its answer `alive` reaches everybody."""
     net = Net(5, "bully", seed)
     net.elect("n1")
     net.run(0.2)
@@ -450,7 +450,7 @@ def test_after_a_leader_was_heard_every_member_is_awaited_again() -> None:
 
 
 def test_the_answer_of_a_connected_voter_is_awaited_but_not_for_long() -> None:
-    """A voter that is connected and doesn't answer may be the one that outranks: a fifth of a time-out is for it."""
+    """A connected voter that has not answered yet may rank higher, so the asker waits a fifth of a timeout for it."""
     view = view_of("d")
     bully = asking("bully", view)
     assert [bully.on_pre_vote_reply(10.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3
@@ -503,7 +503,7 @@ def test_a_candidate_that_hears_nothing_has_lost() -> None:
 
 
 def test_the_waits_of_the_bully_are_random() -> None:
-    """Members that waited for the same one would else wake, stand and fail together, for ever."""
+    """With equal waits, members that deferred to the same one would campaign and fail together, for ever."""
     first_asks = set()
     for seed in range(20):
         bully = Bully(TIMEOUT_S, random.Random(seed))

@@ -77,7 +77,7 @@ def test_one_change_at_a_time(election: str) -> None:
 
 
 def test_no_change_before_an_entry_of_the_term_is_committed(election: str) -> None:
-    """Ongaro on raft-dev, 10 July 2015: the mending of single-server changes."""
+    """Ongaro on raft-dev, 10 July 2015: the fix for a bug in single-server membership changes."""
     net = Net(3, election, learners=["n4"])
     net.provoke("n1")
     net.settle(keep=lambda m: isinstance(m, Append))
@@ -97,14 +97,14 @@ def test_only_one_voter_comes_or_goes(election: str) -> None:
 
 
 def test_the_last_voter_stays(election: str) -> None:
-    """Diss. §4.1: a majority of nobody decides nothing."""
+    """Diss. §4.1: without any voter, there would be no majority to decide anything."""
     net = led_by("n1", 1, election, learners=["n2"])
     with pytest.raises(BadRequest):
         net.change(net["n1"].config.without("n1"))
 
 
 def test_only_a_leader_changes_the_members(election: str) -> None:
-    """Diss. §4.1: changes are entries, and entries are a leader's."""
+    """Diss. §4.1: a change is a log entry, and only a leader appends entries."""
     net = led_by("n1", 3, election)
     with pytest.raises(NoLeader):
         net["n2"].change(net["n2"].config.without("n3"), 0)
@@ -129,7 +129,7 @@ def test_a_learner_never_stands(election: str) -> None:
 
 
 def test_a_learner_votes_when_it_is_asked(election: str) -> None:
-    """Diss. §4.2.2: a server grants votes without consulting its configuration: the candidate may know more of it."""
+    """Diss. §4.2.2: a server grants votes without consulting its configuration: the candidate's may be newer."""
     net = led_by("n1", 1, election, learners=["n2"])
     net.change(promote(net, "n2"))
     net.crash("n1")
@@ -395,7 +395,7 @@ def test_echoes_of_a_former_leadership_confirm_nothing(election: str) -> None:
 
 
 def test_a_learner_confirms_no_leadership(election: str) -> None:
-    """Diss. §6.4: a majority of the voters."""
+    """Diss. §6.4: only a majority of the voters confirms a leader."""
     net = led_by("n1", 3, election, learners=["n4", "n5"])
     net.isolate("n1", "n4", "n5")
     net["n1"].read(1)
@@ -477,7 +477,7 @@ def test_a_leader_without_a_majority_steps_down(election: str) -> None:
 
 
 def test_a_leader_that_was_stopped_steps_down_at_its_next_tick(election: str) -> None:
-    """Diss. §6.2: answers that queued up while the process was stopped are no news, however fresh they seem."""
+    """Diss. §6.2: answers that queued up while the process was stopped are stale, although they were read just now."""
     net = led_by("n1", 3, election)
     net.tick("n1", net.timing.heartbeat_s)
     for m in take(net, Append):
@@ -552,7 +552,7 @@ def test_a_member_that_hears_a_leader_ignores_candidates(election: str) -> None:
 
 
 def test_a_killed_leader_is_replaced_without_waiting_for_a_time_out(election: str) -> None:
-    """A broken connection is suspicion enough; votes decide all the same."""
+    """A broken connection starts an election without a timeout, but the winner still needs a majority of votes."""
     net = led_by("n1", 3, election)
     net.crash("n1", noticed=True)
     assert net.run(net.timing.election_timeout_s / 2, lambda: net.leader in ("n2", "n3"))
@@ -569,7 +569,7 @@ def test_an_asker_ahead_in_terms_hears_the_answers_it_gets(election: str) -> Non
 
 
 def test_a_new_leader_knows_whom_it_has_not_heard_yet(election: str) -> None:
-    """Beside a voter that may be dead nobody is promoted (cluster/voters.py), and at first the leader can't tell."""
+    """A new leader must not count a voter as alive before it has answered (cluster/voters.py relies on that)."""
     net = Net(3, election=election)
     net.crash("n3")
     net.elect("n1")

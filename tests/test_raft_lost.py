@@ -1,4 +1,4 @@
-"""What gets lost or comes late: answers, entries that a disk had called durable, members whose answer is awaited."""
+"""Raft when something is lost or late: replies, entries that a disk had saved, or a member whose reply is awaited."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.raft_net import Net
 
 
 def unheard(probing: bool) -> Net:
-    """n1 leads; n3 hears it and can't be heard, and what the leader still waits to hear of has been compacted."""
+    """n1 leads, and all replies from n3 are lost. n1 has compacted the entries that n3 has yet to acknowledge."""
     net = Net(3)
     net.elect("n1")
     net.put()
@@ -30,7 +30,7 @@ def unheard(probing: bool) -> Net:
 @pytest.mark.parametrize("probing", [False, True])
 def test_a_member_whose_answers_were_lost_gets_a_snapshot_once_it_is_heard(probing: bool) -> None:
     net = unheard(probing)
-    net.cut.clear()  # nobody was told that anything broke
+    net.cut.clear()  # the link heals without any member seeing a new connection
     net.put()
     assert net.run(1.0, lambda: net.peers["n3"].applied == 11)
 
@@ -42,14 +42,14 @@ def test_no_snapshot_is_made_for_a_member_that_is_not_heard(probing: bool) -> No
     assert net.leader == "n1"
 
 
-def forgetful(spare: bool) -> Net:
-    """n3 has acknowledged an entry, and its disk has lost it. `spare`: n2 is there, so that a majority does without
-    n3."""
+def forgetful(dispensable: bool) -> Net:
+    """n3 has acknowledged an entry, and its disk has lost it. If `dispensable`, n2 is reachable, so that the leader
+    has a majority without n3."""
     net = Net(3)
     net.elect("n1")
     net.put()
     net.run(0.2)
-    if not spare:
+    if not dispensable:
         net.isolate("n2")
     net.put()
     net.settle()
@@ -59,15 +59,15 @@ def forgetful(spare: bool) -> Net:
 
 def test_a_member_that_has_less_than_it_acknowledged_gives_its_data_up() -> None:
     with pytest.raises(Superseded, match="acknowledged 3 log entries, and its disk has only 2"):
-        net = forgetful(spare=True)
+        net = forgetful(dispensable=True)
         net.start("n3")
         net.run(0.5)
 
 
 def test_a_member_that_the_majority_needs_keeps_what_it_has() -> None:
     with pytest.raises(Fatal, match="bring up another node") as ended:
-        net = forgetful(spare=False)
-        net.now += 0.8  # for so long nobody has heard n2
+        net = forgetful(dispensable=False)
+        net.now += 0.8  # n2 has now been silent for more than an election timeout
         net.start("n3")
         net.settle()
     assert not isinstance(ended.value, Superseded)
@@ -90,7 +90,7 @@ def test_reads_are_answered_after_the_member_whose_answer_was_awaited_is_removed
     net.run(0.2)
     net.read("n1", 7)
     missing = {"n2"} if voters == 2 else {"n3", "n4"}
-    net.wire = [m for m in net.wire if m.dst not in missing]  # their answers are not to come
+    net.wire = [m for m in net.wire if m.dst not in missing]  # these members never get the round, so they don't answer
     net.settle()
     assert (7, 2) not in net.peers["n1"].answered
     net.cut |= {(removed, "n1"), ("n3", "n1")}
@@ -103,7 +103,7 @@ def test_reads_are_answered_after_the_member_whose_answer_was_awaited_is_removed
 @pytest.mark.parametrize("election", ["bully", "raft"])
 @pytest.mark.parametrize("delay_s", [0.1, 0.2, 0.3])
 def test_an_election_ends_though_messages_take_long(election: str, delay_s: float) -> None:
-    """Answers that come after the next question has been asked still count."""
+    """Answers to a pre-vote still count if they arrive after it was repeated."""
     for seed in range(5):
         net = Net(5, election=election, seed=seed)
         net.crash("n5")

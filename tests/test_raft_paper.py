@@ -83,7 +83,7 @@ def test_heartbeats_keep_followers_calm(election: str) -> None:
 def test_silence_begins_an_election(election: str) -> None:
     """§5.2: If a follower receives no communication over the election timeout, it begins an election."""
     net = led_by("n1", 3, election)
-    net.isolate("n1")  # unnoticed: nothing but time tells
+    net.isolate("n1")  # no connection breaks, so only the timeout reveals it
     assert net.run(net.timing.election_timeout_s * 0.9, lambda: net["n2"].term > 1 or net["n3"].term > 1) is False
     assert net.run(5.0, lambda: net.leader in ("n2", "n3"))
 
@@ -161,7 +161,7 @@ def test_a_vote_is_on_disk_before_it_is_sent(election: str) -> None:
 
 
 def test_a_candidate_asks_for_votes_once_its_own_is_on_disk(election: str) -> None:
-    """Figure 2: its own vote is persistent state, too; and it counts no sooner."""
+    """Figure 2: a candidate's own vote is persistent state, too, and counts only once it is on disk."""
     net = Net(1, election)
     net.peers["n1"].disk.writes = False
     net.provoke("n1")
@@ -394,7 +394,7 @@ def test_a_conflict_costs_one_exchange_per_term_not_per_entry(election: str) -> 
 
 
 def test_logs_are_compared_by_whole_batches(election: str) -> None:
-    """§5.3, Log Matching: a batch is one leader's append, so what shares an entry shares its batch."""
+    """§5.3, Log Matching: two logs that share an entry share its whole batch, because one leader appended it."""
     net = Net(3, election, start=False)
     for id in ("n1", "n3"):
         net.peers[id].disk.records = [HardState(3), entry(1, 1), entry(2, 3, count=5)]
@@ -485,5 +485,5 @@ def test_a_save_that_was_overtaken_makes_nothing_durable(election: str) -> None:
 
 
 def test_the_core_prints_in_one_line(election: str) -> None:
-    """So that logs, traces and tests say the same."""
+    """Logs, traces and tests all show a member in this form."""
     assert repr(led_by("n2", 3, election)["n2"]) == "n2@1 leader last=1@1 commit=1"

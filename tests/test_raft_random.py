@@ -31,12 +31,13 @@ PEACE_S = 20.0
 
 
 class Chaos:
-    """One seed's cluster and its misfortunes."""
+    """A cluster, and the random faults that one seed inflicts on it."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         size = self.rng.choice([1, 3, 3, 3, 5])
-        # Half of the clusters are so impatient that terms come and go while messages are still on their way.
+        # Half of the clusters have so short an election timeout that terms come and go while messages are still on
+        # their way.
         timeout_s = self.rng.choice([Timing().election_timeout_s, 0.15])
         timing = Timing(election_timeout_s=timeout_s, heartbeat_s=timeout_s / 5)
         self.net = Net(size, election=self.rng.choice(["bully", "raft"]), seed=seed, timing=timing)
@@ -100,7 +101,7 @@ class Chaos:
         return self.rng.choice(self.net.running) if self.net.running else None
 
     def deliver(self) -> None:
-        """Mostly the oldest message between two peers, as on a connection; at times another, or twice, or never."""
+        """Deliver a message, usually the oldest between two peers. Sometimes reorder, duplicate or drop one."""
         wire, rng = self.net.wire, self.rng
         if not wire:
             return
@@ -119,7 +120,7 @@ class Chaos:
             self.net.tick(peer.id, self.rng.random() * self.net.timing.tick_s)
 
     def stall(self) -> None:
-        """Time passes, and nobody looks at the clock."""
+        """Time passes without a tick, as if the processes were frozen."""
         self.net.now += self.rng.random() * 2
 
     def write(self) -> None:
@@ -159,7 +160,7 @@ class Chaos:
         return impaired + 1 <= (len(voters) - 1) // 2
 
     def distrust(self) -> None:
-        """A member finds its state wrong; it needs somebody else's."""
+        """A member finds its state corrupt, and needs a snapshot from another one."""
         peer = self.somebody()
         if peer and self.may_diverge(peer):
             peer.distrust()
@@ -197,7 +198,7 @@ class Chaos:
             self.net.look_after(leader.id)
 
     def provoke(self) -> None:
-        """Somebody stands out of turn: safety must not hang on who asks when, nor on anybody having asked first."""
+        """A member campaigns without a pre-vote. Safety must not depend on who campaigns, or when."""
         peer = self.somebody()
         if peer and peer.up.role is Role.FOLLOWER:
             self.net.provoke(peer.id, transfer=self.rng.random() < 0.5)

@@ -79,7 +79,7 @@ class Model(RuleBasedStateMachine):
         durable = data.draw(st.sampled_from(self.ends))
         self.log.release(durable)
         held = [b for b in self.log.batches() if b.data]
-        # As much is let go as may be; and the oldest, so that what is held is a tail.
+        # The log evicts as much as it may, oldest first. So the batches in memory are the end of the log.
         assert sum(len(b.data) for b in held) <= HELD_MAX or held[0].last > durable
         assert all((b.commands is None) == (not b.data) for b in self.log.batches())
         assert held == self.log.batches()[len(self.log.batches()) - len(held) :]

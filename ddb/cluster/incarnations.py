@@ -155,7 +155,7 @@ class Incarnations:
         if introduction.get("missing") is None and not lacks(starts, latest):
             return
         if introduction.get("led_by") and self._has_data:
-            self._state.raft.suspects_loss = True
+            self._state.raft.losses.suspected = True
         if not is_duplicate and self._gives_in(introduction, known_address):
             log.warning("Node %s has come back with older data, and a majority has gone on with it.", name)
             self._outdated_members.pop(id, None)

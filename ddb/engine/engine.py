@@ -21,7 +21,8 @@ from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Configuration, Message
 from ddb.protocol.waiter import Continuation
-from ddb.raft import LOST, UNSAVED_BATCHES_MAX, Raft
+from ddb.raft import UNSAVED_BATCHES_MAX, Raft
+from ddb.raft_losses import LOST
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
 from ddb.replica.replica import Callbacks, Replica
 from ddb.replica.replica_state import ReplicaState

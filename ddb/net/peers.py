@@ -1,12 +1,12 @@
 """The connections between members.
 
 Each member connects to every other, and sends only on the connections that it opened. On those that it accepted it only
-listens. So one direction can fail without the other. Messages that can't leave now are dropped, because consensus
-repeats what matters.
+listens. So one direction can fail without the other. Messages that can't leave now are dropped, because Raft sends
+again whatever it still needs.
 
-The first frame introduces the member that connects: who it is, whom it expects, of which cluster, and its own address.
-So members that have moved find each other even if the registry is down. If the other side refuses, it replies with the
-reason and closes. After that, each frame is a message of protocol/codec.py.
+The first frame is the *introduction*: the sender's id, cluster and address, and the member that it expects to reach. So
+members that have moved find each other even if the registry is down. The other side replies with a *welcome*, or it
+gives the reason for a refusal and closes. After the introduction, each frame is a message of protocol/codec.py.
 
 On a slow link, a message waits behind all data that was sent before it, in buffers that the sender can't see. A
 heartbeat that waits there causes an election. So a member that was welcomed opens a second, *urgent* connection, for
@@ -40,29 +40,30 @@ from ddb.protocol.messages import (
 
 log = logging.getLogger(__name__)
 
-RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the last one is repeated
-SETTLED_S: Final = 1.0  # a connection that has been open for so long was not refused
-OUTPUT_BYTES_MAX: Final = 128 << 20
-COPIED_BYTES_MAX: Final = 256 << 10  # to copy more takes longer than two more system calls
-URGENT_BYTES_MAX: Final = 1 << 10  # a longer message would itself hold up the heartbeats
-IDLE_S: Final = 10.0  # a proxy may close a connection that carries nothing for much longer
-OK: Final = b'{"ok":true}'  # the welcome, and what keeps a connection from being idle
+RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the delays between attempts to connect; the last one is repeated
+SETTLED_S: Final = 1.0  # a refusal comes at once, so a connection that stays open this long was accepted
+OUTPUT_BYTES_MAX: Final = 128 << 20  # further messages are dropped while a connection has more unsent bytes
+COPIED_BYTES_MAX: Final = 256 << 10  # a longer payload is not copied into its frame: three sends are faster
+URGENT_BYTES_MAX: Final = 1 << 10  # a longer message would delay the heartbeats on the urgent connection
+IDLE_S: Final = 10.0  # the interval of keepalives, without which a proxy may close an idle connection
+OK: Final = b'{"ok":true}'  # serves both as the welcome and as the keepalive
 
 _IN_ORDER: Final = frozenset({Forward, ForwardReply, InstallSnapshot, TimeoutNow})
-"""These must not overtake what was sent before them. An Append says itself whether it may."""
+"""These messages never take the urgent connection, because they must not overtake earlier ones. For an Append, its
+field `urgent` decides."""
 
 
 class PeerEvents(Protocol):
     """The calls that the connections make to their owner."""
 
     def encryption(self, peer: str, failure: str) -> Encrypt | None:
-        """How to connect to `peer`, or None for a plain connection. `failure` is why the last one ended."""
+        """How to encrypt the connection to `peer`, or None for a plain one. `failure` is why the last one ended."""
 
     def introduction(self, to: str) -> dict[str, Any]:
         """The first frame for the node `to`."""
 
     def received(self, message: Message) -> None:
-        """A peer has sent `message`. BadRequest closes its connection."""
+        """A peer has sent `message`. If this raises BadRequest, the peer's connection is closed."""
 
     def connected(self, peer: str) -> None:
         """A connection to `peer` is open."""
@@ -71,10 +72,10 @@ class PeerEvents(Protocol):
         """A connection with `peer` has closed, in either direction. Its process may be dead."""
 
     def greeted(self, peer: str) -> None:
-        """`peer` has introduced itself. It may not be a member."""
+        """`peer` has connected and introduced itself. It need not be a member yet."""
 
     def vanished(self, peer: str) -> None:
-        """The connection from `peer` has broken, and nobody closed it. Its machine may be gone for some time."""
+        """The connection from `peer` has ended without `peer` closing it. Its machine may have been down for long."""
 
     def refused(self, peer: str, address: str, reply: dict[str, Any]) -> None:
         """`peer`, or another node at its `address`, refuses our connection."""
@@ -107,19 +108,20 @@ class Peers:
         self.bind_host = bind_host
         self.contacts: dict[str, Contact] = {}
         self.silent = False
-        self.isolated = False  # for a lesson: messages are lost, and the connections stay open
+        self.isolated = False  # the live page simulates a partition: messages are dropped, connections stay open
         self._own_id = own_id
         self._last_error = ""
         self._outbound: dict[str, _Outbound] = {}
         self._inbound: dict[str, _Inbound] = {}
-        self._encoded: tuple[Any, tuple[bytes, ...]] = (None, ())
+        self._last_append_key: tuple[object, ...] = ()  # the fields of the append that was encoded last
+        self._last_append_frame: tuple[bytes, ...] = ()
         self._partial_bytes: dict[str, int] = {}
         self._closed = False
 
     # --- who is there -------------------------------------------------------------------------------------------
 
     def heard_of(self, contact: Contact) -> None:
-        """Somebody says where `contact` is. If a connection reaches it elsewhere, that stays."""
+        """Record a node's address, unless a newer one is known. A working connection to its old address is kept."""
         known = self.contacts.get(contact.id)
         if known is None or known.at_s <= contact.at_s:
             self.contacts[contact.id] = contact
@@ -131,7 +133,7 @@ class Peers:
         return {id: inbound.contact for id, inbound in self._inbound.items()}
 
     def introductions(self) -> dict[str, dict[str, Any]]:
-        """The first frame of each of them, by id."""
+        """The introduction of each node that has a connection to us now, by id."""
         return {id: inbound.introduction for id, inbound in self._inbound.items()}
 
     def refusals(self) -> dict[str, dict[str, Any]]:
@@ -151,7 +153,7 @@ class Peers:
     # --- send ---------------------------------------------------------------------------------------------------
 
     def keep(self, ids: set[str]) -> None:
-        """Stay connected to exactly these members, as far as their addresses are known."""
+        """Keep connections to the members `ids`, and close all others. A member whose address is unknown is skipped."""
         if self._closed:
             return
         for gone in sorted(self._outbound.keys() - ids):
@@ -171,13 +173,14 @@ class Peers:
                 channel.send(piece)
 
     def _encode(self, m: Message) -> tuple[bytes, ...]:
-        """Followers at the same index get the same bytes, which are encoded once."""
+        """Encode `m` as a frame. All followers usually get the same append, so the last one is cached."""
         if type(m) is not Append:
             return _frame(codec.encode_message(m))
-        same = (m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.spare, m.prev_at_ms)
-        if self._encoded[0] != same:
-            self._encoded = (same, _frame(codec.encode_message(m)))
-        return self._encoded[1]
+        key = m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.dispensable, m.prev_at_ms
+        if self._last_append_key != key:
+            self._last_append_frame = _frame(codec.encode_message(m))
+            self._last_append_key = key
+        return self._last_append_frame
 
     # --- receive ------------------------------------------------------------------------------------------------
 
@@ -187,16 +190,18 @@ class Peers:
         if introduction.get("urgent") is True:
             self._accept_urgent(peer, channel)
             return
-        if introduction.get("welcome") is True:  # an older version would take any reply for a refusal
+        # Send a welcome only if it was asked for. A version before 5.2.0 would mistake any reply for a refusal.
+        if introduction.get("welcome") is True:
             channel.send(wire.frame(OK))
         self.heard_of(contact)
         old = self._inbound.get(peer)
         self._inbound[peer] = _Inbound(channel, contact, introduction)
         channel.on_payload = lambda payload: self._receive(peer, channel, payload)
         channel.on_close = lambda: self._inbound_closed(peer, channel)
-        if old is not None:  # the member has seen it break, and this node has not
+        if old is not None:
+            # The member connects again only after its old connection broke, even if this node has not noticed that.
             old.close()
-            self._lost(peer)
+            self._report_lost_messages(peer)
         self.events.greeted(peer)
         if outbound := self._outbound.get(peer):
             outbound.move(contact.address)
@@ -204,7 +209,8 @@ class Peers:
 
     def _accept_urgent(self, peer: str, channel: Connection) -> None:
         inbound = self._inbound.get(peer)
-        if inbound is None or inbound.urgent is not None:  # it belongs to a connection that has ended
+        if inbound is None or inbound.urgent is not None:
+            # This urgent connection was opened beside a first one that has ended since.
             channel.close()
             return
         inbound.urgent = channel
@@ -215,7 +221,8 @@ class Peers:
     def refuse(self, id: str, error: DdbError) -> None:
         """Tell the member `id` why we no longer listen to it, and close its connections."""
         if found := self._inbound.get(id):
-            for channel in found.channels:  # the member stops reading when the first of them ends
+            # Send the reason on both connections, because the member closes both as soon as either one ends.
+            for channel in found.channels:
                 channel.send(wire.frame(wire.failure(error)))
                 channel.close_when_flushed()
             self._inbound_closed(id, found.channel)
@@ -228,7 +235,7 @@ class Peers:
             if not self.isolated or _passes_isolation(message):
                 self.events.received(message)
         except BadRequest as error:
-            if error.message != self._last_error:  # the member will connect and send it again
+            if error.message != self._last_error:  # log it once: the member will reconnect and send the same again
                 self._last_error = error.message
                 log.error("the connection from member %s is closed: %s", peer, error.message)
             channel.close()
@@ -239,10 +246,11 @@ class Peers:
                 urgent.close_when_flushed()
             if channel.reason != "closed by the other side":
                 self.events.vanished(peer)
-            self._lost(peer)
+            self._report_lost_messages(peer)
 
-    def _lost(self, peer: str) -> None:
-        """The messages that were on their way from `peer` will never arrive."""
+    def _report_lost_messages(self, peer: str) -> None:
+        """Tell the owner that messages from `peer` may be lost. If our own connection to `peer` is still open, report
+        that as a new one, so that the owner repeats the requests whose replies it awaits."""
         self.events.disconnected(peer)
         if (outbound := self._outbound.get(peer)) and outbound.open:
             self.events.connected(peer)
@@ -250,7 +258,8 @@ class Peers:
     # --- the end ------------------------------------------------------------------------------------------------
 
     def fall_silent(self) -> None:
-        """Send and receive no more messages. Introductions, and refusals of ours, still work."""
+        """Stop sending and receiving messages, because this node's data is outdated. The node still connects to the
+        others and introduces itself, because their refusals tell it when it may set its data aside."""
         self.silent = True
         for outbound in self._outbound.values():
             outbound.open = False
@@ -272,28 +281,29 @@ class _Outbound:
 
     def __init__(self, peers: Peers, peer: str, address: str) -> None:
         self.open = False
-        self.urgent: Connection | None = None  # once the member has welcomed it
-        self.refusal: dict[str, Any] = {}  # the last one
+        self.urgent: Connection | None = None  # None until the member has welcomed the urgent connection
+        self.refusal: dict[str, Any] = {}  # the reply with which the member last refused us
         self._peers = peers
         self._peer = peer
         self._address = address
         self._failures = 0
         self.failure = ""  # why the last connection ended
-        self._logged: set[str] = set()  # such reasons, since a connection last worked
+        self._logged: set[str] = set()  # the failures that were logged since a connection last worked
         self._closed = False
         self._retry: Timer | None = None
         self._opened_at = 0.0
-        self._second: Connection | None = None  # the urgent connection, from the moment when it is dialled
+        self._dialled_urgent: Connection | None = None  # the urgent connection, even before its welcome
         self._connect()
 
     @property
     def is_settled(self) -> bool:
-        """Whether the connection has been open so long that it was surely not refused."""
+        """Whether the connection has been open for so long that a refusal would have arrived by now."""
         return self.open and self._peers.loop.now() - self._opened_at > SETTLED_S
 
     @property
     def finds_member(self) -> bool:
-        """Whether the member is at the present address. That is also so if it refuses this node as a copy."""
+        """Whether the address in use reaches the member: the connection is open, or the member has answered that
+        another node already runs with our identity."""
         return self.open or self.refusal.get("error") == IdentityInUse.code
 
     def _connect(self) -> None:
@@ -326,34 +336,35 @@ class _Outbound:
         """The other side only sends something here to welcome us, or to refuse us."""
         if payload == OK:
             self._connect_urgent(self.channel)
-            self._keep_busy(self.channel)
+            self._send_keepalives(self.channel)
         else:
             self._on_refused(payload)
 
-    def _keep_busy(self, channel: Connection) -> None:
-        """Without writes, only the urgent connection has traffic. If a proxy closed the idle one, the leader would
-        seem dead."""
+    def _send_keepalives(self, channel: Connection) -> None:
+        """Send a keepalive on `channel` every `IDLE_S`. While no client writes, only the urgent connection has traffic.
+        If a proxy closed the other one as idle, a follower would take its leader for dead."""
         if not channel.closed:
             channel.send(wire.frame(OK))
-            self._peers.loop.call_later(IDLE_S, lambda: self._keep_busy(channel))
+            self._peers.loop.call_later(IDLE_S, lambda: self._send_keepalives(channel))
 
     def _connect_urgent(self, first: Connection) -> None:
         """Open the urgent connection beside `first`. Until it is welcomed, `first` carries all messages."""
-        if first.closed or not self.open or self._second is not None:
+        if first.closed or not self.open or self._dialled_urgent is not None:
             return
-        self._second = second = self._dial()
+        self._dialled_urgent = second = self._dial()
 
         def on_reply(payload: bytes) -> None:
             if payload == OK:
                 self.urgent = second
                 second.on_payload = self._on_refused
-                second.on_close = lambda: first.end(second.reason)  # messages may be lost, and the owner must know
+                # If the urgent connection breaks, end the first one too, so that the owner learns of lost messages.
+                second.on_close = lambda: first.end(second.reason)
             else:
                 second.close()
 
         def try_again() -> None:
-            if self._second is second:
-                self._second = None
+            if self._dialled_urgent is second:
+                self._dialled_urgent = None
                 self._peers.loop.call_later(RETRY_S[-1], lambda: self._connect_urgent(first))
 
         second.on_open = lambda: self._introduce(second, urgent=True)
@@ -361,9 +372,9 @@ class _Outbound:
         second.on_close = try_again
 
     def _close_urgent(self) -> None:
-        if self._second is not None:
-            self._second.close()
-        self._second = None
+        if self._dialled_urgent is not None:
+            self._dialled_urgent.close()
+        self._dialled_urgent = None
         self.urgent = None
 
     def _on_refused(self, payload: bytes) -> None:
@@ -437,5 +448,6 @@ def _is_urgent(message: Message, pieces: tuple[bytes, ...]) -> bool:
 
 
 def _passes_isolation(message: Message) -> bool:
-    """The live page must see an isolated member and heal it. Any reply passes, because its request already has."""
+    """Whether `message` gets through a simulated partition. The live page must still be able to watch the isolated
+    member and to end the partition. Every CallReply passes, because it answers a Call that was let through."""
     return type(message) is CallReply or (type(message) is Call and message.request.get("op") in ("trace", "fault"))

@@ -3,9 +3,9 @@
 A message is a JSON object in one line: the fields of its dataclass, and under "m" what kind it is. `src` and `dst` are
 left out, because a connection belongs to one pair of members.
 
-The leader encodes a batch once. Its log, every `Append` and the logs of the followers hold these same bytes. So an
-`Append` is put together around them, and its reader cuts them out again: the batches come last, and `sizes` says how
-long each is.
+The leader encodes a batch once. Its log, every `Append` and the logs of the followers hold these same bytes. The
+sender copies them into the message unchanged, and the receiver slices them out again. For that, the batches come last,
+and `sizes` gives the length of each:
 
     {"m":"append","term":3,"prev":[11,2],"commit":11,"round":7,"sizes":[62],"batches":[{"first":12,…}]}
 """
@@ -48,18 +48,18 @@ from ddb.protocol.messages import (
 )
 
 WHOLE_MAX: Final = 1 << 62
-"""No term, index or time of a member reaches this. SQLite could not store a much larger one."""
-LARGE_BYTES: Final = 64 << 10
-LONG_ENTRY_BYTES: Final = 1 << 10
+"""The bound for whole numbers in a message, such as terms, indexes and times. SQLite's integers end at 2**63."""
+LARGE_BYTES: Final = 64 << 10  # the value of a put that is longer than this is kept in encoded form (`with_text`)
+LONG_ENTRY_BYTES: Final = 1 << 10  # `_quote_strings` pays off if a batch's entries are longer than this on average
 
 _BOOLS: Final = {False: b"false", True: b"true"}
 _APPEND_REPLY: Final = (
     b'{"m":"append_reply","term":%d,"ok":%b,"match":%d,"round":%d,"rejected":%d,"hint_index":%d,"hint_term":%d%b}'
 )
 
-# Nearly all messages are of two forms: an append with at most one batch, and its acknowledgement. A pattern reads and
-# checks their fields in one step. All other forms are decoded as JSON.
-_WHOLE: Final = b"(0|[1-9][0-9]{0,17})"  # below WHOLE_MAX
+# Nearly all messages are of two forms: an append with at most one batch, and its acknowledgement. As a fast path, a
+# regular expression reads and checks their fields in one step. All other forms are decoded as JSON.
+_WHOLE: Final = b"(0|[1-9][0-9]{0,17})"  # a whole number of at most 18 digits, so below WHOLE_MAX
 _PLAIN_APPEND: Final = re.compile(
     rb'\{"m":"append","term":%b,"prev":\[%b,%b\],"commit":%b,"round":%b,"sizes":\[([1-9][0-9]{0,17})?\],"batches":\['
     % (5 * (_WHOLE,))
@@ -76,15 +76,16 @@ _PLAIN_REPLY: Final = re.compile(
 def encode_batch(
     first: int, term: int, at_ms: int, entries: list[bytes], commands: list[Command] | None = None
 ) -> Batch:
-    """The batch of `entries`, each already encoded, that begins at index `first`. `commands`: the same, decoded."""
+    """Make a batch of the already encoded `entries`, beginning at the index `first`. `commands` are the same entries,
+    decoded."""
     last = first + len(entries) - 1
     data = b'{"first":%d,"last":%d,"term":%d,"at":%d,"entries":[%b]}' % (first, last, term, at_ms, b",".join(entries))
     return Batch(first, last, term, data, at_ms, commands)
 
 
 def encode_config(index: int, term: int, at_ms: int, config: Configuration, last: int = 0) -> Batch:
-    """The batch of one entry that makes `config` the cluster's configuration. The entry takes all indexes up to `last`
-    if that is higher: see `begins_cluster`."""
+    """Make a batch whose only entry sets the cluster's configuration to `config`. If `last` is above `index`, the entry
+    spans all indexes up to `last`: see `begins_cluster`."""
     last = max(index, last)
     text = wire.encode(config.to_json())
     data = b'{"first":%d,"last":%d,"term":%d,"at":%d,"config":%b}' % (index, last, term, at_ms, text)
@@ -92,7 +93,7 @@ def encode_config(index: int, term: int, at_ms: int, config: Configuration, last
 
 
 def begins_cluster(batch: Batch) -> bool:
-    """Whether a new cluster takes over the data at this batch.
+    """Whether `batch` is the first one of a cluster that was restored or recovered from an old cluster's data.
 
     Its single entry spans many indexes, so that no revision that the old cluster may have issued is used twice.
     """
@@ -124,16 +125,17 @@ def decode_batch(data: bytes) -> Batch:
         if not (first > 0 and last < WHOLE_MAX and 0 <= term < WHOLE_MAX and 0 <= at_ms < WHOLE_MAX):
             raise ValueError("its numbers are out of bounds")
     except (KeyError, TypeError, ValueError) as error:
-        raise BadRequest(f"this is not a batch of log entries: {_short(error)}") from None
+        raise BadRequest(f"this is not a batch of log entries: {_short_repr(error)}") from None
     return Batch(first, last, term, data, at_ms, commands, config)
 
 
 def with_text(command: Command, entry: bytes) -> Command:
-    """`command`, decoded from `entry`. If it puts a large value, that stays encoded: the state machine keeps values in
-    this form, and encoding this one again could take half a second."""
+    """Return `command`, which was decoded from `entry`. If it puts a large value, replace that value with its JSON
+    bytes from `entry`. The state machine stores values as JSON, and encoding a large one again could take half a
+    second."""
     if len(entry) <= LARGE_BYTES:
         return command
-    if command[0] in ("as", "once"):  # the last part is the write itself
+    if command[0] in ("as", "once"):  # these wrap another write, which is their last element
         head = wire.encode(command[:-1])[:-1] + b","
         if entry.startswith(head):
             return [*command[:-1], with_text(command[-1], entry[len(head) : -1])]
@@ -145,8 +147,8 @@ def with_text(command: Command, entry: bytes) -> Command:
 
 
 def _quote_strings(commands: list[Command]) -> None:
-    """Encode the strings that `commands` put. Their text has no backslash, so quotes are all that they need, and the
-    state machine does not have to search them for characters to escape."""
+    """Replace each string value that `commands` put with its JSON bytes. The caller has checked that the batch has no
+    backslash, so adding quotes is enough. That saves the state machine a search for characters to escape."""
     for command in commands:
         match command:
             case ["put", _, str(value), *_]:
@@ -162,7 +164,7 @@ def encode_message(message: Message) -> bytes:
     """`message` as a JSON object."""
     if type(message) is Append:
         return _encode_append(message)
-    if type(message) is AppendReply:  # as frequent as Append, and `_encode_fields` would take five times as long
+    if type(message) is AppendReply:  # very frequent, and this is five times as fast as `_encode_fields`
         return _APPEND_REPLY % (
             message.term,
             _BOOLS[message.ok],
@@ -182,10 +184,10 @@ def encode_message(message: Message) -> bytes:
             message.term,
             message.ticket,
             wire.encode(message.deadlines_ms),
-            _sized(b"entries", message.entries),
+            _encode_sized_list(b"entries", message.entries),
         )
     if type(message) is ForwardReply:
-        return b'{"m":"forwarded","ticket":%d,%b}' % (message.ticket, _sized(b"replies", message.replies))
+        return b'{"m":"forwarded","ticket":%d,%b}' % (message.ticket, _encode_sized_list(b"replies", message.replies))
     return _encode_fields(message)
 
 
@@ -199,7 +201,7 @@ def decode_message(payload: bytes, src: str, dst: str) -> Message:
         if payload.startswith(b'{"m":"forward",'):
             return _decode_forward(payload, src, dst)
         if payload.startswith(b'{"m":"forwarded",'):
-            value, replies = _cut(payload, b"replies")
+            value, replies = _split_sized_list(payload, b"replies")
             return ForwardReply(src, dst, _whole(value["ticket"]), replies)
         if payload.startswith(b'{"m":"install",'):
             head, _, data = payload.partition(b',"data":"')
@@ -211,7 +213,7 @@ def decode_message(payload: bytes, src: str, dst: str) -> Message:
             raise ValueError("it is no JSON object")
         return _decode_fields(value, src, dst)
     except (KeyError, TypeError, ValueError, IndexError, AttributeError) as error:
-        raise BadRequest(f"a peer sent a message that can't be read: {_short(error)}") from None
+        raise BadRequest(f"a peer sent a message that can't be read: {_short_repr(error)}") from None
 
 
 def _encode_append(m: Append) -> bytes:
@@ -219,7 +221,7 @@ def _encode_append(m: Append) -> bytes:
     if m.digest is not None:
         extra += _encode_digest(m.digest) + b","
     if m.acknowledged:
-        extra += b'"acknowledged":%d,"spare":%b,' % (m.acknowledged, _BOOLS[m.spare])
+        extra += b'"acknowledged":%d,"spare":%b,' % (m.acknowledged, _BOOLS[m.dispensable])
     if m.prev_at_ms is not None:
         extra += b'"prev_at":%d,' % m.prev_at_ms
     texts = []
@@ -227,7 +229,7 @@ def _encode_append(m: Append) -> bytes:
     for batch in m.batches:
         texts.append(batch.data)
         sizes.append(b"%d" % len(batch.data))
-    # `_sized` would copy the batches once more, and they may be large.
+    # `_encode_sized_list` would copy the batches once more, and they may be large.
     return b'{"m":"append","term":%d,"prev":[%d,%d],"commit":%d,"round":%d,%b"sizes":[%b],"batches":[%b]}' % (
         m.term,
         m.prev_index,
@@ -242,14 +244,14 @@ def _encode_append(m: Append) -> bytes:
 
 def _decode_append(payload: bytes, src: str, dst: str) -> Append:
     if wire.LF in payload:
-        raise ValueError("it is not in one line")  # as the log's records must be
+        raise ValueError("it is not in one line")  # the batches go into the log file, which has one record per line
     if plain := _PLAIN_APPEND.match(payload):
         term, prev_index, prev_term, commit, round_, size = map(int, plain.groups(b"0"))
         begin = plain.end()
         if payload[begin + size :] == b"]}":
             batch = (decode_batch(payload[begin:-2]),) if size else ()
             return Append(src, dst, term, prev_index, prev_term, commit, round_, batch)
-    value, texts = _cut(payload, b"batches")
+    value, texts = _split_sized_list(payload, b"batches")
     prev_index, prev_term = value["prev"]
     prev = (_whole(prev_index), _whole(prev_term))
     term = _whole(value["term"])
@@ -257,14 +259,14 @@ def _decode_append(payload: bytes, src: str, dst: str) -> Append:
     round_ = _whole(value["round"])
     batches = tuple(map(decode_batch, texts))
     acknowledged = _whole(value.get("acknowledged", 0))
-    spare = value.get("spare") is True
+    dispensable = value.get("spare") is True  # the field has another name on the wire
     digest = _digest(value.get("digest"))
     prev_at_ms = _whole(value["prev_at"]) if "prev_at" in value else None
-    return Append(src, dst, term, *prev, commit, round_, batches, digest, acknowledged, spare, prev_at_ms)
+    return Append(src, dst, term, *prev, commit, round_, batches, digest, acknowledged, dispensable, prev_at_ms)
 
 
 def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:
-    value, entries = _cut(payload, b"entries")
+    value, entries = _split_sized_list(payload, b"entries")
     deadlines_ms = tuple(map(_whole, value["deadlines"]))
     if len(deadlines_ms) != len(entries):
         raise ValueError("it has not a deadline for each entry")
@@ -272,22 +274,26 @@ def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:
     return Forward(src, dst, _whole(value["term"]), _whole(value["ticket"]), deadlines_ms, entries, commands)
 
 
-def _sized(name: bytes, texts: Sequence[bytes]) -> bytes:
-    """The last two fields of a message that carries `texts` as they are, so that `_cut` finds them again."""
+def _encode_sized_list(name: bytes, texts: Sequence[bytes]) -> bytes:
+    """Encode the last two fields of a message: `sizes`, and the list `name` of the already encoded `texts`.
+    `_split_sized_list` is the inverse."""
     sizes = b",".join([b"%d" % len(text) for text in texts])
     return b'"sizes":[%b],"%b":[%b]' % (sizes, name, b",".join(texts))
 
 
-def _cut(payload: bytes, name: bytes) -> tuple[dict[str, Any], tuple[bytes, ...]]:
-    """The other fields of a message that ends in the list `name` of texts, and these texts. Each has to be decoded by
-    itself: texts that are valid JSON only together must not reach the log."""
+def _split_sized_list(payload: bytes, name: bytes) -> tuple[dict[str, Any], tuple[bytes, ...]]:
+    """Split a message that ends in the list `name`. Returns its other fields, decoded, and the list's items as bytes.
+
+    The caller must decode each item separately. `[1` and `2]` are valid JSON when a comma joins them, but neither may
+    reach the log.
+    """
     begin = payload.index(b',"%b":[' % name)
     value = wire.decode_trusted(payload[:begin] + b"}")
     position = begin + len(name) + 5
     texts: list[bytes] = []
     for size in value["sizes"]:
         texts.append(payload[position : position + size])
-        position += size + 1  # a comma, or the end of the list
+        position += size + 1  # skip the comma or the closing bracket after the item
     if payload[position - bool(texts) :] != b"]}":
         raise ValueError("its sizes don't fit")
     return value, tuple(texts)
@@ -298,7 +304,7 @@ def _cut(payload: bytes, name: bytes) -> tuple[dict[str, Any], tuple[bytes, ...]
 
 def _whole(value: Any, bound: int = WHOLE_MAX) -> int:
     if type(value) is not int or not 0 <= value < bound:
-        raise ValueError(f"{_short(value)} is no whole number below {bound}")
+        raise ValueError(f"{_short_repr(value)} is no whole number below {bound}")
     return value
 
 
@@ -316,7 +322,7 @@ def _encode_digest(digest: Digest) -> bytes:
 def _of_type(cls: type[Any]) -> Callable[[Any], Any]:
     def checked(value: Any) -> Any:
         if type(value) is not cls:
-            raise ValueError(f"{_short(value)} is no {cls.__name__}")
+            raise ValueError(f"{_short_repr(value)} is no {cls.__name__}")
         return value
 
     return checked
@@ -359,19 +365,19 @@ def _encode_fields(message: Message) -> bytes:
 
 
 def _decode_fields(value: dict[str, Any], src: str, dst: str, *data: bytes) -> Message:
-    """The message with the fields `value`, and `data` if it is a part of a snapshot."""
+    """Build a message from the decoded JSON object `value`, and check each field. Only a snapshot chunk has `data`."""
     cls = _KINDS.get(value["m"])
     if cls is None:
-        raise ValueError(f"{_short(value['m'])} is no kind of message that is known here")
+        raise ValueError(f"{_short_repr(value['m'])} is no kind of message that is known here")
     if cls is ElectionReply and value["answer"] not in ("leader", "alive", "yield"):
-        raise ValueError(f"{_short(value['answer'])} does not say whether one may stand")
+        raise ValueError(f"{_short_repr(value['answer'])} does not say whether one may stand")
     values = {name: check(value[name]) for name, check in _FIELDS[cls].items() if name in value}
     if data:
         values["data"] = data[0]
     return cls(src, dst, **values)  # type: ignore[no-any-return]
 
 
-def _short(value: object) -> str:
-    """`value` as an error message may quote it, however long it is."""
+def _short_repr(value: object) -> str:
+    """The `repr` of `value`, cut to 100 characters for use in an error message."""
     text = repr(value)
     return text if len(text) <= 100 else text[:100] + "…"

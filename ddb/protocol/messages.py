@@ -1,12 +1,12 @@
-"""What members say to each other, and what the log holds. `codec.py` turns it into bytes.
+"""The messages between members, and the contents of the log. `codec.py` turns them into bytes.
 
 The replicated log is a sequence of *entries*, numbered from 1. One write of a client is one entry, and the entry's
 index is the revision of the write.
 
-Entries are kept and sent in *batches*. A batch is what one leader appended at once, in one term. It is never split: not
-on disk, not in a message, not by a conflict between two logs, and not by the commit index. So two logs that have one
-entry in common have its whole batch in common, for the same reason as in the paper (Raft §5.3, Log Matching): a term
-has one leader, and the leader appends once at an index.
+Entries are kept and sent in *batches*. A batch is a run of entries that one leader appended at once. It is never split:
+not on disk, not in a message, not by a conflict between two logs, and not by the commit index. So two logs that have
+one entry in common have its whole batch in common, for the same reason as in the paper (Raft §5.3, Log Matching): a
+term has one leader, and the leader appends once at an index.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ Command = list[Any]
 NOOP: Final[Command] = ["noop"]
 
 Digest = tuple[int, int, bool]
-"""An index, the digest of the state there, and whether a majority is known to have the same one
-(replica/digests.py)."""
+"""(log index, checksum of all rows at that index, whether a majority is known to have the same checksum). Members
+compare digests to notice corrupt data (replica/digests.py)."""
 
 
 _T = TypeVar("_T")
@@ -30,23 +30,24 @@ _T = TypeVar("_T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def _immutable(cls: type[_T]) -> type[_T]:
-    """A dataclass that only the type checker keeps frozen. With `frozen=True`, it takes four times as long to make."""
+    """Make `cls` a dataclass that the type checker treats as frozen. Nothing enforces that at run time, because
+    `frozen=True` makes creating an instance four times as slow."""
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
 class Role(enum.Enum):
-    """What a member is in its term."""
+    """A member's role in the current term (Raft §5.1)."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     LEADER = "leader"
-    LEARNER = "learner"  # gets the log, and has no vote
+    LEARNER = "learner"  # receives the log, but has no vote (diss. §4.2.1)
 
 
 class FreeSpace(enum.IntEnum):
     """The kinds of writes that a member's disk has space for."""
 
-    NOTHING = 0  # except votes and changes of the configuration
+    NOTHING = 0  # no client's write; votes and changes of the configuration are still saved
     REMOVALS = 1  # writes that only remove data
     EVERYTHING = 2
 
@@ -63,15 +64,15 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Who belongs to the cluster. The newest one in the log is in force, committed or not (dissertation §4.1)."""
+    """Who belongs to the cluster. The newest one in the log is in force, committed or not (diss. §4.1)."""
 
     cluster: str
     election: str = "bully"
     members: tuple[Member, ...] = ()
     removed: tuple[str, ...] = ()  # ids of nodes, and names of machines, that may never come back
     secured: bool = False  # members and clients must speak TLS
-    level: int = 1  # what all versions in the cluster know (cluster/upgrades.py)
-    voters: tuple[str, ...] = field(init=False, compare=False, repr=False)  # their ids, sorted
+    level: int = 1  # the feature level: members use only the features of this level (cluster/upgrades.py)
+    voters: tuple[str, ...] = field(init=False, compare=False, repr=False)  # the sorted ids of the members that vote
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "voters", tuple(sorted(m.id for m in self.members if m.voter)))
@@ -113,10 +114,11 @@ class Configuration:
 
 @_immutable
 class HardState:
-    """The term and the vote in it. They are on disk before a message leaves that depends on them (Raft, figure 2).
+    """A member's current term, and whom it voted for in that term. Both are on disk before any message that depends on
+    them is sent (Raft, Figure 2).
 
-    The log is known to be committed up to `commit`. Raft does not need that on disk, and nothing waits for it. It lets
-    a member notice after a restart that the others have lost committed entries.
+    `commit` is a recent commit index. Raft does not need it on disk, so no message waits for it to be saved. It lets a
+    member notice after a restart that the others have lost committed entries (raft_losses.py).
     """
 
     term: int = 0
@@ -129,15 +131,15 @@ class Batch:
     """The entries `first` to `last`, which one leader appended at once.
 
     `data` is the whole batch as a JSON object in one line. The leader encodes it once. The log on disk holds these
-    bytes, and so does every message that carries the batch. `commands` are its entries, decoded, until they are
-    applied.
+    bytes, and so does every message that carries the batch. `commands` holds the decoded entries, and is emptied
+    once they are applied.
     """
 
     first: int
     last: int
     term: int
     data: bytes
-    at_ms: int = 0  # by the leader's wall clock
+    at_ms: int = 0  # when the batch was made, by the leader's wall clock
     commands: list[Command] | None = field(default=None, compare=False, repr=False)
     config: Configuration | None = None
 
@@ -152,41 +154,49 @@ class Batch:
 @_immutable
 class _Sent:
     src: str  # the id of the sender
-    dst: str  # and that of the receiver
+    dst: str  # the id of the receiver
 
 
 @_immutable
 class RaftMessage(_Sent):
-    """A message of consensus. Each carries its sender's term."""
+    """A message of the Raft protocol. Each carries its sender's term, by which stale senders are recognized (§5.1)."""
 
     term: int
 
 
 @_immutable
 class Append(RaftMessage):
-    """AppendEntries (Raft §5.3). Without batches it is a heartbeat. A term's first is the bully's victory message."""
+    """AppendEntries (Raft §5.3). Without batches it is a heartbeat. A new leader's first append also tells the others
+    who won the election."""
 
-    prev_index: int
-    prev_term: int
-    commit: int
+    prev_index: int  # the index of the entry just before `batches`, which the follower must already have
+    prev_term: int  # the term of that entry
+    commit: int  # the leader's commit index
     round: int  # the latest round of read confirmations (replica/reads.py)
     batches: tuple[Batch, ...] = ()
-    digest: Digest | None = None  # asks for the member's own digest
-    acknowledged: int = 0  # up to here, the member has said that its disk has the log; sent after a new connection
-    spare: bool = False  # a majority does without this member
-    prev_at_ms: int | None = None  # of the batch that ends at `prev_index`; sent until the logs have met
-    # It builds on nothing that is still on its way, so it may overtake earlier messages. Only the sender knows this.
+    digest: Digest | None = None  # the leader's digest; the follower replies with its own
+    # The next three fields let a follower notice that a disk has lost entries (raft_losses.py). The leader sets them
+    # only until it has found where the two logs match, as after a new connection.
+    acknowledged: int = 0  # the highest index that this follower has acknowledged to this leader
+    dispensable: bool = False  # the leader has a majority without this follower, which may thus set its data aside
+    prev_at_ms: int | None = None  # the timestamp of the batch that ends at `prev_index`
+    # An urgent append depends on no entries that are still on their way, so it may overtake earlier messages. The flag
+    # only chooses the connection (net/peers.py), and is not sent.
     urgent: bool = field(default=False, compare=False, repr=False)
 
 
 @_immutable
 class AppendReply(RaftMessage):
-    """The answer to an Append. If it is `ok`, the log up to `match` is equal to the leader's and on disk. Otherwise the
-    logs differ at `rejected`, and the term of the entry there, `hint_term`, begins at `hint_index` (Raft §5.3)."""
+    """The answer to an Append (Raft §5.3).
+
+    If it is `ok`, the follower has the leader's log on its disk up to `match`. Otherwise the logs differ at the index
+    `rejected`. The follower's entry there is of `hint_term`, and its first entry of that term is at `hint_index`. If
+    its log is too short, `hint_term` is 0 and `hint_index` is the index after its last entry.
+    """
 
     ok: bool
     match: int
-    round: int  # that of the Append
+    round: int  # repeats the `round` of the Append
     rejected: int = 0
     hint_index: int = 0
     hint_term: int = 0
@@ -195,7 +205,8 @@ class AppendReply(RaftMessage):
 
 @_immutable
 class VoteRequest(RaftMessage):
-    """RequestVote (Raft §5.2). `transfer`: the leader itself has asked for this election."""
+    """RequestVote (Raft §5.2), with the term and index of the candidate's last entry. `transfer` is set if the leader
+    itself has asked for this election."""
 
     last_term: int
     last_index: int
@@ -211,12 +222,13 @@ class VoteReply(RaftMessage):
 
 @_immutable
 class ElectionRequest(RaftMessage):
-    """May I campaign? This is the bully's ping and Raft's PreVote. It changes no term and no vote."""
+    """A pre-vote: the sender asks whether it may campaign (diss. §9.6). It also serves as the bully algorithm's
+    election message. It changes no term and no vote."""
 
     last_term: int
     last_index: int
     name: str
-    ask: int
+    ask: int  # the id of this pre-vote, which the reply repeats
 
 
 @_immutable
@@ -229,20 +241,21 @@ class ElectionReply(RaftMessage):
 
 @_immutable
 class TimeoutNow(RaftMessage):
-    """The leader hands over: campaign at once (dissertation §3.10)."""
+    """The leader transfers the leadership, and tells its successor to campaign at once (diss. §3.10)."""
 
 
 @_immutable
 class ReadRequest(RaftMessage):
-    """A follower asks the leader for a read index, for the reads that it keeps under `ticket` (replica/reads.py)."""
+    """A follower asks the leader how far it must apply the log before it answers its waiting reads (replica/reads.py).
+    `ticket` is a request id, which the reply repeats."""
 
     ticket: int
 
 
 @_immutable
 class ReadReply(RaftMessage):
-    """The reads under `ticket` may be answered from any state that has applied `index`. The leader replied at
-    `steady_ms` of its monotonic clock, or a little later."""
+    """The answer to a ReadRequest: the follower may answer those reads once it has applied the log up to `index`.
+    `steady_ms` is the leader's monotonic clock when it replied, or a little earlier."""
 
     ticket: int
     index: int
@@ -251,8 +264,8 @@ class ReadReply(RaftMessage):
 
 @_immutable
 class InstallSnapshot(RaftMessage):
-    """One chunk of the leader's snapshot, a SQLite file of `size` bytes (Raft §7). `sha256` is that of the whole file,
-    in each chunk."""
+    """One chunk of the leader's snapshot, a SQLite file of `size` bytes (Raft §7). The snapshot ends with the entry
+    (`index`, `index_term`). Every chunk carries the `sha256` of the whole file."""
 
     index: int
     index_term: int
@@ -264,7 +277,8 @@ class InstallSnapshot(RaftMessage):
 
 @_immutable
 class SnapshotReply(RaftMessage):
-    """The chunks up to `offset` have arrived. `installed`: the whole snapshot is verified and in use."""
+    """The follower has received the snapshot up to `offset`. `installed` is set once it has verified the whole snapshot
+    and uses it."""
 
     index: int
     offset: int
@@ -273,13 +287,13 @@ class SnapshotReply(RaftMessage):
 
 @_immutable
 class SnapshotRequest(RaftMessage):
-    """A follower whose data is wrong, though its log is right, asks the leader for a snapshot."""
+    """A follower whose rows are corrupt, though its log is intact, asks the leader for a snapshot."""
 
 
 @_immutable
 class Forward(_Sent):
-    """A follower passes its clients' writes on to the leader of `term`. Each is already encoded as a log entry. The
-    deadlines are by the leader's monotonic clock, and it appends no entry later."""
+    """A follower passes its clients' writes on to the leader of `term`. Each is already encoded as a log entry. Each
+    has a deadline by the leader's monotonic clock, after which the leader no longer appends it."""
 
     term: int
     ticket: int
@@ -290,7 +304,8 @@ class Forward(_Sent):
 
 @_immutable
 class ForwardReply(_Sent):
-    """The replies to a Forward, in its order. `null` says that this write was not done and may be sent again."""
+    """One reply for each write of a Forward, in the same order. The reply `null` means that the write was not done, and
+    may be sent again."""
 
     ticket: int
     replies: tuple[bytes, ...]
@@ -299,7 +314,7 @@ class ForwardReply(_Sent):
 @_immutable
 class Call(_Sent):
     """A member passes on a request that only the leader can serve, other than a write. Its deadline is by the leader's
-    monotonic clock, or 0 if the member does not know that clock yet. `user` is the id of who asks, or 0."""
+    monotonic clock, or 0 if the member does not know that clock yet. `user` is the id of the user who asks, or 0."""
 
     ticket: int
     deadline_ms: int
@@ -317,7 +332,7 @@ class CallReply(_Sent):
 
 @_immutable
 class Newcomer(_Sent):
-    """A follower tells the leader that the node `id`, which is no member, has introduced itself."""
+    """A follower tells the leader that the node `id`, which is not a member yet, has connected to it."""
 
     id: str
     name: str
@@ -326,15 +341,16 @@ class Newcomer(_Sent):
 
 @_immutable
 class Leaving(_Sent):
-    """A member tells the others that it is about to stop. It repeats this until the leader answers: it `may_go`."""
+    """A member tells the others that it is about to stop. It repeats this until the leader answers with a
+    Leaving in which `may_go` is set."""
 
     may_go: bool
 
 
 @_immutable
 class DiskFull(_Sent):
-    """A member whose disk is full tells the others what it still has space for: `room` is a FreeSpace. It repeats this
-    while it is so. A disk that has `stalled` has space for nothing, too: it does not finish a save."""
+    """A member tells the others that its disk is full or has stalled, and repeats this for as long as that lasts.
+    `room` is a FreeSpace: the kinds of writes that still fit. `stalled` means that a save does not finish."""
 
     room: int
     stalled: bool = False

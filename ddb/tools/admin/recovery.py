@@ -28,7 +28,7 @@ from ddb.engine.engine import recovered_log
 from ddb.engine.migration import migrate
 from ddb.errors import CorruptStore, StartupError
 from ddb.protocol.messages import Configuration
-from ddb.raft import LOST
+from ddb.raft_losses import LOST
 from ddb.security.tls import machine_of
 from ddb.storage import sqlite_snapshot
 from ddb.storage.data_directory import RESTORING, DataDirectory

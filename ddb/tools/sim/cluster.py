@@ -22,7 +22,7 @@ from ddb.errors import CorruptLog, CorruptStore, DdbError, Removed, Superseded
 from ddb.net.limits import Limits
 from ddb.node import Node
 from ddb.protocol.messages import Role
-from ddb.raft import WritesLost
+from ddb.raft_losses import WritesLost
 from ddb.registry import Registry
 from ddb.storage.data_directory import CorruptIdentity, lacks
 from ddb.tools.sim.clients import Caller, Client
