@@ -4,10 +4,11 @@ Invariants:
 - `decode` accepts exactly the JSON that docs/protocol.md allows. `encode(decode(encode(x))) == encode(x)`, so replicas
   that encode a value again agree.
 - A message that is too long is refused as soon as its length is known, before it is stored.
-- No input takes more than linear time, however it is cut into pieces.
+- No input takes more than linear time, however the network splits it into pieces.
 
-The standard decoder does not check for deep nesting and for half surrogate pairs (RFC 8259 §9 and §8.2). Both leave
-traces in the bytes: only a text with a backslash can hold half a pair. A slow check follows only if there is one.
+Python's JSON decoder accepts deep nesting and unpaired surrogates (RFC 8259 §9 and §8.2), so this module checks for
+both. Those checks are slow, so they run only when a quick test says that they could fail. For example, only JSON with a
+backslash can hold an unpaired surrogate.
 """
 
 from __future__ import annotations
@@ -22,27 +23,30 @@ from typing import Any, Final
 
 from ddb.errors import BadFrame, BadRequest, DdbError, TooLarge
 
-DEPTH_MAX: Final = 128  # arrays and objects that may stand inside one another
-WRAPPING_LEVELS: Final = 8  # that a log entry may add around a client's value
-DIGITS_MAX: Final = 4300  # of an integer: Python's default limit, which servers set again at their start
-SHORT_STRING: Final = 64  # characters, up to which the standard encoder is the quickest
+DEPTH_MAX: Final = 128  # how deeply arrays and objects may be nested
+WRAPPING_LEVELS: Final = 8  # how many more levels of nesting a log entry may add around a client's value
+DIGITS_MAX: Final = 4300  # the most digits in an integer; Python's default, which each server sets when it starts
+SHORT_STRING: Final = 64  # for strings of up to this many characters, the standard encoder is the fastest
 
 VALUES_MAX: Final = 250_000
-"""How many separators a message may have outside of strings, so about as many values. A node can do nothing else while
-it decodes and encodes them, which takes up to a third of a second on a busy machine."""
+"""The most values in one message, estimated by counting `,`, `:`, `[` and `{` outside of strings. A node can do nothing
+else while it decodes and encodes them, which takes up to a third of a second on a busy machine."""
 
-SHORT_INPUT_BYTES: Final = 4096  # so much is probably a single frame
+SHORT_INPUT_BYTES: Final = 4096  # input up to this size is probably a single frame, so `feed` tries that first
 
 LENGTH_DIGITS_MAX: Final = 20
-"""A frame length of more digits is no length at all, but garbage."""
+"""A frame whose length field has more digits than this is refused as malformed."""
 
-# To look for a number in bytes is several times as quick as to look for bytes.
+# These are integers because `LF in data` is several times as fast as `b"\n" in data`.
 LF: Final = ord("\n")
 BACKSLASH: Final = ord("\\")
 
 _WHITESPACE: Final = " \t\n\r"
-_LONE_HALF = re.compile(rb"\\u[dD](?:[89abAB]..(?!\\u[dD][c-fC-F])|(?<!\\u[dD][89abAB]..\\u[dD])[c-fC-F])", re.DOTALL)
-_STRING = re.compile(rb'"[^"]*"')  # where no quote is escaped
+# Matches the escape of a high surrogate that no low one follows, or of a low one that no high one precedes.
+_UNPAIRED_SURROGATE = re.compile(
+    rb"\\u[dD](?:[89abAB]..(?!\\u[dD][c-fC-F])|(?<!\\u[dD][89abAB]..\\u[dD])[c-fC-F])", re.DOTALL
+)
+_STRING = re.compile(rb'"[^"]*"')  # matches a JSON string, once its escaped quotes have been removed
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _SQUARE: Final = bytes.maketrans(b"{}", b"[]")
 _ESCAPED: Final = bytes(range(32)) + b'"\\'
@@ -51,7 +55,7 @@ _ESCAPED_AS_SPACES: Final = bytes.maketrans(_ESCAPED, b" " * len(_ESCAPED))
 _TOO_DEEP = f"The JSON is nested more than {DEPTH_MAX} levels deep; make it flatter."
 _TOO_LONG = f"An integer has more than {DIGITS_MAX} digits; send it as a string."
 _TOO_MANY = f"The JSON has more than {VALUES_MAX} separators, so too many values; split it, or send it as a string."
-_LONE = "A string holds an unpaired surrogate escape; write characters beyond U+FFFF as a pair."
+_UNPAIRED = "A string holds an unpaired surrogate escape; write characters beyond U+FFFF as a pair."
 
 
 # ---------------------------------------------------------------- JSON in
@@ -68,7 +72,7 @@ def _finite(text: str) -> float:
     return value
 
 
-# The compiled scanner under JSONDecoder.decode; it is what json/decoder.py itself calls.
+# The C scanner that JSONDecoder.decode uses. Calling it directly saves that method's overhead.
 _scan: Callable[[str, int], tuple[Any, int]]
 _scan = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse_constant).scan_once  # type: ignore[attr-defined]
 
@@ -76,7 +80,7 @@ _scan = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse_constant).s
 def decode(payload: bytes) -> dict[str, Any]:
     """The JSON object in `payload`, checked as docs/protocol.md demands of a request.
 
-    Raises BadRequest, with a sentence for each way to be wrong.
+    Raises BadRequest with a message that says what is wrong.
     """
     value = decode_value(payload)
     if type(value) is not dict:
@@ -90,9 +94,10 @@ def decode_value(payload: bytes) -> Any:
     if size > VALUES_MAX:
         _check_count(payload)
     value = decode_trusted(payload)
-    if BACKSLASH in payload:  # to look for b"\\u" would cost ten times as much
+    if BACKSLASH in payload:  # searching for b"\\u" would be more exact, but ten times as slow
         _check_surrogates(payload)
-    if size > 2 * DEPTH_MAX and (91 in payload or payload.find(b"{", 1) > 0):  # more than one flat object
+    # Deep nesting needs two bytes for each level, and a "[" (byte 91) or a second "{".
+    if size > 2 * DEPTH_MAX and (91 in payload or payload.find(b"{", 1) > 0):
         _check_depth(payload)
     return value
 
@@ -104,9 +109,9 @@ def optional(request: dict[str, Any], name: str, default: Any) -> Any:
 
 
 def decode_trusted(payload: bytes) -> Any:
-    """Any JSON value in bytes that ddb made itself: a log record, a peer's message, a reply.
+    """Decode JSON that ddb itself has encoded: a log record, a peer's message, a reply.
 
-    Such a text may wrap a client's value a few levels deeper than a client may go, so its depth is not checked. Raises
+    Such JSON may wrap a client's value a few levels deeper than a client may go, so its depth is not checked. Raises
     BadRequest if the bytes are not JSON.
     """
     try:
@@ -120,7 +125,7 @@ def decode_trusted(payload: bytes) -> Any:
 
 
 def _decode_slowly(payload: bytes) -> Any:
-    """Decode a value with blanks around it, or say what is wrong."""
+    """The slow path of `decode_trusted`: allow whitespace around the value, or raise BadRequest with the reason."""
     try:
         text = payload.decode()
         value, end = _scan(text, len(text) - len(text.lstrip(_WHITESPACE)))
@@ -140,9 +145,12 @@ def _decode_slowly(payload: bytes) -> Any:
 
 
 def check_own(payload: bytes, flat: bool = False) -> None:
-    """Raise BadRequest if no ddb would have made `payload`, though `decode_trusted` can read it. A line feed would
-    break the log, which has a record a line. Half a surrogate pair or a great depth could not be encoded again. `flat`
-    says that it is known not to be deep."""
+    """Check JSON from another node before it enters the log. Raises BadRequest if ddb can't have encoded `payload`.
+
+    `decode_trusted` lets three faults pass. A line feed would break the log file, which has one record per line. An
+    unpaired surrogate or very deep nesting could not be encoded again. With `flat`, the caller knows that the nesting
+    is shallow, and that check is skipped.
+    """
     if LF in payload:
         raise BadRequest("A text from another node is not in one line.")
     if BACKSLASH in payload:
@@ -152,7 +160,7 @@ def check_own(payload: bytes, flat: bool = False) -> None:
 
 
 def _check_count(payload: bytes) -> None:
-    """Raise TooLarge where there are more than VALUES_MAX separators outside of strings."""
+    """Raise TooLarge if there are more than VALUES_MAX separators outside of strings."""
     if _count_separators(payload) > VALUES_MAX and _count_separators(_without_strings(payload)) > VALUES_MAX:
         raise TooLarge(_TOO_MANY)
 
@@ -166,16 +174,18 @@ def _count_separators(payload: bytes) -> int:
 
 
 def _check_surrogates(payload: bytes) -> None:
-    """Raise BadRequest where a \\u escape of valid JSON is half of a surrogate pair (RFC 8259 §8.2)."""
-    if _LONE_HALF.search(payload.replace(b"\\\\", b"__")):
-        raise BadRequest(_LONE)
+    """Raise BadRequest if the valid JSON in `payload` has a \\u escape that is an unpaired surrogate (RFC 8259
+    §8.2)."""
+    if _UNPAIRED_SURROGATE.search(payload.replace(b"\\\\", b"__")):
+        raise BadRequest(_UNPAIRED)
 
 
 def _check_depth(payload: bytes, levels: int = DEPTH_MAX) -> None:
-    """Raise BadRequest where valid JSON is nested deeper than `levels`.
+    """Raise BadRequest if the valid JSON in `payload` is nested deeper than `levels`.
 
-    With strings, scalars and the kind of bracket taken away, each round removes the innermost pairs; what is left
-    after as many rounds was deeper. All of it runs at the speed of bytes.replace.
+    The JSON is first reduced to its brackets, so `{"a":[1],"b":[]}` becomes `[[][]]`. Each round then removes the
+    innermost pairs. If brackets remain after `levels` rounds, the nesting is deeper. This is fast because
+    bytes.replace does all the work.
     """
     if payload.count(b"{") + payload.count(b"[") <= levels:
         return
@@ -200,18 +210,20 @@ _quote: Callable[[str], str]
 _quote = _json_encoder.c_encode_basestring  # type: ignore[attr-defined]
 
 
-# Made once: JSONEncoder.encode makes a new one for each call.
+# The C encoder is created once and reused. JSONEncoder.encode would create a new one for each call.
 _make_encoder: Any = _json_encoder.c_make_encoder  # type: ignore[attr-defined]
-_chunks: Callable[[Any, int], Any] = _make_encoder(None, _refuse_type, _quote, None, ":", ",", False, False, False)
+_encode_chunks: Callable[[Any, int], Any] = _make_encoder(
+    None, _refuse_type, _quote, None, ":", ",", False, False, False
+)
 
 
 def encode(value: Any) -> bytes:
-    """`value` as compact JSON in UTF-8. Raises BadRequest if it has no such form: NaN, Infinity, half a surrogate pair,
-    an integer of too many digits, a type that JSON lacks, a circle."""
+    """`value` as compact JSON in UTF-8. Raises BadRequest if it has no such form: NaN, Infinity, an unpaired
+    surrogate, an integer of too many digits, a type that JSON lacks, or a circular reference."""
     try:
-        return "".join(_chunks(value, 0)).encode()
+        return "".join(_encode_chunks(value, 0)).encode()
     except UnicodeEncodeError:
-        raise BadRequest(_LONE) from None
+        raise BadRequest(_UNPAIRED) from None
     except RecursionError:
         raise BadRequest(_TOO_DEEP) from None
     except TypeError as error:
@@ -221,20 +233,21 @@ def encode(value: Any) -> bytes:
 
 
 def encode_string(text: str) -> bytes:
-    """`text` as a JSON string. Raises BadRequest where it holds a lone surrogate."""
+    """`text` as a JSON string. Raises BadRequest if it holds an unpaired surrogate."""
     try:
-        if len(text) > SHORT_STRING:  # then it pays to look first whether anything in it needs a backslash
+        if len(text) > SHORT_STRING:  # fast path: a long string with nothing to escape only needs quotes
             data = text.encode()
             if data.translate(_ESCAPED_AS_SPACES) == data:
                 return b'"%b"' % data
         return _quote(text).encode()
     except UnicodeEncodeError:
-        raise BadRequest(_LONE) from None
+        raise BadRequest(_UNPAIRED) from None
 
 
 def splice(reply: bytes, field: bytes) -> bytes:
-    """`reply`, an encoded JSON object that is not empty, with the encoded `field` (like b'"id":7') added at its end."""
-    return reply[:-1] + b",%b}" % field  # in this order, because `%` takes a quarter more memory than it needs
+    """Add the encoded `field`, such as b'"id":7', to the end of `reply`, which is an encoded, non-empty JSON object."""
+    # `reply` may be large, so it is kept out of the `%`, which allocates a quarter more memory than it needs.
+    return reply[:-1] + b",%b}" % field
 
 
 def failure(error: DdbError) -> bytes:
@@ -243,7 +256,7 @@ def failure(error: DdbError) -> bytes:
 
 
 def printable(text: str) -> str:
-    """`text` in a form that can be encoded. It may have the name of a file, which need not be UTF-8."""
+    """`text` with backslash escapes for characters that UTF-8 can't encode. File names in errors may have those."""
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -256,28 +269,31 @@ def frame(payload: bytes) -> bytes:
 
 
 class FrameBuffer:
-    """Cuts a stream into frames' payloads. `payload_bytes_max` is the longest payload taken. Once `error` is set,
-    nothing more can be cut. Its length is that of the bytes that wait for their rest."""
+    """Splits a byte stream into frames, and returns their payloads.
 
-    __slots__ = ("_need", "_rest", "error", "payload_bytes_max")
+    A malformed frame, or a payload longer than `payload_bytes_max`, sets `error`. After that, the buffer returns no
+    more payloads. `len()` is the number of buffered bytes of an incomplete frame.
+    """
+
+    __slots__ = ("_bytes_needed", "_rest", "error", "payload_bytes_max")
 
     def __init__(self, payload_bytes_max: int) -> None:
         self.payload_bytes_max = payload_bytes_max
         self.error: DdbError | None = None
         self._rest = bytearray()
-        self._need = 0  # no use in looking before this many bytes are there
+        self._bytes_needed = 0  # the buffered frame is incomplete until `_rest` has this many bytes
 
     def __len__(self) -> int:
         return len(self._rest)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take in what arrived. A payload is returned once the line feed behind it has been seen."""
+        """Add `data` from the stream. Returns the payload of each frame whose closing line feed has now arrived."""
         if self.error is not None:
             return []
         rest = self._rest
         if rest:
             rest += data
-            if len(rest) < self._need:
+            if len(rest) < self._bytes_needed:
                 return []
             data = bytes(rest)
             rest.clear()
@@ -285,14 +301,14 @@ class FrameBuffer:
             head, _, tail = data.partition(b"\n")
             length = len(tail) - 1
             if head == b"%d" % length and 0 < length <= self.payload_bytes_max and tail[length] == LF:
-                return [tail[:length]]  # exactly one frame, as most of the time
+                return [tail[:length]]  # the common case: `data` is exactly one frame
         payloads: list[bytes] = []
         start, end = 0, len(data)
-        self._need = 0
+        self._bytes_needed = 0
         while start < end:
             lf = data.find(b"\n", start, start + LENGTH_DIGITS_MAX + 1)
             head = data[start:lf] if lf >= 0 else data[start : start + LENGTH_DIGITS_MAX + 1]
-            if not head.isdigit() or data[start] == 48 or len(head) > LENGTH_DIGITS_MAX:
+            if not head.isdigit() or data[start] == 48 or len(head) > LENGTH_DIGITS_MAX:  # 48 is a leading "0"
                 self.error = _bad_length(head)
                 return payloads
             if lf < 0:
@@ -300,11 +316,11 @@ class FrameBuffer:
             length = int(head)
             stop = lf + 1 + length
             if length > self.payload_bytes_max:
-                rest += data[start:]  # for raise_limit
+                rest += data[start:]  # keep the frame, because `raise_limit` may still allow it
                 self.error = too_large(length, self.payload_bytes_max)
                 return payloads
             if stop >= end:
-                self._need = stop + 1 - start
+                self._bytes_needed = stop + 1 - start
                 break
             if data[stop] != LF:
                 self.error = _no_line_feed(length)
@@ -324,11 +340,11 @@ class FrameBuffer:
         return []
 
     def raise_limit(self, payload_bytes_max: int) -> None:
-        """Take longer payloads from now on, also where the last one seen was refused as too large."""
+        """Accept longer payloads from now on. A frame that was just refused as too large gets another chance."""
         self.payload_bytes_max = payload_bytes_max
         if isinstance(self.error, TooLarge):
             self.error = None
-            self._need = 0
+            self._bytes_needed = 0
 
 
 def _no_line_feed(length: int) -> BadFrame:
@@ -347,7 +363,7 @@ def too_large(size: int | None, limit: int) -> TooLarge:
 
 
 class LineBuffer:
-    """The same for lines. A CR before the LF and empty lines are ignored."""
+    """Like `FrameBuffer`, but splits the stream into lines. It drops empty lines, and a CR before an LF."""
 
     __slots__ = ("_rest", "error", "line_bytes_max")
 
@@ -400,7 +416,7 @@ class LineBuffer:
 
 @lru_cache(1024)
 def parse_address(text: str) -> tuple[str, int]:
-    """Host and port of `HOST:PORT`, `[IPV6]:PORT` or `http://HOST:PORT/`. Raises BadRequest with a sentence."""
+    """Host and port of `HOST:PORT`, `[IPV6]:PORT` or `http://HOST:PORT/`. Raises BadRequest for anything else."""
     if not isinstance(text, str):
         raise BadRequest(f"An address is a string like HOST:PORT, not of type {type(text).__name__}.")
     rest = text.strip()

@@ -1,7 +1,8 @@
-"""Fields of a write that plainly mean a condition or a branch, but not in ddb's words.
+"""Refuses a write with a field that looks like a condition or a branch, but that ddb does not know, such as `cas`.
 
 The server ignores unknown fields (docs/protocol.md). If it ignored these, a write that was meant to be conditional
-would be done in any case. They are misspellings, and the words of etcd, Consul, Redis, ZooKeeper, DynamoDB and HTTP.
+would be done unconditionally. The list below has misspellings of ddb's own words, and the words that etcd, Consul,
+Redis, ZooKeeper, DynamoDB and HTTP use.
 
 Only requests are checked, never entries of the log. So this list may grow without a new feature level.
 """
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 from ddb.errors import BadRequest
 
-NAME_MAX: Final = 60  # characters; a longer name is none of these
+NAME_MAX: Final = 60  # a field name of more characters than this is not examined
 
 _WORDS: Final = re.compile(
     r"""(?P<if>
@@ -29,7 +30,7 @@ _WORDS: Final = re.compile(
 )
 _BEGINS_WITH_IF: Final = re.compile(r"[Ii]f[-_A-Z]|IF[-_]")
 _NO_LETTER: Final = re.compile(r"[\W_]+")
-_LISTS: Final = {"txn": ("then", "else"), "batch": ("ops",)}  # the fields in which each op has its operations
+_LISTS: Final = {"txn": ("then", "else"), "batch": ("ops",)}  # the fields that hold an op's nested operations
 _ADVICE: Final = {
     "if": 'ddb\'s word for a condition is `if`, on the whole request, as in "if":{"key":"a","rev":12}',
     "then": "ddb's word for the operations that run if the conditions hold is `then`, in a txn",
@@ -48,7 +49,7 @@ def ddb_word(name: str) -> str | None:
 
 
 def _is_condition(value: Any) -> bool:
-    """Whether `value` is plainly one of ddb's conditions, or a list that begins with one, whatever it is called."""
+    """Whether `value` looks like one of ddb's conditions, such as `{"key":"a","rev":12}`, or like a list of them."""
     first = value[0] if type(value) is list and value else value
     if type(first) is not dict or not first.keys() <= {"key", "op", "exists", "rev", "version"}:
         return False
@@ -60,7 +61,8 @@ def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
     """Raise BadRequest if one of the fields `names` of `write` means a condition or a branch, and would be ignored."""
     op = write["op"]
     own = _LISTS.get(op, ())
-    if "created" in write:  # a whole item of a scan is put back: these describe it
+    if "created" in write:
+        # The client puts back a whole item that a scan returned. Its `rev` and `version` are then not conditions.
         own += ("rev", "version")
     for name in sorted(names):
         if name in own or write[name] is None:

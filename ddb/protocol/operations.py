@@ -1,7 +1,7 @@
 """The operations of the protocol, each declared once with its properties (docs/protocol.md).
 
 The server, the rights and the client all look an operation up here. A node refuses one that is not in `OPERATIONS`,
-and a client never sends such a one twice. CONTRIBUTING.md shows how to add one.
+and a client never retries an unknown one. CONTRIBUTING.md shows how to add one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class Action(enum.Enum):
 
     QUERY = enum.auto()  # it changes nothing that is replicated
     WRITE = enum.auto()  # it becomes a command in the log (state/commands.py)
-    ADMINISTER = enum.auto()  # the leader changes the configuration, or who leads
+    ADMINISTER = enum.auto()  # the leader changes the configuration, or transfers the leadership
 
 
 class Who(enum.Enum):
@@ -44,7 +44,8 @@ class Retry(enum.Enum):
 
 
 class Ordering(enum.Enum):
-    """Requests on one connection run beside each other only if they have the same one (net/request_order.py)."""
+    """Requests on one connection run concurrently only if they have the same ordering. A request with another one waits
+    for their replies, so a `get` after a `put` sees the new value (net/request_order.py)."""
 
     READ = enum.auto()
     WRITE = enum.auto()
@@ -59,19 +60,20 @@ class Operation:
     who: Who
     retry: Retry
     ordering: Ordering | None = None
-    """None: it begins at once, whatever came before it on its connection."""
+    """With None, the request begins at once, without waiting for earlier requests on its connection."""
     between_members: bool = False
-    """Members may pass it on to each other. Mostly, only the leader can answer it."""
+    """A member may forward the request to another one, usually because only the leader can answer it."""
     takes_user: bool = False
-    """Its handler gets the argument `user`. For `BY_KEYS` and `OWNER`, only the handler can check the rights."""
+    """The handler gets the argument `user`. For `BY_KEYS` and `OWNER`, only the handler can check the rights."""
     local: bool = False
-    """It is about the server that is asked, so a client does not send it to the leader instead."""
+    """The request is about the very server that is asked, so a client does not send it to the leader instead."""
     without_leader: bool = False
-    """It does not wait for a leader to confirm a token, because a node that does not answer it looks dead."""
+    """A node checks the client's token without waiting for a leader to be elected. Otherwise a healthy node would look
+    dead for as long as the cluster has no leader."""
     urgent: bool = False
-    """A client does not queue it behind other requests, because locks depend on it."""
+    """A client does not queue the request behind others, because a delay could let a lock expire or stay held."""
     on_full_disk: bool = False
-    """A write that only removes data or changes rights, so a full disk is no reason to refuse it."""
+    """The write only removes data or changes rights, so it is accepted when the disks are too full for other writes."""
 
 
 def _write(who: Who, retry: Retry, ordering: Ordering = Ordering.WRITE, **more: bool) -> Operation:
@@ -145,7 +147,8 @@ _UNKNOWN: Final = Operation(Action.ADMINISTER, Who.ADMINISTRATORS, Retry.NEVER)
 
 
 def properties(op: object) -> Operation:
-    """The properties of `op` for a client, which may also ask the registry, or a node of a later version."""
+    """Look up `op` for a client, also among the registry's operations. An unknown one, which a node of a later version
+    may know, gets the most cautious properties: it is never retried."""
     if not isinstance(op, str):
         return _UNKNOWN
     return OPERATIONS.get(op) or _OF_THE_REGISTRY.get(op, _UNKNOWN)

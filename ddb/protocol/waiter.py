@@ -1,4 +1,8 @@
-"""Clients wait for the reply to a read or a write through a `Responder`, or a `Continuation` waits in their place."""
+"""How a read or a write delivers its reply: to a `Waiter`.
+
+For a client's request, the waiter is a `Responder` (net/client_connection.py). Code inside the node that wants a
+callback instead uses a `Continuation`.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +13,29 @@ from ddb.errors import DdbError
 
 
 class Waiter(Protocol):
-    """Somebody who waits for a reply."""
+    """The receiver of the reply to one request."""
 
     @property
     def deadline(self) -> float:
-        """Until when it waits, in seconds of the replica's clock."""
+        """The moment at which the request times out, in seconds of the replica's clock."""
 
     @property
     def done(self) -> bool:
-        """Whether it has its reply."""
+        """Whether the request has been answered, with a reply or a failure."""
 
     @property
     def is_writable(self) -> bool:
-        """Whether a reply of any size may be given now. If not, its connection applies backpressure."""
+        """Whether the waiter can take a large reply now. False while its connection is full (backpressure)."""
 
     def reply(self, body: bytes) -> None:
-        """Hand over the reply, an encoded JSON object. A second one is ignored."""
+        """Deliver the reply, an encoded JSON object. Any later reply is ignored."""
 
     def fail(self, error: DdbError) -> None:
-        """Hand over a failure instead."""
+        """Deliver `error` instead of a reply."""
 
 
 class Continuation:
-    """Calls `then` with the reply, or `give_up` with the failure."""
+    """A `Waiter` that calls `then` with the reply, or `give_up` with the error."""
 
     is_writable = True
 

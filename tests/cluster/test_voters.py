@@ -39,7 +39,7 @@ def change(
 
 
 def settled(now: Configuration, **health_by_id: MemberHealth) -> Configuration:
-    """What `now` becomes if nobody comes or goes."""
+    """The configuration that `now` settles into if no node joins or fails."""
     while (after := change(now, **health_by_id)) is not None:
         now = after
     return now
@@ -183,7 +183,7 @@ def test_no_change_needs_a_voter_that_could_not_save_it() -> None:
 def states(
     possible: tuple[MemberHealth, ...] = (ALIVE, BEHIND, SILENT, DEAD), others_max: int = 6
 ) -> Iterator[tuple[Configuration, dict[str, MemberHealth]]]:
-    """Every cluster with a live majority, whoever of its members votes, and is there."""
+    """Every combination of voters, learners and their health that has a live majority."""
     kinds = [(voter, health) for voter in (True, False) for health in possible]
     for count in range(others_max + 1):
         for others in combinations_with_replacement(kinds, count):

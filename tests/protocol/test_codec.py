@@ -46,7 +46,7 @@ from ddb.protocol.messages import (
 
 
 def given(*strategies: st.SearchStrategy[Any]) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Hypothesis' `given`, but for the time that an example takes: a busy machine is no mistake."""
+    """Hypothesis' `given`, but without a time limit for each example, which a busy machine would exceed."""
     unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
     return lambda test: unhurried(_given(*strategies)(test))
 
@@ -58,7 +58,7 @@ JSON = st.recursive(
     lambda inner: st.lists(inner) | st.dictionaries(TEXT, inner),
     max_leaves=8,
 )
-# What a value may hold that looks like the codec's own marks, if the codec looked for marks.
+# Strings that look like the codec's own delimiters. Inside a value, they must not confuse it.
 TRICKY = st.sampled_from(['"],[', '"sizes":[1]', "]}", '{"m":"append"}', "\n", "\u2028", '\\"', "é", "\0"]) | TEXT
 
 
@@ -197,7 +197,7 @@ def refused_or_read(payload: bytes) -> None:
 
 
 damages = st.tuples(st.floats(0, 1, exclude_max=True), st.integers(0, 9), st.binary(max_size=9))
-"""Where, as a part of the whole; how many bytes go; what comes instead."""
+"""A damage is (its position as a fraction of the length, how many bytes are removed, the bytes put in their place)."""
 
 
 @given(ANY, st.lists(damages, min_size=1, max_size=3))
