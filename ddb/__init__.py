@@ -14,7 +14,9 @@ Both are loaded on first use, because every server and tool imports this package
 
 import sys
 
-if sys.version_info < (3, 11):  # this file is read first, however ddb is started, so older Pythons must understand it
+# Every way of starting ddb runs this file first. So check the version here, and keep the file free of syntax that an
+# older Python can't parse.
+if sys.version_info < (3, 11):
     sys.exit("ddb needs Python 3.11 or later; this is Python %d.%d." % sys.version_info[:2])
 
 import importlib
@@ -45,7 +47,9 @@ else:
             return getattr(importlib.import_module(_OF_NODES[name]), name)
         if name == "__all__":
             return [*importlib.import_module("ddb.client.generated.api").__all__, *_OF_NODES, "__version__", "aio"]
-        if name in ("command", "connect") or name[0].isupper():  # any other one is a module that is being imported
+        # The client's API has these two functions, and classes. Any other name may be a submodule that Python is about
+        # to import, and must not load the client.
+        if name in ("command", "connect") or name[0].isupper():
             return getattr(importlib.import_module("ddb.client.generated.api"), name)
         raise AttributeError(f"module 'ddb' has no attribute {name!r}")
 

@@ -5,10 +5,13 @@ import sys
 
 
 def main() -> int:
-    """Run what the arguments say, and return the exit code. The imports are inside, so that Ctrl-C during them ends
-    quietly."""
+    """Run the command that the arguments name, and return its exit code.
+
+    The imports are inside the `try`, so that Ctrl-C while they load prints no traceback.
+    """
     try:
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # which the background of a script ignores
+        # A background job of a shell script inherits SIGINT as ignored. Make it raise KeyboardInterrupt again.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         if sys.argv[1:2] == ["node"]:
             import ddb.node
 

@@ -54,21 +54,29 @@ class Timing:
 class Bounds:
     """The limits of queues and messages. A request that finds a queue full fails with `overloaded`."""
 
-    append_bytes_max: int = 1 << 20  # of batches in one message to a follower, and of entries in a batch
-    apply_bytes_max: int = 16 << 10  # of committed batches read for one turn, which may lack the time for more
-    appends_in_flight_max: int = 4  # unacknowledged messages to one follower
-    batches_in_flight_max: int = 2  # of the leader's, not yet committed: later writes gather in the next
-    batch_cost_max: int = 4096  # of the entries in a batch, in puts; a single entry may cost more
+    # The limit for the batches in one message to a follower, and for the entries in one batch.
+    append_bytes_max: int = 1 << 20
+    # How many bytes of committed batches Raft hands out at once. One turn of the loop may have no time to apply more.
+    apply_bytes_max: int = 16 << 10
+    appends_in_flight_max: int = 4  # how many unacknowledged messages the leader may send to one follower
+    # How many uncommitted batches the leader may have. At this limit, new writes gather in the next batch.
+    batches_in_flight_max: int = 2
+    # The limit for the work of applying one batch, where a put costs 1. A single entry may exceed it.
+    batch_cost_max: int = 4096
     writes_waiting_max: int = 100_000
-    writes_waiting_bytes_max: int = 64 << 20  # of their entries; the decoded commands take as much memory again
+    # The total size of the waiting writes, encoded. Their decoded commands take about as much memory again.
+    writes_waiting_bytes_max: int = 64 << 20
     reads_waiting_max: int = 100_000
     snapshot_chunk_bytes: int = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointPolicy:
-    """A checkpoint is due after so many `entries` or `bytes` of log. The log keeps `retain_entries` before it, for
-    followers that lag a little. History keeps as many, and at most `retain_bytes`.
+    """When a node writes a checkpoint, and how much of the past it keeps.
+
+    A checkpoint is due once the log has grown by `entries` or by `bytes`. Afterwards the log still keeps the
+    `retain_entries` entries before the checkpoint, for followers that lag a little. The history for watches keeps as
+    many entries, but at most `retain_bytes`.
 
     The checkpoint of a large file may wait for up to `stretch_max` times as much log (engine/checkpoint_schedule.py).
     """
@@ -105,7 +113,7 @@ class NodeSettings:
     repair: bool = False
     accept_outdated: bool = False
     insecure: bool = False  # anyone who can reach the node has full access
-    join: str | Path | None = None  # the code for which the registry gives a certificate, or a file that has it
+    join: str | Path | None = None  # a join code, or a file that contains one; it gets the node its certificate
 
 
 def node_parser() -> ServerParser:
@@ -206,10 +214,10 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
     """The settings of `ddb-node`. Ends the process with exit code 2 if they can't be used."""
     found = vars(node_parser().read(arguments))
     policy: dict[str, int] = {name: found.pop(name) for name in POLICY_OPTIONS if name in found}
-    if "entries" in policy:  # the user's number holds for a file of any size
+    if "entries" in policy:  # the user has chosen the interval, so don't stretch it for a large snapshot file
         policy["stretch_max"] = 1
     if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):
-        found["join"] = file  # unless the command line has a code
+        found["join"] = file  # --join-file wins over DDB_JOIN, but not over --join on the command line
     found.setdefault("data_dir", Path(f"ddb-data-{found['port']}"))
     return NodeSettings(policy=CheckpointPolicy(**policy), **found)
 
@@ -247,8 +255,10 @@ def registry_settings(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def end_on_signals(end: Callable[..., object]) -> None:
-    """Call `end` on SIGTERM and SIGINT, also if the server was started in the background of a script, which ignores
-    SIGINT. Other signals do no harm: a terminal that closes sends SIGHUP, and tools that rotate logs send SIGUSR1.
+    """Call `end` on SIGTERM and SIGINT, and ignore the signals that would kill a server by accident.
+
+    SIGINT is handled even if the process inherited it as ignored, as a background job of a shell script does. The
+    accidents are SIGHUP from a terminal that closes, and SIGUSR1 or SIGUSR2 from tools that rotate logs.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)
@@ -258,8 +268,8 @@ def end_on_signals(end: Callable[..., object]) -> None:
 
 
 class ServerParser(argparse.ArgumentParser):
-    """The parser of a server's options, with those that every server has. `prefix` is that of the environment
-    variables."""
+    """An argument parser with the options that a node and a registry share. `prefix` starts the names of their
+    environment variables, and `port` is the default port."""
 
     def __init__(self, prefix: str, port: int, **settings: Any) -> None:
         super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False, **settings)
@@ -296,7 +306,7 @@ class ServerParser(argparse.ArgumentParser):
         )
 
     def read(self, arguments: list[str] | None) -> argparse.Namespace:
-        """The options in `arguments`, then those in the environment, then the defaults."""
+        """Parse `arguments`. An option that they lack comes from its environment variable, or else from its default."""
         found = self.parse_args(arguments, argparse.Namespace(**{one.dest: None for one in self._variables.values()}))
         for variable, option in self._variables.items():
             if getattr(found, option.dest) is None:
@@ -305,7 +315,8 @@ class ServerParser(argparse.ArgumentParser):
 
     def _from_environment(self, variable: str, option: argparse.Action) -> Any:
         text = os.environ.get(variable)
-        # Kubernetes sets NAME_PORT=tcp://HOST:PORT in all pods, for each service. That is no setting of this server.
+        # For each service, Kubernetes sets NAME_PORT=tcp://HOST:PORT in all pods. A service called "ddb" would thus set
+        # DDB_PORT, so ignore a value of that form.
         if not text or (variable.endswith("_PORT") and _SERVICE_LINK.fullmatch(text)):
             return option.default
         assert callable(option.type)
@@ -321,22 +332,25 @@ class ServerParser(argparse.ArgumentParser):
     def setting(
         self, *flags: str, type: Callable[[str], Any] = str, default: Any = argparse.SUPPRESS, help: str, **more: Any
     ) -> None:
-        """Add the option `flags`, of what `type` makes of a text. The last flag gives the environment variable its
-        name. An option that nobody gives and that has no `default` is missing in the result."""
+        """Add an option that can also be set by an environment variable.
+
+        The variable is named after the last flag: `--data-dir` gives `DDB_DATA_DIR`. `type` converts the string from
+        either source. An option that is not given and has no `default` is left out of the result of `read`.
+        """
         variable = f"{self._prefix}_{flags[-1].lstrip('-').replace('-', '_').upper()}"
         option = self.add_argument(*flags, type=type, default=default, help=f"{help} [{variable}]", **more)
         self._variables[variable] = option
 
 
 class _Gather(argparse.Action):
-    """For an option that may be repeated, and whose `type` makes a tuple of each text."""
+    """The argparse action of a repeatable option. Its `type` returns tuples, which are concatenated."""
 
     def __call__(self, parser: object, namespace: argparse.Namespace, values: Any, option: str | None = None) -> None:
         setattr(namespace, self.dest, (getattr(namespace, self.dest) or ()) + values)
 
 
 def host_names(text: str) -> tuple[str, ...]:
-    """A `type` for host names, separated by commas."""
+    """Parse a comma-separated list of host names, as an argparse `type`."""
     names = tuple(name.strip() for name in text.split(","))
     for name in names:
         if not re.fullmatch(r"[A-Za-z0-9_.-]+", name):
@@ -345,7 +359,7 @@ def host_names(text: str) -> tuple[str, ...]:
 
 
 def _address(text: str) -> tuple[str, int]:
-    """A `type` for addresses."""
+    """Parse HOST:PORT, as an argparse `type`."""
     try:
         return wire.parse_address(text)
     except BadRequest as error:
@@ -377,7 +391,7 @@ def _election(text: str) -> str:
 
 
 def whole(least: int, most: int) -> Callable[[str], int]:
-    """A `type` for whole numbers from `least` to `most`."""
+    """Make an argparse `type` that accepts whole numbers from `least` to `most`."""
 
     def parse(text: str) -> int:
         digits = text.lstrip("0") or "0"
@@ -389,7 +403,7 @@ def whole(least: int, most: int) -> Callable[[str], int]:
 
 
 def seconds(least: float, most: float) -> Callable[[str], float]:
-    """A `type` for numbers of seconds from `least` to `most`."""
+    """Make an argparse `type` that accepts a number of seconds from `least` to `most`."""
 
     def parse(text: str) -> float:
         try:

@@ -4,10 +4,10 @@ Every failure that a user may meet is a `DdbError`. Its message says what to do,
 class says:
 
 - `code`: the word in the reply's `error` field (docs/protocol.md), for programs.
-- `definite`: whether a write that got this error surely did not happen and never will. Only then, or in a session, is
-  it safe to send the write again.
+- `definite`: whether it is certain that a write with this error was not applied, and never will be. If not, it is safe
+  to send the write again only in a session.
 - `retry`: whether the same request may soon succeed.
-- `exit_code`: how the command line ends.
+- `exit_code`: the exit status of the `ddb` command.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ class DdbError(Exception):
 
 
 class BadFrame(DdbError):
-    """What came is no frame. The connection is closed after the reply."""
+    """The bytes that the server received are not a valid frame. It closes the connection after this reply."""
 
     code = "bad_frame"
 
 
 class BadRequest(DdbError):
-    """Not JSON, not an object, an unknown op, or a field that is missing or of the wrong type."""
+    """The request is invalid: it is not a JSON object, its `op` is unknown, or a field is missing or wrong."""
 
     code = "bad_request"
     exit_code = 2
@@ -50,7 +50,7 @@ class TooLarge(DdbError):
 
 
 class NoLeader(DdbError):
-    """The node knows no leader now; nothing was proposed."""
+    """The node knows no leader at the moment, so it did not carry out the request."""
 
     code = "no_leader"
     retry = True
@@ -58,7 +58,7 @@ class NoLeader(DdbError):
 
 
 class NotLeader(DdbError):
-    """The request needs the leader and asked not to be forwarded; `leader` is the leader's address."""
+    """Only the leader can serve this request, and the client forbade forwarding. `leader` has the leader's address."""
 
     code = "not_leader"
     retry = True
@@ -87,25 +87,28 @@ class ReadOnly(DdbError):
 
 
 class Compacted(DdbError):
-    """The revision is not kept any more. `oldest` is the first one that is."""
+    """The requested revision is no longer in the history. The field `oldest` has the oldest one that still is."""
 
     code = "compacted"
 
 
 class SessionExpired(DdbError):
-    """The session was forgotten, so nobody knows whether the write is a repetition."""
+    """The cluster has forgotten the session, so it can't tell whether this write was already applied."""
 
     code = "session_expired"
 
 
 class WrongCluster(DdbError):
-    """A peer of another cluster."""
+    """The request comes from a node of another cluster."""
 
     code = "wrong_cluster"
 
 
 class Outdated(DdbError):
-    """A member's data is older than what it acknowledged; `start` is the start of it that the data knows nothing of."""
+    """A member has come back with older data than it had acknowledged, for example from a backup.
+
+    The field `start` identifies a later start of that node, of which its data has no record.
+    """
 
     code = "outdated"
 
@@ -117,13 +120,13 @@ class IdentityInUse(DdbError):
 
 
 class Unauthorized(DdbError):
-    """No valid credentials."""
+    """The client has given no credentials, or invalid ones."""
 
     code = "unauthorized"
 
 
 class Forbidden(DdbError):
-    """Not allowed for this key or operation."""
+    """The user has no right to this key or operation."""
 
     code = "forbidden"
 
@@ -137,7 +140,7 @@ class ShuttingDown(DdbError):
 
 
 class Internal(DdbError):
-    """A bug; the message repeats the reference under which it was logged."""
+    """The server has hit a bug. The message has a reference by which to find the traceback in the server's log."""
 
     code = "internal"
     definite = False
@@ -158,20 +161,20 @@ class OutcomeUnknown(Timeout):
 
 
 class SessionLost(SessionExpired):
-    """The session was forgotten while a write of it was on its way. That write may have happened."""
+    """The cluster forgot the session while one of its writes was in flight. That write may have been applied."""
 
     definite = False
     exit_code = 6
 
 
 class Conflict(DdbError):
-    """Other writes made the transaction start again until its time was up. It did nothing."""
+    """A transaction conflicted with other writes on every attempt, until its time was up. It changed nothing."""
 
     code = "conflict"
 
 
 class NotInTime(DdbError, TimeoutError):
-    """A lock, an item of a queue or the end of a barrier did not come in time."""
+    """A wait for a lock, a queue item or a barrier has timed out."""
 
     code = "not_in_time"
     exit_code = 4
@@ -184,13 +187,13 @@ class LockLost(DdbError):
 
 
 class WrongVersion(DdbError):
-    """A replicated object has another version than the program's class. Nothing was called."""
+    """The program's class has another version than the stored replicated object. The method was not called."""
 
     code = "wrong_version"
 
 
 class Diverged(DdbError):
-    """A program's copy of a replicated object differs from the stored one. Nothing was called."""
+    """This program's copy of a replicated object differs from the stored state. The method was not called."""
 
     code = "diverged"
 
@@ -210,7 +213,7 @@ class StartupError(DdbError):
 
 
 class CorruptLog(StartupError):
-    """The log is damaged before valid records; `file` and `offset` say where."""
+    """A record in the middle of the log is damaged, which a crash can't explain. `file` and `offset` say where."""
 
     code = "corrupt_log"
 
@@ -226,20 +229,20 @@ class InvariantError(AssertionError):
 
 
 class Fatal(Exception):
-    """The process can't go on. If a handler raises this, it comes out of `Loop.run`."""
+    """The process can't continue. The event loop does not catch this, so it propagates from `Loop.run`."""
 
 
 class Removed(Fatal):
-    """A person removed this node from its cluster, so it does not help to start it again."""
+    """An administrator has removed this node from its cluster, so restarting it won't help."""
 
 
 class Superseded(Fatal):
-    """The cluster goes on without the data of this node. The process sets it aside, and starts again as a new
+    """The cluster has moved on without this node's data. The process sets the data aside, and restarts as a new
     member."""
 
 
 BY_CODE: dict[str, type[DdbError]] = {cls.code: cls for cls in DdbError.__subclasses__()}
-"""The client raises these for the `error` in a reply."""
+"""The exception class for each `error` code in a reply."""
 
 
 def invariant(condition: object, rule: str) -> None:

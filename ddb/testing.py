@@ -46,8 +46,8 @@ Status = dict[str, Any]
 
 
 class Cluster:
-    """Starts a registry and so many `nodes` on free ports, and returns when they serve. Use it in a `with` statement,
-    or `close` it. Any thread may use it.
+    """Starts a registry and the given number of `nodes` on free ports, and returns when they serve requests. Use it in
+    a `with` statement, or `close` it. Any thread may use it.
 
     A `secure` cluster has certificates and users. Data and logs go to a temporary directory that is removed at the end,
     or to `data_dir`, which stays and can be used again. `timeout_s` limits each wait for the nodes. `tuning` goes to
@@ -141,7 +141,7 @@ class Cluster:
 
     def close(self) -> None:
         """Close the clients, end all servers, and remove a temporary directory. May be called twice."""
-        if os.getpid() != self._owner_pid:  # a fork leaves the cluster to its parent
+        if os.getpid() != self._owner_pid:  # in a forked child, leave the servers running for the parent
             return
         with self._lock:
             self._is_closed = True
@@ -161,7 +161,8 @@ class Cluster:
 
     @contextlib.contextmanager
     def _while_open(self) -> Iterator[None]:
-        """Keep other threads from closing the cluster, and from changing its nodes."""
+        """Hold the lock, so that no other thread closes the cluster or changes a node. Raises BadRequest if it is
+        closed."""
         with self._lock:
             if self._is_closed:
                 raise BadRequest("This cluster is closed. Start a new one.")
@@ -175,7 +176,9 @@ class Cluster:
                 node._end_fault()
         if not healed:
             return
-        goals: dict[int, int] = {}  # by term, the end of the leader's log at the first look: writes may go on
+        # For each term, the leader's last index when it was first polled. The healed nodes must apply the log that far.
+        # The goal is fixed, because they might never reach the end of a log that keeps growing.
+        goals: dict[int, int] = {}
         for statuses in self._poll(f"{', '.join(node.name for node in healed)} did not come back"):
             with self._while_open():
                 healed = [node for node in healed if node._is_expected_back()]
@@ -190,7 +193,8 @@ class Cluster:
                     return
 
     def _poll(self, failure: str) -> Iterator[dict[Node, Status]]:
-        """The statuses of the healthy nodes that answer, again and again. Raises NoLeader when the time is up."""
+        """Poll the nodes without a fault, and yield the statuses of those that answer, round after round. After the
+        cluster's timeout, raises NoLeader with the message `failure`."""
         deadline = time.monotonic() + self._timeout_s
         while True:
             with self._while_open():
@@ -201,7 +205,8 @@ class Cluster:
             time.sleep(local_cluster.POLL_S)
 
     def _lacks_majority(self, statuses: dict[Node, Status]) -> bool:
-        """Whether all healthy nodes have answered, and by each one's list of voters they are too few."""
+        """Whether the nodes without a fault are certain to be too few to elect a leader: all of them have answered, and
+        they are not a majority of the voters that any of them lists."""
         return list(statuses) == self._healthy() and not any(_is_majority(statuses, one) for one in statuses.values())
 
     def _healthy(self) -> list[Node]:
@@ -225,7 +230,8 @@ class Node:
         self._cluster = cluster
         self._child = child
         self._fault: Fault | None = None
-        # Without a leader, a secured node can't check credentials. Its Unix socket needs none.
+        # The address for this class's own requests. A secured node can't check credentials while it has no leader, so
+        # use its Unix socket, which needs none.
         self._control = settings.socket_of(child.name) if settings.credentials else child.address
 
     @property
@@ -295,7 +301,8 @@ class Node:
         self._fault = None
 
     def _is_expected_back(self) -> bool:
-        """False if another thread has broken this node again. Raises StartupError if it has ended by itself."""
+        """Whether `_heal` should keep waiting for this node. False if another thread has given it a new fault. Raises
+        StartupError if its process has exited by itself."""
         if self._fault is None and not self._child.running:
             raise self._child.failure("did not come back")
         return self._fault is None
@@ -327,6 +334,7 @@ def _follows(status: Status, leader: Status) -> bool:
 
 
 def _is_majority(nodes: Collection[Node], status: Status) -> bool:
-    """Whether `nodes` are most of the voters that `status` lists. Of two or four nodes, one is a spare with no vote."""
+    """Whether `nodes` include a majority of the voters in `status`. Not every node votes: in a cluster of two or four,
+    one may be a spare."""
     voters = [member["name"] for member in status["members"] if member["role"] == "voter"]
     return 2 * sum(node.name in voters for node in nodes) > len(voters)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Whether clients may use TLS, whether they must, and who counts as authenticated."""
+    """The TLS settings of a server, and the checks by which it decides that a client has authenticated."""
 
     encrypt: Callable[[socket.socket], socket.socket] | None = None  # wraps an accepted socket in TLS
     requires_tls: Callable[[], bool] = lambda: False  # whether the server requires TLS
@@ -21,6 +21,6 @@ class Access:
 class HttpHosts:
     """The hosts that a server accepts in the `Host` and `Origin` headers."""
 
-    names: frozenset[str]  # of this server, in lower case
-    writers: tuple[str, ...]  # web pages from these hosts may write
-    pages: Collection[str] = ()  # HOST:PORT of other servers, whose pages may read and write
+    names: frozenset[str]  # this server's own host names, in lower case
+    writers: tuple[str, ...]  # web pages that were loaded from these hosts may send writes
+    pages: Collection[str] = ()  # HOST:PORT of other members, whose live pages may read and write here

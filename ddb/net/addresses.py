@@ -25,8 +25,11 @@ log = logging.getLogger(__name__)
 
 ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")
 BACKLOG: Final = 1024
-PORTS_TRIED: Final = 10  # for port 0: a port that is free at the first address may be taken at the next
-NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # this machine doesn't have the address
+# With port 0, the kernel picks a port that is free at the host's first address, but it may be taken at the second. The
+# server then tries again with another port, this many times in all.
+PORTS_TRIED: Final = 10
+# `bind` fails with these errors if this machine doesn't have the address.
+NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 SocketAddress = tuple[socket.AddressFamily, Any]
 """An address family, and an address in the form that its sockets take."""
@@ -36,7 +39,7 @@ Encrypt = Callable[[socket.socket], socket.socket]
 
 
 def _look_up(host: str, port: int) -> list[SocketAddress]:
-    """The addresses of `host`, each once. Raises OSError."""
+    """Resolve `host` to its socket addresses, without duplicates. Raises OSError."""
     try:
         found = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)
     except UnicodeError:
@@ -52,7 +55,9 @@ def why(error: Exception) -> str:
     """The cause of `error` in a few words, without its errno."""
     if isinstance(error, TimeoutError):
         return "no answer in time"
-    return str(getattr(error, "strerror", None) or error).partition(" (while")[0]  # Python repeats the address there
+    # `socket.create_server` appends " (while attempting to bind on address …)", which the caller's message says
+    # already.
+    return str(getattr(error, "strerror", None) or error).partition(" (while")[0]
 
 
 # --- listen -------------------------------------------------------------------------------------------------------
@@ -85,13 +90,15 @@ def listen_on_loopback(port: int) -> list[socket.socket]:
 
 
 def addresses_at(host: str, port: int) -> list[str]:
-    """The addresses on which `listen_at` would listen now. Raises StartupError."""
+    """The IP addresses at which `listen_at` would listen. Finds them by binding sockets and closing them again. Raises
+    StartupError."""
     with contextlib.ExitStack() as stack:
         return [stack.enter_context(listener).getsockname()[0] for listener in _listeners(host, port)[0]]
 
 
 def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tuple[list[socket.socket], list[str]]:
-    """The sockets at `host` and `also`, and the addresses that belong to other machines. Raises StartupError."""
+    """Listen at each address of `host`, and at those in `also`. Returns the sockets, and the addresses that were
+    skipped because this machine doesn't have them. Raises StartupError."""
     try:
         places = sorted([*_look_up(host, port), *also], key=_is_loopback)
         for _ in range(0 if port else PORTS_TRIED - 1):
@@ -113,13 +120,15 @@ def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], 
     left_out: list[SocketAddress] = []
     with contextlib.ExitStack() as undo:
         for family, address in places:
-            is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # [::] takes IPv4, too
+            # A socket at [::] then accepts IPv4, too.
+            is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
             try:
                 at = (address[0], port, *address[2:])
                 listener = socket.create_server(at, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
             except OSError as error:
                 left_out.append((family, address))
-                # A port that is taken at one address is an error: some clients would talk to the other program.
+                # Skip only an address that this machine lacks. If another program has the port at one of the addresses,
+                # some clients would reach that program instead of this server, so that is an error.
                 if error.errno not in NOT_HERE or len(left_out) == len(places):
                     raise
                 continue
@@ -127,7 +136,8 @@ def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], 
             listener.setblocking(False)
             port = listener.getsockname()[1]
         undo.pop_all()
-    return listeners, [place[1][0] for place in left_out if not _is_loopback(place)]  # many containers lack ::1
+    # Many containers have no ::1, so a missing loopback address is not worth a warning.
+    return listeners, [place[1][0] for place in left_out if not _is_loopback(place)]
 
 
 def _is_numeric(host: str) -> bool:
@@ -166,7 +176,9 @@ def _connect(place: SocketAddress, timeout_s: float, source: str | None, encrypt
                 sock.bind(own[1])
                 break
         sock.connect(address)
-        if sock.getsockname() == sock.getpeername():  # possible if nobody listens on an ephemeral port
+        # If nobody listens at a local port, the kernel may pick that same port as the source, and TCP then connects the
+        # socket to itself.
+        if sock.getsockname() == sock.getpeername():
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         return sock if encrypt is None else encrypt(sock)
     except BaseException:

@@ -12,30 +12,36 @@ from ddb.protocol.waiter import Waiter
 
 
 class Calls:
-    """The requests that one member has passed on. No earlier incarnation should have used the ids after
-    `first_id`, because the leader may still answer that one."""
+    """The requests that this member has sent to other members, usually the leader, and whose replies it awaits.
+
+    Each request gets an id, counted up from `first_id`. That number must differ after each restart. Otherwise a late
+    reply to the previous process could be mistaken for the reply to a new request.
+    """
 
     def __init__(self, own_id: str, send: Callable[[Message], None], first_id: int) -> None:
         self._own_id = own_id
         self._send = send
         self._last_id = first_id
-        self._waiting: dict[int, tuple[str, Waiter]] = {}  # by id: the member that was asked, and who waits
+        # By request id: the member that was asked, and the waiter that gets its reply.
+        self._waiting: dict[int, tuple[str, Waiter]] = {}
 
     def ask(self, member: str, request: dict[str, Any], deadline_ms: int, waiter: Waiter, user: int = 0) -> None:
-        """Have `member` answer the `request` of `user` before `deadline_ms` by its clock."""
+        """Send the `request` of `user` to `member`, and give its reply to `waiter`. `deadline_ms` is a time on that
+        member's clock, or 0 for the default timeout."""
         self._last_id += 1
         self._waiting[self._last_id] = (member, waiter)
         self._send(Call(self._own_id, member, self._last_id, deadline_ms, request, user))
 
     def answered(self, reply: CallReply, leader: str | None) -> None:
-        """The reply to one of them has come. The client is told the address of the `leader`."""
+        """Pass a member's `reply` on to the client that waits for it. A successful reply also gets the address of the
+        `leader`, so that the client can go there directly next time."""
         _, waiter = self._waiting.pop(reply.ticket, (None, None))
         if waiter is not None:
             extra = {"leader": leader} if leader is not None else {}
             waiter.reply(wire.encode({"ok": True, **extra, **reply.reply} if reply.reply.get("ok") else reply.reply))
 
     def disconnected(self, member: str) -> None:
-        """What was passed on to `member` gets no reply any more."""
+        """Fail all requests that were sent to `member`. The connection has broken, so their replies will never come."""
         for id in [id for id, (asked, _) in self._waiting.items() if asked == member]:
             self._waiting.pop(id)[1].fail(
                 Timeout("The leader was lost meanwhile; the change may have been made or not.")

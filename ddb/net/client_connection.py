@@ -12,8 +12,9 @@ Invariants:
 - Only the first reply to a request counts. If the client has gone, the reply takes no memory.
 - A connection is paused while its queue is full or its client doesn't read. TCP then slows the client (backpressure).
 - A request that waits for its reply, for example while there is no leader, counts towards the server's memory limit.
-- A client with heartbeats (heartbeats.py) may give up before its deadline. Once it has closed the connection, its
-  writes that still wait are not begun: they could overwrite what it has written at another node since.
+- A client that asked for heartbeats (heartbeats.py) may give up on this node before its request times out. Once it has
+  closed the connection, its writes that still wait are dropped. Otherwise they could overwrite newer values that the
+  client has since written through another node.
 """
 
 from __future__ import annotations
@@ -49,20 +50,23 @@ PLAIN_REFUSED: Final = (
     "This server takes only encrypted connections, from clients that have credentials: give ddb `--credentials FILE`, "
     "and curl an https:// address, `--cacert FILE` and a token."
 )
-MEMBER: Final = b'{"op":"peer",'  # starts the first request of another member, which even a full server admits
+# Another member's first request starts with these bytes. A server admits members even when it is full.
+MEMBER: Final = b'{"op":"peer",'
 TRUE: Final = ord("t")  # the seventh byte of `{"ok":true`, which starts every successful reply
 
 TLS_HANDSHAKE: Final = 0x16  # the first byte that a TLS client sends
-HELLO_HEAD_BYTES: Final = 9  # the head of a TLS record, and the type and length of the ClientHello in it
+HELLO_HEAD_BYTES: Final = 9  # the TLS record header (5 bytes), and the ClientHello's type and length (4)
 HELLO_BYTES_MAX: Final = 1 << 14
 UNAUTHENTICATED_BYTES_MAX: Final = 64 << 10  # the memory that a client may hold before it authenticates
-ID_BYTES_MAX: Final = 8192  # of a request's `id`, which stays in memory until the reply
+ID_BYTES_MAX: Final = 8192  # the longest `id` of a request; it stays in memory until the reply is sent
 
-PIECE_BYTES: Final = 1 << 13  # parsed in one step, which takes a few milliseconds if the messages are tiny
-HTTP_PIECE_BYTES: Final = 1 << 10  # the same for HTTP
-REQUEST_BYTES: Final = 500  # roughly the memory of a request, not counting its message
-VALUE_BYTES: Final = 100  # the same for each decoded JSON value in it
-UNCOUNTED_BYTES: Final = 16 << 10  # waiting requests may grow by this much before the limiter is told
+# Long input is parsed in pieces of this size, so that the connection can pause between them. One piece takes a few
+# milliseconds if the messages are tiny.
+PIECE_BYTES: Final = 1 << 13
+HTTP_PIECE_BYTES: Final = 1 << 10  # the size of a piece if the input is HTTP
+REQUEST_BYTES: Final = 500  # the estimated memory of a waiting request, not counting its message
+VALUE_BYTES: Final = 100  # the estimated memory of each decoded JSON value in a request
+UNCOUNTED_BYTES: Final = 16 << 10  # waiting requests may grow by this much before they are reported to the limiter
 
 Parser = FrameBuffer | LineBuffer | HttpParser
 
@@ -70,7 +74,7 @@ Tally = Counter[str]
 """Counts the replies to one operation: failures by error code, and successes under ""."""
 
 _IGNORED: Final = Tally()
-"""Counts the replies to requests that named no operation. Nobody reads it."""
+"""A dummy tally for replies to requests that name no known operation. Nobody reads it."""
 
 
 class Service(Protocol):
@@ -143,19 +147,20 @@ class ClientConnection(Connection):
         self.is_local = sock.family == socket.AF_UNIX
         self.is_encrypted = self.is_local  # nobody can eavesdrop on the Unix socket
         self.user: int | None = None  # the id of the authenticated user
-        self.state: Any = None  # for the service's own use
+        self.state: Any = None  # the service keeps the kind of the latest request here (request_order.py)
         self.accepted_at = loop.now()
         self._member: Connection | None = None  # the connection that has replaced this one, after `hand_over`
-        self._plain_members = plain_members  # `_member` is added here if it doesn't use TLS
+        self._plain_members = plain_members  # the server's set of member connections without TLS
 
-        # Input. TLS reads the socket itself, so only peek until it is clear that the client doesn't use TLS.
+        # Input. OpenSSL must see a handshake from its first byte. So if the client may use TLS, the first `recv` only
+        # peeks, and leaves the bytes in the socket.
         may_encrypt = access.encrypt is not None and not self.is_local
         self._recv_flags = socket.MSG_PEEK if may_encrypt else 0
-        self.parser: Parser | None = None  # the first byte chooses it
+        self.parser: Parser | None = None  # chosen by the client's first byte
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
-        self._awaited: Responder | None = None  # later requests must wait for this reply
-        self._is_arriving = False  # a part of a request has come since the last `send_if_client_waits`
+        self._awaited: Responder | None = None  # while this request has no reply, later ones are not handled
+        self._is_arriving = False  # part of a request has arrived since the last heartbeat was due
         self._interrupted = False  # `_handle` must stop after the current message
         self._finishing = False  # the connection takes no more requests, and closes after the last reply
 
@@ -167,14 +172,15 @@ class ClientConnection(Connection):
         self._output_bytes_max = self.limits.output_bytes_max
 
         # Accounting
-        self.held_bytes = 0  # this connection's part of `limiter.held_bytes`
+        self.held_bytes = 0  # this connection's memory, as last reported to the limiter
         self._waiting_bytes = 0  # the memory of the requests in `pending`
-        self.idle_sweeps = 0  # the number of sweeps since any input or output
+        self.idle_sweeps = 0  # how often the server has called `sweep` since the last input or output
 
     # -- the first bytes
 
     def _open(self, data: bytes) -> Parser | None:
-        """Look at the first bytes. Returns their parser, or None if they are not to be parsed."""
+        """Choose the dialect from the client's first bytes, and return its parser. Returns None if these bytes must not
+        be parsed: they were only peeked at, or the client is refused."""
         if self._recv_flags:  # `data` was only peeked at, so it will be read again
             if data[0] == TLS_HANDSHAKE:
                 self._check_hello(data)
@@ -193,19 +199,23 @@ class ClientConnection(Connection):
         return parser
 
     def _check_hello(self, data: bytes) -> None:
-        """Start TLS, unless the ClientHello is too long. OpenSSL would allocate any length that it announces."""
+        """Start TLS, unless the client announces an oversized ClientHello. OpenSSL would allocate as much memory as is
+        announced, before the client has authenticated."""
         assert self.sock is not None
         if len(data) >= HELLO_HEAD_BYTES:
             self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
             record_bytes = int.from_bytes(data[3:5], "big")
-            hello_bytes = int.from_bytes(data[6:9], "big")  # valid only if the first record includes it
+            # This length is valid only if the first record holds the 4-byte header of the ClientHello.
+            hello_bytes = int.from_bytes(data[6:9], "big")
             if record_bytes >= 4 and hello_bytes <= HELLO_BYTES_MAX:
                 self._start_tls()
             else:
                 self.end("sent too long a ClientHello")
         elif self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1:
-            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, HELLO_HEAD_BYTES)  # wait for the whole head
-        else:  # the kernel reports less than the whole head only at the end of the input
+            # The header is incomplete. Tell the kernel not to report the socket as readable until all of it has
+            # arrived.
+            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, HELLO_HEAD_BYTES)
+        else:  # the kernel has reported an incomplete header anyway, so the client has closed the connection
             self.end("closed by the other side")
 
     def _start_tls(self) -> None:
@@ -255,7 +265,8 @@ class ClientConnection(Connection):
         self._handle(iter(parser.feed(data)) if len(data) <= piece_bytes else _piecewise(parser, data, piece_bytes))
         if self.has_heartbeats:
             self._is_arriving = len(parser) > 0
-            # After a pause of this process, the next turn would be too late to notice that the client has left.
+            # If this process was paused, the client may have sent a write, given up, and closed the connection in the
+            # meantime. Check for that now: by the next turn of the loop, the write would have begun.
             if self.arrived_at < self.loop.turned_at and self._is_at_end_of_input():
                 self.receive_end()
 
@@ -265,14 +276,18 @@ class ClientConnection(Connection):
     def _is_at_end_of_input(self) -> bool:
         """Whether the client has closed the connection, and all its input was read."""
         try:
-            return self.sock is None or not socket.socket.recv(self.sock, 1, socket.MSG_PEEK)  # below TLS
+            # Peek at the raw socket, bypassing TLS.
+            return self.sock is None or not socket.socket.recv(self.sock, 1, socket.MSG_PEEK)
         except OSError as error:
             return not isinstance(error, BlockingIOError)
 
     def receive_end(self) -> None:
-        """The client has finished sending. It still gets its replies, and a stream stays open, unless it has asked for
-        heartbeats."""
-        if self.closed:  # it ends when its last output has been sent
+        """Handle the end of the client's input.
+
+        A client that has only shut down its sending side (`echo … | nc`) still gets its replies and events. For a
+        client with heartbeats, the end of input means that it has given up, so the connection ends at once.
+        """
+        if self.closed:  # the connection is already closing, and ends when its output has been sent
             return
         if self.parser is None or self.has_heartbeats:
             self.end("closed by the other side")
@@ -338,7 +353,8 @@ class ClientConnection(Connection):
     def _pause(self, unread: Iterator[Any]) -> None:
         """Stop reading, and keep the `unread` messages for `_resume`."""
         self._interrupted = False
-        if self._member is not None:  # the messages behind the introduction belong to the new connection
+        # A member has taken the socket over (`hand_over`), so the remaining messages go to its connection.
+        if self._member is not None:
             for payload in filter(None, unread):
                 if self._member.on_payload is not None:
                     self._member.on_payload(payload)
@@ -372,7 +388,8 @@ class ClientConnection(Connection):
     # -- replies
 
     def replied(self, out_bytes: int) -> None:
-        """A responder of this connection has its reply, which is `out_bytes` long."""
+        """Count a finished reply of `out_bytes`, and schedule a flush. Stop handling requests if too much output
+        waits."""
         if self.sock is None:
             return
         self.output_bytes += out_bytes
@@ -394,7 +411,8 @@ class ClientConnection(Connection):
             super().send(data)
 
     def send_if_client_waits(self, heartbeat: bytes) -> None:
-        """Send `heartbeat` ahead of the missing replies, if a request is unanswered, unread, or still arriving."""
+        """Send `heartbeat` if the client is waiting for this node: a request of it is unanswered, not read yet, or
+        still arriving. The heartbeat skips the queue of pending replies."""
         is_arriving = self._is_arriving
         self._is_arriving = False
         if (self.pending or is_arriving or self.loop.is_deferred(self)) and not self._blocked:
@@ -454,7 +472,8 @@ class ClientConnection(Connection):
                 raise Overloaded("You have more connections here than are left for all others; close some.")
 
     def hand_over(self) -> Connection:
-        """The client has introduced itself as a member. Returns the connection that replaces this one."""
+        """Turn this connection into one between members, because the client has introduced itself as a member. Returns
+        the new `Connection`, which takes over the socket."""
         sock = self.sock
         parser = self.parser
         assert sock is not None and isinstance(parser, FrameBuffer)
@@ -482,7 +501,8 @@ class ClientConnection(Connection):
             size += sum([VALUE_BYTES + len(name) + len(value) for name, value in message.headers.items()])
             message = message.body
         size += len(message)
-        if self._awaited is responder:  # the request has not begun, so it is kept in decoded form
+        # A request that has not begun is kept as decoded JSON, so estimate the memory of its values.
+        if self._awaited is responder:
             size += VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)
         responder.request_bytes = size
         self._waiting_bytes += size
@@ -506,7 +526,9 @@ class ClientConnection(Connection):
 
     @property
     def _exceeds_unauthenticated_limit(self) -> bool:
-        if self.held_bytes <= UNAUTHENTICATED_BYTES_MAX or self._awaits_reply:  # the awaited request may be `auth`
+        # Don't refuse a client while one of its requests holds up the others: that request may be the `auth` that
+        # authenticates it.
+        if self.held_bytes <= UNAUTHENTICATED_BYTES_MAX or self._awaits_reply:
             return False
         return self.access.requires_tls() and self.is_unauthenticated
 
@@ -522,7 +544,8 @@ class ClientConnection(Connection):
         return self.idle_sweeps > 0 and not self.pending and self.stream is None
 
     def sweep(self, timeout_sweeps: int) -> None:
-        """Close the connection if a message or a reply has stalled for more than `timeout_sweeps` calls."""
+        """Close the connection if a half-received request or an unread reply has made no progress for more than
+        `timeout_sweeps` calls. The server calls this at regular intervals."""
         self.idle_sweeps += 1
         if self.idle_sweeps <= timeout_sweeps:
             return
@@ -560,8 +583,10 @@ class ClientConnection(Connection):
             self.held_bytes = 0
             self._interrupted = True
             for responder in self.pending:
-                responder.out = responder.out or b""  # mark it as done, so that nobody prepares a reply
+                # Mark the request as answered, so that nobody spends time on a reply.
+                responder.out = responder.out or b""
                 if self.has_heartbeats:
+                    # The client has given up, so let its writes that have not begun time out.
                     responder.deadline = 0.0
             # A connection, its responders and its stream refer to each other. Free their data now, because the garbage
             # collector counts objects and not bytes.
@@ -569,7 +594,9 @@ class ClientConnection(Connection):
             self._unread = iter(())
             self._awaited = None
             self.parser = None
-        elif self._member is not None:  # the new connection failed on a message right behind the introduction
+        # After `hand_over`, this object still delivers the messages that came with the member's introduction. Handling
+        # one of them has failed, so end the member's connection.
+        elif self._member is not None:
             self._member.end(reason)
         super().end(reason)
 
@@ -597,11 +624,12 @@ class Responder:
         self.connection = connection
         self.id: bytes | None = None  # the request's "id", encoded
         self.out: bytes | None = None  # the reply as it is sent
-        self.begin_by = math.inf  # the request's `deadline`, if it has one
-        self.deadline = connection.arrived_at  # for the reply; the service sets it from the request's `timeout`
-        self.deadline_max = 0.0  # up to which the heartbeats of a leader move the deadline on
+        self.begin_by = math.inf  # a write must not begin after this time; set from the request's `deadline`
+        # The time by which the request must be answered. The service sets it from the request's `timeout`.
+        self.deadline = connection.arrived_at
+        self.deadline_max = 0.0  # a leader may extend `deadline` up to this time (heartbeats.py)
         self.request_bytes = 0  # the memory of the request while it waits for its reply
-        self.tally = _IGNORED  # the service sets the tally of the operation
+        self.tally = _IGNORED  # counts the reply; the service replaces it with the operation's own tally
 
     @property
     def done(self) -> bool:
@@ -670,8 +698,9 @@ class HttpResponder(Responder):
         return None if self.message is None else self.message.token
 
     def translate(self, message: http.Request | bytes) -> dict[str, Any] | None:
-        """The native request for `message`. None if it needs none, and has been answered here."""
-        if isinstance(message, bytes):  # 100 Continue
+        """Translate an HTTP request into a request of ddb's own protocol. Returns None if the service has nothing to
+        do, because the response was already given here."""
+        if isinstance(message, bytes):  # the parser asks for the interim response "100 Continue"
             self._finish(message)
             return None
         self.message = message
@@ -706,7 +735,8 @@ class HttpResponder(Responder):
         self.connection.stream = stream
         if self.out is None:
             self.tally[""] += 1
-            headers = (("Cache-Control", "no-store"), ("X-Accel-Buffering", "no"))  # or nginx would buffer the events
+            # Without X-Accel-Buffering, an nginx proxy would hold the events back in its buffer.
+            headers = (("Cache-Control", "no-store"), ("X-Accel-Buffering", "no"))
             head = http.Response(200, None, http.EVENTS_TYPE, headers)
             self._respond(head, Event(kind, body, rev).encoded(as_sse, last=True))
         return stream
@@ -720,7 +750,7 @@ class HttpResponder(Responder):
 
 
 def attempt(work: Callable[[], object], waiter: Responder) -> None:
-    """Do `work`, and pass its error on to `waiter`. Errors that must end the process are raised instead."""
+    """Call `work`, and fail the request of `waiter` if it raises. Errors that must end the process are raised again."""
     try:
         work()
     except DdbError as error:

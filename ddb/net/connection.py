@@ -26,16 +26,16 @@ from ddb.wire import FrameBuffer
 
 log = logging.getLogger(__name__)
 
-RECV_BYTES: Final = 1 << 16  # read from a client's connection at once
-RECV_BULK_BYTES: Final = 1 << 18  # the same for a member's connection
+RECV_BYTES: Final = 1 << 16  # the most that one `recv` reads from a client
+RECV_BULK_BYTES: Final = 1 << 18  # the most that one `recv` reads from another member
 SEND_BYTES: Final = 1 << 20  # small pieces of output are joined up to about this size
 LARGE_BYTES: Final = 1 << 16  # a longer piece is sent alone: copying it would cost more than another system call
-LINGER_S: Final = 1.0  # how long to keep reading after our side has shut down
-PEER_FRAME_BYTES_MAX: Final = 80 << 20  # holds several of the largest requests
+LINGER_S: Final = 1.0  # how long a closing connection keeps reading and discarding input (see `_linger`)
+PEER_FRAME_BYTES_MAX: Final = 80 << 20  # the largest frame between members; several of the largest requests fit in it
 PEER_TIMEOUT_S: Final = 10.0  # the kernel closes a member's connection after this long without an acknowledgement
 _PEER_OPTIONS: Final = {
     "TCP_USER_TIMEOUT": int(PEER_TIMEOUT_S * 1000),
-    "TCP_KEEPIDLE": int(PEER_TIMEOUT_S / 2),  # two hours by default
+    "TCP_KEEPIDLE": int(PEER_TIMEOUT_S / 2),  # seconds of silence before the first probe; the default is two hours
     "TCP_KEEPINTVL": 1,
     "TCP_KEEPCNT": int(PEER_TIMEOUT_S / 2),
 }
@@ -100,7 +100,7 @@ class Connection:
 
     _recv_bytes = RECV_BULK_BYTES
     _recv_flags = 0
-    stream: Stream | None = None  # a connection that streams events may be flushed in a later turn
+    stream: Stream | None = None  # set if the connection streams events; a busy loop may then flush it a turn later
 
     def __init__(self, loop: Scheduler, sock: socket.socket | None, peer: str, frame_bytes_max: int) -> None:
         self.loop = loop
@@ -110,15 +110,15 @@ class Connection:
         self.on_open: Callable[[], None] | None = None
         self.on_close: Callable[[], None] | None = None
         self.on_payload: Callable[[bytes], None] | None = None  # called for each frame
-        self.output_bytes = 0  # waiting to be sent
-        self.closed = False  # it is closing, or has ended
-        self.reason = ""  # why it has ended
+        self.output_bytes = 0  # the number of bytes that wait to be sent
+        self.closed = False  # this connection is closing or has ended, so `send` does nothing
+        self.reason = ""  # why the connection has ended; empty until then
         self.ended = False  # the other side has finished sending
         self._out: list[bytes | memoryview] = []
         self._blocked = sock is None  # the socket is not writable
-        self._lingering = False  # see `_linger`
-        self._dirty = False  # it is in `loop.dirty`
-        self._paused = False  # it is not being read
+        self._lingering = False  # our side has shut down, and input is discarded (see `_linger`)
+        self._dirty = False  # this connection is in `loop.dirty`, and will be flushed
+        self._paused = False  # the socket is not being read (backpressure)
         self._interest = 0  # the events for which the loop watches the socket
         if sock is not None:
             prepare(sock)
@@ -199,7 +199,8 @@ class Connection:
             self._linger()
 
     def _next_piece(self) -> bytes | memoryview:
-        """Take the output for one system call."""
+        """Remove and return the output for one `send` call: small pieces joined together, or one large piece as it
+        is."""
         out = self._out
         if self.output_bytes <= LARGE_BYTES:
             joined = b"".join(out)
@@ -225,7 +226,7 @@ class Connection:
             self._interest = interest
 
     def on_events(self, mask: int) -> None:
-        mask &= self._interest  # the interest may have changed while the event was deferred
+        mask &= self._interest  # if the event was deferred, the connection may no longer want it
         if mask & EVENT_READ and self.sock is not None:
             try:
                 data = self.sock.recv(self._recv_bytes, self._recv_flags)
@@ -265,7 +266,7 @@ class Connection:
             self.end(f"sent something that is no frame: {self.parser.error.message}")
 
     def receive_part(self) -> None:
-        """Bytes have come, but TLS keeps them until their record is complete."""
+        """Called when bytes have arrived but there is nothing to read yet, because their TLS record is incomplete."""
 
     def receive_end(self) -> None:
         """The other side has finished sending. Between members, that ends the connection."""
@@ -327,7 +328,8 @@ def prepare(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if sys.platform != "darwin":  # macOS has no such option
-            # Only a keepalive tells a silent stream that its client has gone.
+            # Send TCP keepalives after 15 idle seconds. Without them, a connection on which nothing is sent would never
+            # notice that its client has vanished.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
 
 

@@ -1,10 +1,11 @@
-"""Heartbeats for clients: a node that keeps a client waiting says that it still runs (docs/protocol.md).
+"""Heartbeats for clients: while a client waits for a reply, the node shows that it is alive (docs/protocol.md).
 
 A client asks for them once for each connection. If none comes, it knows that the node is frozen or out of reach, and
 not just busy. Idle connections get none. Watches get progress events instead (service/watchers.py).
 
-A write that the client can repeat has a short timeout, so that it soon leaves a node that is cut off. A leader with a
-slow disk is no such node. So each heartbeat of a leader moves that deadline on, as far as the request allows.
+A client gives a write that it can safely retry a short timeout, so that it quickly leaves a node that is cut off from
+the cluster. But if the leader only has a slow disk, going elsewhere would not help. So with each heartbeat, a leader
+extends the deadlines of the waiting writes, up to their `timeout_max`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ddb.net.streams import Event
 from ddb.protocol.operations import HEARTBEAT
 
 HEARTBEAT_S: Final = 0.25
-EXTENSION_S: Final = 0.6  # a heartbeat moves a deadline so far ahead, which outlasts the next one
+EXTENSION_S: Final = 0.6  # a heartbeat extends a deadline to this far from now, which is well past the next heartbeat
 
 
 class Heartbeats:
@@ -27,8 +28,8 @@ class Heartbeats:
         self._due_s = 0.0
 
     def add(self, responder: Responder) -> bool:
-        """Send heartbeats on the connection of `responder` from now on. Returns False unless it speaks frames or
-        lines."""
+        """Send heartbeats on the connection of `responder` from now on. Returns False for an HTTP connection, which
+        can't carry them."""
         if type(responder) not in (Responder, LineResponder):
             return False
         responder.connection.has_heartbeats = True

@@ -1,13 +1,13 @@
-"""HTTP/1.1 as bytes: a stream becomes requests, and a response becomes bytes (RFC 9110, RFC 9112).
+"""The syntax of HTTP/1.1: parsing requests from bytes, and rendering responses as bytes (RFC 9110, RFC 9112).
 
-`HttpParser` does for HTTP what wire.FrameBuffer does for frames. What the requests mean is in http_api.py.
+`HttpParser` does for HTTP what wire.FrameBuffer does for frames. http_api.py gives the requests their meaning.
 
 Invariants:
-- A request means one thing only. If two implementations could read it differently, it could be smuggled past a proxy
-  (RFC 9112 §11.2). So it gets a 400, and the connection ends: two lengths, a length beside `chunked`, a bare LF, a
-  folded header, a blank before a colon. `http.client.parse_headers` of the standard library accepts such requests, so
-  it is not used.
-- A body that is too long is refused from its declared length. The head has at most 64 KiB.
+- An ambiguous request gets a 400, and its connection is closed. If a proxy and this server read a request differently,
+  a second request could be smuggled inside it (RFC 9112 §11.2). Examples are two lengths, a length together with
+  `chunked`, a bare LF, a folded header, and a space before a colon. The standard library's `http.client.parse_headers`
+  accepts such requests, so it is not used.
+- A body that is too long is refused as soon as its length is declared. The head has at most 64 KiB.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ JSON_TYPE: Final = "application/json"
 TEXT_TYPE: Final = "text/plain; charset=utf-8"
 EVENTS_TYPE: Final = "text/event-stream"
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"  # stands among the requests where the client waits for it
+# The parser returns this in place of a request if a client waits for permission to send its body (`Expect:
+# 100-continue`).
+CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
 _HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
@@ -75,14 +77,15 @@ class Request:
 
     @property
     def token(self) -> str | None:
-        """The token that says who asks, if there is one (RFC 6750 §2.1)."""
+        """The bearer token in the `Authorization` header, or None (RFC 6750 §2.1)."""
         kind, _, token = self.headers.get("authorization", "").partition(" ")
         return token.strip() if kind.lower() == "bearer" else None
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """One HTTP response. Without a `body`, it goes on until the connection ends (RFC 9112 §6.3)."""
+    """One HTTP response. If `body` is None, the response is a stream that lasts until the connection closes (RFC 9112
+    §6.3)."""
 
     status: int
     body: bytes | None = b""
@@ -98,8 +101,11 @@ Steps = Generator[None, None, T]
 
 
 class HttpParser:
-    """Cuts a stream into HTTP requests. `host_names` are the server's names, in lower case. Without
-    `needs_length`, a PUT or POST that declares no length has no body, instead of being refused."""
+    """Cuts a stream of bytes into HTTP requests.
+
+    `host_names` are the names, in lower case, that the `Host` header may have. A PUT or POST that declares no length is
+    refused if `needs_length` is set, and otherwise has an empty body.
+    """
 
     def __init__(
         self, body_bytes_max: int, host_names: Collection[str] = ("localhost",), needs_length: bool = True
@@ -111,11 +117,13 @@ class HttpParser:
         self._input = bytearray()
         self._chunks = bytearray()  # the body so far, if it comes in chunks
         self._out: list[Request | bytes] = []
-        self.head: Request | None = None  # while its body is awaited
+        self.head: Request | None = None  # the request whose headers are parsed, and whose body is still arriving
         self._steps = self._parse()  # a generator, which yields when it needs more input
 
     def __len__(self) -> int:
-        is_in_body = self.head is not None  # a body that has not begun is awaited, too
+        # Count at least one byte while a body is missing, so that the connection sees an unfinished request and can
+        # time it out.
+        is_in_body = self.head is not None
         return len(self._input) + len(self._chunks) + is_in_body
 
     def feed(self, data: bytes) -> list[Request | bytes]:
@@ -146,7 +154,7 @@ class HttpParser:
 
     def _head(self) -> Steps[Request]:
         rest = self._input
-        searched = 0  # up to here there is no end of the head
+        searched = 0  # the blank line that ends the head is not before this offset
         while True:
             while rest[:2] == b"\r\n":  # empty lines before a request are ignored (RFC 9112 §2.2)
                 del rest[:2]
@@ -167,7 +175,7 @@ class HttpParser:
         return head
 
     def _body(self, head: Request) -> Steps[bytes]:
-        """The body. How it is delimited is in RFC 9112 §6.3."""
+        """Read the body of the request `head`. Its headers say where the body ends (RFC 9112 §6.3)."""
         length = head.headers.get("content-length")
         coding = head.headers.get("transfer-encoding")
         body_bytes = 0
@@ -216,7 +224,7 @@ class HttpParser:
             self._chunks += memoryview(chunk)[:-2]
 
     def _skip_trailers(self) -> Steps[None]:
-        """Read the fields behind the last chunk. They mean nothing here (RFC 9112 §7.1.2)."""
+        """Read and discard the trailers, which are header fields after the last chunk (RFC 9112 §7.1.2)."""
         size = 0
         while line := (yield from self._line()):
             size += len(line)
@@ -237,7 +245,7 @@ class HttpParser:
 
 
 def parse_head(head: bytes) -> Request:
-    """The request with this `head`, which is without the empty line at its end. Raises HttpError."""
+    """Parse the request line and the headers in `head`, which lacks the final blank line. Raises HttpError."""
     request_line, *lines = head.split(b"\r\n")
     matched = _REQUEST_LINE.fullmatch(request_line)
     if matched is None:
@@ -252,7 +260,8 @@ def parse_head(head: bytes) -> Request:
     headers = _parse_headers(lines)
     if minor and "host" not in headers:
         raise HttpError(400, "HTTP/1.1 requires a Host header.")
-    if absolute := _ABSOLUTE.fullmatch(target):  # its host counts instead of the header (RFC 9112 §3.2.2)
+    # The target is a full URL, so its host overrides the `Host` header (RFC 9112 §3.2.2).
+    if absolute := _ABSOLUTE.fullmatch(target):
         headers["host"] = absolute[1]
         target = "/" + absolute[2].removeprefix("/")
     path, query = _split_target(target)
@@ -307,7 +316,7 @@ def _is_own(host: str, host_names: Collection[str]) -> bool:
 
 
 def _split_target(target: str) -> tuple[str, dict[str, str]]:
-    """Path and query of a request target in origin or asterisk form (RFC 9112 §3.2)."""
+    """Split a request target like `/kv?prefix=a` into its path and its decoded query (RFC 9112 §3.2)."""
     path, _, query = target.partition("?")
     if "#" in target or not (path.startswith("/") or path == "*"):
         raise HttpError(400, "The request target must begin with a slash, and have no fragment; encode # as %23.")

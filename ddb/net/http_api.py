@@ -4,14 +4,15 @@ This is the table at the end of docs/protocol.md, in code. Each handler turns on
 native protocol. The service knows nothing of HTTP.
 
 - A string is shown as text, any other value as JSON. With `Accept: application/json` everything is JSON.
-- `ETag` is the revision of the key, with a zero before it if a string is shown as JSON. Otherwise a browser that has
-  the text in its cache would show that (RFC 9110 §8.8.3).
-- `If-Match` and `If-None-Match` become the condition of the write, so they are checked in the order of the log.
-- An error has the native reply as its body, and a status from `STATUS`. If waiting helps, it has `Retry-After`.
-  `not_leader`, which only `forward=false` gives, leads to the leader with `Location`.
-- 503 says that nothing was done, because clients repeat such a request by themselves. A write that may have been done
-  gets 504.
-- A write is refused if ddb would ignore a part of it that changes what it means.
+- `ETag` is the revision of the key. A string has two forms, text and JSON, which need different tags, or a browser
+  would show the wrong one from its cache (RFC 9110 §8.8.3). So the tag of the JSON form has a leading zero.
+- `If-Match` and `If-None-Match` become the condition of the write, so they are checked when the write is applied.
+- An error has the native reply as its body, and a status from `STATUS`. If waiting helps, it has `Retry-After`. With
+  `forward=false`, a follower answers `not_leader`, which becomes a redirect to the leader.
+- 503 always means that nothing was done, because HTTP clients retry such a request automatically. A write that may have
+  been applied gets 504.
+- A write is refused if it has a part that ddb would ignore but that changes its meaning, such as a condition in the
+  query string.
 """
 
 from __future__ import annotations
@@ -32,15 +33,19 @@ from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')
 _ANY_ETAGS = re.compile(r'(?>[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
-_FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # in JSON or in a form
-# Known codings only, because some clients name a charset in Content-Encoding.
+_FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # matches a field name in JSON or in form data
+# Matches the values of Content-Encoding that mean a compressed or encoded body. Unknown values are let through, because
+# some clients wrongly put a charset in that header.
 _CODING = re.compile(r"gzip|deflate|compress|zstd|\bbr\b|aes|base64", re.IGNORECASE)
 _CHARSET = re.compile(r';\s*charset="?([^";\s]+)')
 ANY_REV: Final = "any_rev"
-"""The field in which a write has the revisions of an `If-Match` with several. The first condition names one of them,
-and the service puts the right one there. No JSON gives a tuple, so only this module can ask for that."""
+"""The internal request field for an `If-Match` header that lists several revisions.
+
+The service reads the key, and makes the matching revision the write's first condition (service/writing.py). The field's
+value is a tuple. Decoded JSON never contains tuples, so a client can't set this field itself.
+"""
 NO_VALUES: Final = ("multipart/form-data", "application/merge-patch+json", "application/json-patch+json")
-"""A body of these types is an envelope or a change, and not the value itself."""
+"""Content types that a PUT refuses: such a body wraps or patches a value, and is not the value itself."""
 
 STATUS: Final = {
     "bad_frame": 400,
@@ -63,8 +68,11 @@ HEADERS: Final = {401: (("WWW-Authenticate", "Bearer"),), 503: (("Retry-After", 
 
 @dataclass(frozen=True, slots=True)
 class NativeRequest:
-    """The `request` of the native protocol that stands for the HTTP request `source`. `succeeded` turns its reply into
-    the response, unless it is a failure."""
+    """An HTTP request, translated into ddb's own protocol.
+
+    `source` is the HTTP request, and `request` is its translation. `succeeded` turns a successful reply into the HTTP
+    response.
+    """
 
     source: Request
     request: dict[str, Any]
@@ -75,20 +83,20 @@ class NativeRequest:
             return self.succeeded(reply)
         content = decode_trusted(reply)
         if content["error"] == "not_leader" and content.get("leader") is not None:
-            # Without a scheme, the client uses that of its request: http or https (RFC 3986 §4.2).
+            # The URL has no scheme, so the client keeps using http or https, as in its request (RFC 3986 §4.2).
             return Response(307, reply, headers=(("Location", f"//{content['leader']}{self.source.target}"),))
         status = STATUS.get(content["error"], 500)
         if status == 504 and self.source.method in ("GET", "HEAD"):
-            status = 503  # a read does nothing
+            status = 503  # a read that timed out has changed nothing, so the client may retry it
         if status == 503 and self.source.path == "/watch" and EVENTS_TYPE in self.source.headers.get("accept", ""):
-            # After any status but 200, a browser's EventSource never connects again.
+            # A browser's EventSource never reconnects after a status other than 200. So send the error as an event.
             return Response(200, b"event: error\ndata: %b\n\n" % reply, EVENTS_TYPE)
         return _failed(status, reply)
 
 
 Handler = Callable[[Request], NativeRequest | Response]
 Routes = Mapping[str, Mapping[str, Handler]]
-"""The handlers by path and method. A path that ends with a slash stands for all paths below it."""
+"""The handlers by path and method. A path that ends with a slash also matches all paths below it."""
 
 
 # ------------------------------------------------------------------- routes
@@ -127,12 +135,12 @@ def _common_routes() -> Routes:
 
 
 def operation(op: str, *fields: str) -> Handler:
-    """The handler for `op`, which takes these `fields` from the query."""
+    """Make a handler that requests the operation `op`, with these `fields` copied from the query string."""
     return lambda request: NativeRequest(request, {"op": op, **_query(request, *fields)})
 
 
 def metrics(request: Request) -> NativeRequest:
-    """The metrics as Prometheus reads them."""
+    """Handle `GET /metrics`, whose response is in the text format of Prometheus."""
 
     def show(reply: bytes) -> Response:
         return Response(200, decode_trusted(reply)["text"].encode(), METRICS_TYPE)
@@ -141,11 +149,14 @@ def metrics(request: Request) -> NativeRequest:
 
 
 def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = ()) -> NativeRequest | Response:
-    """What the handler for `request` makes of it. Web pages of `allow_hosts` may write. Raises a DdbError."""
+    """Find the handler for `request` and call it. Returns a request for the service, or a finished response.
+
+    Web pages from `allow_hosts` may write. Raises a DdbError.
+    """
     path = "/kv/" if request.path == "/kv" and "key" in request.query else request.path
     fits = [route for route in routes if path == route or (route[1:].endswith("/") and path.startswith(route))]
     methods = routes[max(fits, key=len)] if fits else {}
-    if request.method == "OPTIONS":  # load balancers ask so whether this server is up, at any path
+    if request.method == "OPTIONS":  # load balancers send OPTIONS as a health check, to any path
         return Response(204, headers=(("Allow", _allowed(methods)),))
     if not fits:
         raise NotFound(404, f"Nothing is at {path[:200]}. There is {', '.join(sorted(routes))}: see docs/protocol.md.")
@@ -171,8 +182,12 @@ def _allowed(methods: Collection[str]) -> str:
 
 
 def refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> None:
-    """Keep web pages from writing into a database on their reader's machine. Browsers send the `Origin` of a POST
-    (RFC 6454 §7), and other programs don't. Behind a proxy, `Host` may be another than the page's."""
+    """Refuse a write that a foreign web page has sent (cross-site request forgery).
+
+    Otherwise any page that a user visits could write to a database on that user's machine. Browsers name the page in
+    the `Origin` header (RFC 6454 §7), and other programs send none. The origin must match `Host` or one of
+    `allow_hosts`. The latter is needed behind a proxy that rewrites `Host`.
+    """
     origin = request.headers.get("origin")
     if origin is None:
         return
@@ -182,20 +197,23 @@ def refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> Non
 
 
 def _refuse_ignored(request: Request) -> None:
-    """Raise BadRequest if the write `request` has a condition that ddb would ignore, or is about a part of a value."""
+    """Raise BadRequest if the write `request` has a condition that ddb would ignore, or tries to write only a part of a
+    value. Carrying it out anyway would overwrite data that the client meant to keep."""
     headers = request.headers
     if "content-range" in headers:  # RFC 9110 §14.5
         raise BadRequest("ddb writes only whole values; send the request without Content-Range.")
     is_rpc = request.path == "/rpc"
-    harmless = {"if-modified-since", "if-range"}  # only about reads (RFC 9110 §13.1.3, §13.1.5)
+    # HTTP applies these conditions only to reads, so a write may ignore them (RFC 9110 §13.1.3, §13.1.5).
+    harmless = {"if-modified-since", "if-range"}
     if not is_rpc:
         harmless |= {"if-match", "if-none-match"}
     if "if-match" in headers:
-        harmless.add("if-unmodified-since")  # If-Match takes its place (RFC 9110 §13.1.4)
+        # HTTP says to ignore this header if If-Match is present (RFC 9110 §13.1.4).
+        harmless.add("if-unmodified-since")
     names = [name for name in headers.keys() - harmless if name.startswith("if")]
     ignored = [f"The header {name[:60]}" for name in names if ddb_word(name)]
     ignored += [f"`{name}` in the query" for name in request.query if ddb_word(name)]
-    if request.method == "DELETE":  # its body means nothing (RFC 9110 §9.3.5)
+    if request.method == "DELETE":  # ddb ignores the body of a DELETE (RFC 9110 §9.3.5), so look for a condition in it
         names = _FIELD_NAME.findall(request.body[:4096].decode("latin-1"))
         ignored += [f"`{name}` in the body" for name in names if ddb_word(name)]
     if ignored:
@@ -209,8 +227,7 @@ def host_of(origin: str) -> str:
 
 
 def readable_by(origin: str) -> tuple[tuple[str, str], ...]:
-    """The headers of a reply that a page of `origin` may read, though it comes from another server (Fetch Standard
-    §3.2)."""
+    """The CORS headers that let a web page from `origin` read a response of this server (Fetch Standard §3.2)."""
     return (
         ("Access-Control-Allow-Origin", origin),
         ("Access-Control-Allow-Headers", "authorization, content-type"),
@@ -234,7 +251,7 @@ def _failed(status: int, body: bytes) -> Response:
 
 
 def get(request: Request) -> NativeRequest:
-    """The value of a key. 304 if the client has it already."""
+    """Handle the GET of a key. Answers 304 if `If-None-Match` shows that the client has the current value."""
 
     def show(reply: bytes) -> Response:
         content = decode_trusted(reply)
@@ -271,7 +288,8 @@ def delete(request: Request) -> NativeRequest:
 
     def done(reply: bytes, content: dict[str, Any]) -> Response:
         if "deleted" not in content:
-            return Response(200, reply)  # the reply to the write that had this `seq` first
+            # The client has reused a `seq` of its session, so this is the stored reply to another kind of write.
+            return Response(200, reply)
         return Response(204) if content["deleted"] else refusal(_no_key(key))
 
     key = _key(request)
@@ -279,7 +297,7 @@ def delete(request: Request) -> NativeRequest:
 
 
 def delete_range(request: Request) -> NativeRequest:
-    """Delete all keys of a range. Conditions are refused, as those of the operation are."""
+    """Delete all keys in a range. The operation takes no condition, so the service refuses a request with one."""
     content = {"op": "delete_range", **_query(request, *OF_RANGES)}
     if content.get("prefix") == "" and "start" not in content:
         raise BadRequest("The `prefix` is empty, perhaps by mistake. To delete all keys, write `start=`.")
@@ -287,8 +305,11 @@ def delete_range(request: Request) -> NativeRequest:
 
 
 def watch(request: Request) -> NativeRequest:
-    """The changes of a `key`, or of the keys that begin with `prefix`, as server-sent events. They begin with the
-    revision `from`, or after the one in `Last-Event-ID`, which browsers send when they connect again."""
+    """Stream the changes of a `key`, or of all keys with a `prefix`, as server-sent events.
+
+    The stream starts at the revision `from`. A browser that reconnects sends `Last-Event-ID`, and the stream then
+    resumes after that revision.
+    """
     content = {"op": "watch", **_query(request, *OF_ALL, "key", "prefix", "from")}
     if "key" not in content:
         content.setdefault("prefix", "")
@@ -301,7 +322,10 @@ def watch(request: Request) -> NativeRequest:
 def _write(
     request: Request, content: dict[str, Any], done: Callable[[bytes, dict[str, Any]], Response]
 ) -> NativeRequest:
-    """The write `content` on the conditions in the headers. `done` shows a reply that says it was applied."""
+    """Complete the write `content` with the conditions in the headers and the fields in the query string.
+
+    If a condition fails, the response is 412. Otherwise `done` builds the response from the reply.
+    """
 
     def show(reply: bytes) -> Response:
         content = decode_trusted(reply)
@@ -316,7 +340,8 @@ def _write(
         if len(revisions) > 1:
             content[ANY_REV] = tuple(revisions)
     if (tag := request.headers.get("if-none-match")) is not None:
-        revisions = _revisions(tag.replace('W/"', '"'))  # here a weak tag matches, too (RFC 9110 §13.1.2)
+        # If-None-Match also accepts weak tags like W/"7", so drop the W/ (RFC 9110 §13.1.2).
+        revisions = _revisions(tag.replace('W/"', '"'))
         if tag != "*" and not (revisions and _ANY_ETAGS.fullmatch(tag)):
             raise BadRequest('If-None-Match is * for a write, or revisions in double quotes: If-None-Match: "7".')
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
@@ -341,7 +366,8 @@ def _value(request: Request) -> Any:
             "application/json."
         ) from None
     charset = found[1] if (found := _CHARSET.search(content_type)) else "utf-8"
-    # Some libraries call any text ISO-8859-1. But UTF-16 and UTF-32 would be read with a zero beside each letter.
+    # Refuse UTF-16 and UTF-32: read as UTF-8, they would be stored with zero bytes between the letters. Ignore other
+    # charsets, because some libraries label all text as ISO-8859-1.
     if charset not in ("utf-8", "utf8") and charset.startswith(("utf", "ucs")):
         raise HttpError(415, f"ddb reads text as UTF-8, not as {charset[:60]}; send it with charset=utf-8.")
     return text
@@ -361,7 +387,7 @@ def _key(request: Request) -> str:
 
 
 def _revisions(tags: str) -> list[int]:
-    """The revisions in a list of ETags. Weak and foreign ones match no key."""
+    """The revisions in a comma-separated list of ETags. Skips weak tags and tags that ddb can't have issued."""
     return [int(tag[1:-1]) for tag in map(str.strip, tags.split(",")) if _ETAG.fullmatch(tag)]
 
 
@@ -399,4 +425,4 @@ FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "timeout", "max_lag"), _number),
     **dict.fromkeys(("forward", "reverse", "keys_only"), _flag),
 }
-"""How each field is read from a query."""
+"""For each parameter of a query string, the function that converts its text to the value of the request's field."""

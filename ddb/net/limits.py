@@ -24,9 +24,11 @@ from ddb.net.connection import RECV_BYTES
 
 log = logging.getLogger(__name__)
 
-SURPLUS_MAX: Final = 16  # connections above the maximum that are accepted only to get an error in their dialect
-RESERVED_MAX: Final = 8  # connections at the Unix socket that are served above the maximum
-DESCRIPTORS_KEPT: Final = 128  # for the log, the snapshot, the reserved connections, and outgoing ones
+SURPLUS_MAX: Final = 16  # this many connections over the limit are accepted, only to be sent an "overloaded" error
+RESERVED_MAX: Final = 8  # this many connections to the Unix socket are served even when the server is full
+# File descriptors that ordinary clients can't take. They are for the log, the snapshot, the reserved connections, and
+# outgoing connections.
+DESCRIPTORS_KEPT: Final = 128
 WARNING_EVERY_S: Final = 60.0
 FULL: Final = (
     "all %d connections are taken, so new clients wait or are refused (%d refused since the start); "
@@ -38,13 +40,14 @@ FULL: Final = (
 class Limits:
     """The limits of one server. docs/protocol.md lists those that a client may run into."""
 
-    frame_bytes_max: int = 16 << 20  # of a payload, a line or an HTTP body
-    in_flight_max: int = 1024  # a connection with so many unanswered requests is paused
+    frame_bytes_max: int = 16 << 20  # the largest request: a frame's payload, a line or an HTTP body
+    in_flight_max: int = 1024  # a connection with this many unanswered requests is paused
     output_bytes_max: int = 16 << 20  # a connection with more unsent output is paused
-    held_bytes_max: int = 256 << 20  # unfinished messages, waiting requests and stuck output of all connections
+    # The memory that all connections together may hold in unfinished messages, waiting requests and unsent output.
+    held_bytes_max: int = 256 << 20
     connections_max: int = 16_384  # at this number, the server closes idle connections
     host_names: tuple[str, ...] = ()  # valid in the `Host` of an HTTP request, besides the server's own names
-    allow_hosts: tuple[str, ...] = ()  # likewise, and web pages from these hosts may write
+    allow_hosts: tuple[str, ...] = ()  # also valid in `Host`; in addition, web pages from these hosts may write
     idle_message_s: float = 30.0  # how long an unfinished message may stall, rounded up to the server's next sweep
 
 
@@ -86,7 +89,7 @@ class Limiter(Generic[C]):
     def __init__(self, limits: Limits, now: Callable[[], float]) -> None:
         self.limits = limits
         self.connections: set[C] = set()
-        self.held_bytes = 0  # the sum over all connections, which keep it up to date
+        self.held_bytes = 0  # the memory of all connections; each one reports its own changes
         self._reserved: WeakSet[C] = WeakSet()  # local connections that were admitted while the server was full
         self._refused = 0
         self._full_warning = ThrottledWarning(FULL, now)
@@ -111,7 +114,10 @@ class Limiter(Generic[C]):
         return min(self.limits.connections_max, max(left - SURPLUS_MAX, 1))
 
     def may_accept(self, is_local: bool) -> bool:
-        """Whether the server may accept another connection, if only to refuse it. Logs a warning if not."""
+        """Whether the server may accept another connection. Logs a warning if not.
+
+        It accepts a few more than it will serve, so that those clients get an error message instead of silence.
+        """
         surplus_max = SURPLUS_MAX + (RESERVED_MAX + 1 if is_local else 0)
         if len(self.connections) < self.connections_max + surplus_max:
             return True
@@ -130,7 +136,7 @@ class Limiter(Generic[C]):
         return False
 
     def has_too_many(self, user: int | None) -> bool:
-        """Whether `user` has more connections than are left for all others."""
+        """Whether `user` has more connections than the server still has free. This keeps one user from taking all."""
         left = self.connections_max - len(self.connections)
         if user is None or len(self.connections) <= left:
             return False
@@ -141,7 +147,8 @@ class Limiter(Generic[C]):
     def evict_for(self, newest: C) -> bool:
         """Free memory for `newest` by closing connections of the user who holds the most, slow readers first.
 
-        Returns False if the next victim would belong to the same user. The caller must then refuse `newest`.
+        Returns False if the next connection to close belongs to the same user as `newest` and is not a slow reader.
+        That user is then the one who holds too much, and the caller must refuse `newest`.
         """
         held_by_user = Counter[int | None]()
         for connection in self.connections:

@@ -2,16 +2,17 @@
 
 The simulator replaces it with a loop that runs on virtual time (tools/sim/host.py).
 
-A *turn* handles the input from the sockets, then posted calls and due timers, then `on_turn`. Finally, it flushes each
-connection that has output. So all work of one turn shares one fsync, one message and one system call. A busy turn
-also takes the input that arrives while it runs.
+One iteration of the loop is a *turn*. It handles the input from the sockets, then posted calls and due timers, then
+`on_turn`. Finally, it flushes each connection that has output. So all writes of one turn share one fsync and one
+message to each follower. A busy turn also takes the input that arrives while it runs.
 
 Invariants:
 - One thread owns all state. Other threads may only post calls, and `stop`.
 - Clients get a limited time slice in each turn, and their remaining work is deferred. Members and timers never wait,
   so heartbeats continue whatever clients send.
-- An exception in the handler of a connection is logged and ends that connection. One in a timer, a posted call or
-  `on_turn` propagates from `run`, as do `InvariantError` and `Fatal` from anywhere: the state may be half changed.
+- An exception in the handler of a connection is logged, and ends only that connection. An exception in a timer, a
+  posted call or `on_turn` ends the loop, because the state may be half changed. So do `InvariantError` and `Fatal`,
+  wherever they are raised.
 """
 
 from __future__ import annotations
@@ -35,17 +36,21 @@ from ddb.util.clock import now
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
-"""A longer gap between two turns means that the process was paused, because a node's timers fire more often."""
+"""A node's timers fire more often than this. So a longer gap between two turns means that the process was paused, for
+example by SIGSTOP or by swapping."""
 
 SETTLE_S: Final = 1.0
-"""For this long after a pause, writes without a `deadline` are dated to the start of the pause. They may have waited in
-a socket, and must not begin after their `timeout`. In this time a node reads more than a socket holds."""
+"""For this long after a pause, the loop assumes that its input arrived when the pause began.
+
+A write without a `deadline` may have waited in a socket all that time, and must not begin after its `timeout`. One
+second is enough to read everything that a socket can have buffered.
+"""
 
 SLICE_S: Final = 0.005  # the time in each turn for new input from clients, and again for deferred work
 SHARE_S: Final = 0.001  # one client's share of a slice, so that a new client doesn't wait long for busy ones
-BUSY_EVENTS: Final = 3  # with input from so many sockets, a turn looks for more
-GATHER_S: Final = 0.004  # but not after it has taken so long
-TURN_KEPT_S: Final = 3600.0  # how long the longest turn is remembered
+BUSY_EVENTS: Final = 3  # a turn is busy if this many sockets are ready; it then polls them again (`_gather`)
+GATHER_S: Final = 0.004  # a busy turn stops polling for more input once it has run this long
+TURN_KEPT_S: Final = 3600.0  # how long `longest_turn_s` remembers its maximum
 
 
 class Timer:
@@ -79,7 +84,8 @@ class TimerThread:
 
     def __init__(self, post: Callable[..., None]) -> None:
         self._post = post
-        self._due = sched.scheduler(now, lambda delay_s: None)  # `_run` waits itself
+        # The scheduler gets a no-op in place of `sleep`, because `_run` does the waiting.
+        self._due = sched.scheduler(now, lambda delay_s: None)
         self._changed = threading.Event()
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="timers", daemon=True)
@@ -99,7 +105,7 @@ class TimerThread:
 
     def _run(self) -> None:
         while True:
-            self._changed.clear()  # first, so that no later change is missed
+            self._changed.clear()  # clear before checking, so that a change made in between still ends the wait
             if self._closed:
                 return
             self._changed.wait(self._due.run(blocking=False))
@@ -123,18 +129,19 @@ class Loop:
         self.on_turn: list[Callable[[], None]] = []
         self.turned_at = now()  # when this turn began
         self.arrived_at = self.turned_at  # the earliest time at which this turn's input may have arrived
-        self.dirty: list[Connection] = []  # to be flushed at the end of this turn
-        self.longest_turn_s = 0.0  # in the last TURN_KEPT_S
+        self.dirty: list[Connection] = []  # the earliest time at which this turn's input may have arrived
+        self.longest_turn_s = 0.0  # the duration of the longest turn in about the last TURN_KEPT_S
         self._longest_until_s = 0.0
         self._selector = selectors.DefaultSelector()
         self._timers = TimerThread(self.post)
         self._posted: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
-        self._deferred: dict[Connection, Callable[[], None]] = {}  # work for clients, oldest first
+        # Work for clients that has to wait for a later time slice, oldest first.
+        self._deferred: dict[Connection, Callable[[], None]] = {}
         self._slice_ends_s = 0.0
-        self._settled_at = 0.0  # by then, all input from the last pause should have been read
+        self._settled_at = 0.0  # by this time, all input that piled up during the last pause has been read
         self._stopped = False
         self._closed = False
-        self._awake = True  # the loop will see posted calls without being woken
+        self._awake = True  # False while the loop may be blocked in `select`, so that `post` must wake it
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
@@ -150,7 +157,9 @@ class Loop:
 
     def post_lazily(self, is_urgent: Callable[[], bool], fn: Callable[..., None], *args: Any) -> None:
         """Call `fn(*args)` in the next turn, but wake the loop for that only if `is_urgent()`."""
-        self._posted.append((fn, args))  # first: if a turn makes it urgent after this, the loop finds it and goes on
+        # Queue the call before asking `is_urgent`. If it becomes urgent just afterwards, that happens during a turn,
+        # and the loop then sees the queued call instead of going to sleep.
+        self._posted.append((fn, args))
         if not self._awake and is_urgent():
             self._wake()
 
@@ -162,7 +171,8 @@ class Loop:
 
     def _wake(self) -> None:
         self._awake = True
-        with contextlib.suppress(OSError):  # if full, the loop will wake anyway; if closed, it has ended
+        # A full socket will wake the loop anyway, and a closed one means that the loop has ended.
+        with contextlib.suppress(OSError):
             self._wake_out.send(b"\0")
 
     # -- for the loop's thread
@@ -201,7 +211,7 @@ class Loop:
         return connection
 
     def run(self) -> None:
-        """Turn until `stop`."""
+        """Run one turn after another, until `stop` is called."""
         while not self._stopped:
             self.turn()
 
@@ -247,8 +257,10 @@ class Loop:
         share_s = SLICE_S if len(events) == 1 else SHARE_S
         for key, mask in events:
             who: Watched = key.data
-            if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:  # not a member
-                self._deferred.setdefault(who, partial(who.on_events, mask))  # the selector reports it again, too
+            # Time is up, so clients must wait. Only the connection of a member has an `on_payload`.
+            if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:
+                # The unread event is not lost either way: the selector reports it again in the next turn.
+                self._deferred.setdefault(who, partial(who.on_events, mask))
                 continue
             self._slice_ends_s = now_s + share_s
             try:
@@ -258,8 +270,10 @@ class Loop:
             now_s = time.monotonic()
 
     def _gather(self, until_s: float) -> None:
-        """Take along the input that has come in the meantime, so that it needs no batch of its own. Never waits."""
-        while (events := self._selector.select(0)) and now() < until_s:  # events that are left are reported again
+        """Handle the input that has arrived during this turn, so that its writes join the same batch and share its
+        fsync. Never blocks."""
+        # The selector reports events that are skipped here again in the next turn.
+        while (events := self._selector.select(0)) and now() < until_s:
             self._dispatch(events)
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
@@ -291,7 +305,8 @@ class Loop:
                 return
 
     def flush(self) -> None:
-        """Send the output of all connections now, not at the end of the turn. If time runs out, streams wait."""
+        """Send the buffered output of all connections. If that takes longer than a time slice, the remaining event
+        streams wait for the next flush. Replies and messages to members never wait."""
         connections = self.dirty
         self.dirty = []
         slice_ends_s = time.monotonic() + SLICE_S

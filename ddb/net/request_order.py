@@ -1,8 +1,8 @@
 """The order in which the requests of one connection begin.
 
-Several requests may be on their way on one connection. Reads run beside reads, and writes beside writes, which the log
-orders. A request of another kind waits until all before it have their replies. So a client that sends `put` and then
-`get` reads what it wrote.
+A client may send several requests without waiting for the replies (pipelining). Consecutive reads run concurrently. So
+do consecutive writes, which the log keeps in order. But a request of another kind than the one before it waits until
+all earlier requests have their replies. So a client that sends `put` and then `get` reads what it wrote.
 """
 
 from __future__ import annotations
@@ -15,31 +15,32 @@ from ddb.net.client_connection import ClientConnection, Responder, attempt
 from ddb.protocol.operations import Ordering
 
 Begin = Callable[..., None]
-"""Begins a request. Takes it and its responder, and some also take the `user` who asks."""
+"""A handler that starts a request. Its arguments are the request and its responder, and for some the `user` id."""
 
 
 class RequestOrder:
-    """The order on all connections of one server.
+    """Holds back each request that must wait for earlier ones on its connection.
 
-    The `state` of a connection is the ordering of its latest request that has begun. A request with the same one may
-    begin at once, and need not be added here.
+    `connection.state` is the `Ordering` (such as read or write) of the request that began last on that connection. A
+    request with the same ordering may begin at once, so callers may skip `add` for it.
     """
 
     def __init__(self) -> None:
         self._waiting: dict[ClientConnection, tuple[Ordering, Begin, dict[str, Any], Responder]] = {}
 
     def add(self, ordering: Ordering, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
-        """Call `begin(request, responder)` when its turn comes, which may be now."""
+        """Call `begin(request, responder)` now, or as soon as the earlier requests of its connection allow it."""
         connection = responder.connection
         if connection.state is ordering or _is_next(responder):
             connection.state = ordering
             begin(request, responder)
         else:
-            connection.await_reply(responder)  # so only one waits here, and not any number of large ones
+            # Pause the connection, so that at most one request of each client waits here and takes memory.
+            connection.await_reply(responder)
             self._waiting[connection] = (ordering, begin, request, responder)
 
     def resume(self) -> bool:
-        """The work of a turn is done: begin what waited for it. Returns whether there was anything."""
+        """Begin the waiting requests whose predecessors have all been answered. Returns whether any has begun."""
         if not self._waiting:
             return False
         has_begun = False
@@ -53,10 +54,10 @@ class RequestOrder:
 
 
 def _is_next(responder: Responder) -> bool:
-    """Whether everything before `responder` on its connection has its reply."""
+    """Whether all earlier requests on the connection of `responder` have been answered."""
     for other in responder.connection.pending:
         if other is responder:
             return True
         if other.out is None:
             return False
-    return True  # the connection is over
+    return True  # the connection has closed, and emptied its queue

@@ -44,7 +44,8 @@ OUT_OF_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOM
 class Server:
     """The listening sockets, and the connections that they have accepted.
 
-    Clients wait in the backlog until `serve` is called. So a service can be built that knows the server's address.
+    Clients wait in the kernel's backlog until `serve` is called. So the caller can first learn the server's address,
+    and then build a service that needs it.
     """
 
     service: Service
@@ -134,7 +135,8 @@ class Server:
                     return
                 continue  # the client is already gone
             self._accepted += 1
-            # A flood of unauthenticated clients could fill the server before the first of them times out.
+            # A flood of unauthenticated clients could fill the server before the first of them times out. So while it
+            # is more than half full, close some of them at regular intervals.
             connections_max = self.limiter.connections_max
             if self._accepted % (connections_max // 8 + 1) == 0 and len(self.connections) > connections_max // 2:
                 self._end_unauthenticated(is_crowded=True)

@@ -31,7 +31,8 @@ class Event:
         self._encoded: dict[tuple[Encoding, bool], bytes] = {}
 
     def encoded(self, encoding: Encoding, last: bool) -> bytes:
-        """The event in this `encoding`. Unless it is the `last` of its revision, it says that more follow."""
+        """The event as bytes in this `encoding`. If it is not the `last` event of its revision, it gets the field
+        `"more":true`."""
         out = self._encoded.get((encoding, last))
         if out is None:
             body = self.body if last else splice(self.body, b'"more":true')
@@ -55,7 +56,8 @@ def as_line(event: Event, body: bytes, last: bool) -> bytes:
 
 def as_sse(event: Event, body: bytes, last: bool) -> bytes:
     """Encode an event as a server-sent event (HTML Living Standard §9.2)."""
-    # A client that resumes after an `id` must have all events of that revision, so only the last one has an `id`.
+    # A browser that reconnects resumes after the last `id` that it saw. If an earlier event of the revision had the
+    # `id`, the browser could miss the rest of that revision. So only the last event has one.
     id = b"id: %d\n" % event.rev if last and event.rev is not None else b""
     return b"event: %b\n%bdata: %b\n\n" % (event.kind, id, body)
 
@@ -86,7 +88,7 @@ class Stream:
 
     def __init__(self, output: Output, encoding: Encoding) -> None:
         self.on_drain: Callable[[], None] = lambda: None
-        self._is_waiting = False  # the sender has asked for `on_drain`
+        self._is_waiting = False  # the sender has called `wait_for_drain`, and `on_drain` has not run yet
         self._output = output
         self._encoding = encoding
 
@@ -98,7 +100,7 @@ class Stream:
 
     @property
     def is_ready(self) -> bool:
-        """Whether `on_drain` is due. The buffer must be half empty for that, so that it doesn't fill again at once."""
+        """Whether `on_drain` should be called now. The buffer must be half empty, or it would be full again at once."""
         return self._is_waiting and self.is_writable and self._output.output_bytes <= STREAM_BYTES_MAX // 2
 
     def wait_for_drain(self) -> None:

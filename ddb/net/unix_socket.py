@@ -16,9 +16,9 @@ DESCRIPTORS: Final = "/proc/self/fd"
 
 @contextlib.contextmanager
 def short_name(path: str) -> Iterator[str]:
-    """A name of the socket at `path`, for `bind` or `connect` inside the `with` block. Raises OSError.
+    """Yield a short name for the socket at `path`, to `bind` or `connect` to within the `with` block.
 
-    On Linux, it fits however deep the socket's directory is.
+    On Linux, a path that is too long is replaced by one through /proc/self/fd, so any depth works. Raises OSError.
     """
     shortest = min(path, os.path.relpath(path), key=len)
     path_only = getattr(os, "O_PATH", None)

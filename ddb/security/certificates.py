@@ -1,8 +1,9 @@
 """Keys and certificates (X.509, RFC 5280) for the curve P-256, and the authority that issues them.
 
-Python's `ssl` uses certificates but can't make them, so this file encodes (DER) and signs (ECDSA) by itself. It does
-nothing else: handshakes and checks are OpenSSL's. Arithmetic in Python takes time that depends on the key. So only the
-authority signs here, once for each machine that joins, and only for one that knows a secret.
+Python's `ssl` can use certificates but can't create them, so this file encodes (DER) and signs (ECDSA) them itself.
+OpenSSL does all handshakes and verification. Python's arithmetic is not constant-time, so the duration of signing could
+leak the key. For that reason only the authority signs with this code, once for each machine that joins, and only after
+that machine has shown a valid join code.
 
 A certificate names a machine: `registry`, or `node ID`. It also has the host names and addresses at which clients reach
 the machine. It does not expire: a member that is removed from its cluster is refused by its id.
@@ -21,7 +22,8 @@ from functools import cached_property
 from ipaddress import ip_address
 from typing import Final
 
-# The curve y² = x³ - 3x + b over the field of P elements. G generates N points (FIPS 186-4, D.1.2.3).
+# The elliptic curve y² = x³ - 3x + b, modulo the prime P. G is its base point, and N is the order of G (FIPS 186-4,
+# D.1.2.3).
 P: Final = 2**256 - 2**224 + 2**192 + 2**96 - 1
 N: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 G: Final = (
@@ -30,7 +32,7 @@ G: Final = (
 )
 
 Point = tuple[int, int] | None
-"""A point of the curve. None is the one at infinity."""
+"""A point (x, y) on the curve. None is the point at infinity, the neutral element of addition."""
 
 
 # --- signatures ---------------------------------------------------------------------------------------------------
@@ -72,7 +74,7 @@ class Key:
 
     @classmethod
     def from_pem(cls, text: str) -> Key:
-        """The key in `text`, which `pem` wrote. Raises ValueError."""
+        """Parse a private key in the format that the property `pem` produces. Raises ValueError."""
         _, found, rest = text.partition("-----BEGIN EC PRIVATE KEY-----")
         der = base64.b64decode(rest.partition("-----END")[0])
         if not found or der[:7] != bytes.fromhex("30770201010420"):
@@ -87,7 +89,7 @@ class Key:
 
     @property
     def pem(self) -> str:
-        """The key as OpenSSL reads it (RFC 5915)."""
+        """The private key in PEM, the text format that OpenSSL reads (RFC 5915)."""
         der = _sequence(
             _integer(1), _der(4, self.secret.to_bytes(32, "big")), _der(0xA0, _CURVE), _der(0xA1, _bits(self.public))
         )
@@ -96,7 +98,8 @@ class Key:
     def sign(self, message: bytes) -> bytes:
         """The signature of `message`: ECDSA with SHA-256 (FIPS 186-4 §6.4)."""
         digest = hashlib.sha256(message).digest()
-        # Nobody may know the nonce, and none may repeat. So it depends on the key, the message and chance.
+        # A nonce that is guessed or reused reveals the private key. So derive it from the key, the message and random
+        # bytes: it stays safe even if the random generator is weak.
         seed = self.secret.to_bytes(32, "big") + digest + secrets.token_bytes(32)
         nonce = int.from_bytes(hashlib.sha512(seed).digest(), "big") % N
         r = (_multiply(nonce, G) or G)[0] % N
@@ -144,7 +147,8 @@ def _pem(label: str, der: bytes) -> str:
 _CURVE: Final = _id("2a8648ce3d030107")  # prime256v1
 _PUBLIC_KEY: Final = _sequence(_id("2a8648ce3d0201"), _CURVE)  # id-ecPublicKey
 _SIGNATURE: Final = _sequence(_id("2a8648ce3d040302"))  # ecdsa-with-SHA256
-_ALWAYS: Final = _sequence(_der(0x17, b"700101000000Z"), _der(0x18, b"99991231235959Z"))  # whatever a clock says
+# The validity period of every certificate: from 1970 to 9999, so that a machine with a wrong clock accepts it, too.
+_ALWAYS: Final = _sequence(_der(0x17, b"700101000000Z"), _der(0x18, b"99991231235959Z"))
 
 
 # --- certificates -------------------------------------------------------------------------------------------------
@@ -152,14 +156,14 @@ _ALWAYS: Final = _sequence(_der(0x17, b"700101000000Z"), _der(0x18, b"9999123123
 
 @dataclass(frozen=True)
 class Authority:
-    """What issues the certificates of one cluster. `certificate` is its own, in PEM."""
+    """The certificate authority of one cluster: its private `key`, and its self-signed `certificate` in PEM."""
 
     key: Key
     certificate: str
 
     @classmethod
     def new(cls) -> Authority:
-        """An authority with a key of its own."""
+        """Create an authority with a new random key."""
         key = Key.new()
         name = _name_of_authority(key)
         extensions = (
@@ -169,7 +173,8 @@ class Authority:
         return cls(key, _issue(key, name, name, key.public, extensions))
 
     def issue(self, machine: str, public: bytes, hosts: Iterable[str]) -> str:
-        """A certificate, in PEM, for this `machine` with the key `public`, which clients reach at these `hosts`."""
+        """Issue a certificate, in PEM, for `machine` and its `public` key. It is valid for the names and addresses in
+        `hosts`."""
         extensions = (
             _extension("551d13", _sequence(), critical=True),  # basicConstraints: no CA
             _extension("551d0f", _der(3, b"\7\x80"), critical=True),  # keyUsage: digitalSignature
@@ -180,17 +185,18 @@ class Authority:
 
 
 def fingerprint(certificate: str) -> bytes:
-    """The SHA-256 digest of a `certificate` in PEM. By this a newcomer recognises the authority. Raises ValueError."""
+    """The SHA-256 digest of a `certificate` in PEM. A joining node recognises the authority by it. Raises
+    ValueError."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate)).digest()
 
 
 def key_in(certificate: bytes) -> bytes:
-    """The public key in a `certificate`, in DER, that an authority has issued."""
+    """Extract the public key from a `certificate` in DER. Works only for certificates that this module has issued."""
     return certificate.partition(_PUBLIC_KEY + b"\3\x42\0")[2][:65]
 
 
 def is_host(name: str) -> bool:
-    """Whether a certificate can be for `name`."""
+    """Whether `name` is a host name or an IP address that can be put into a certificate."""
     try:
         return len(_alternative(name)) > 2
     except UnicodeError:
@@ -198,20 +204,21 @@ def is_host(name: str) -> bool:
 
 
 def is_for(certificate: str, host: str) -> bool:
-    """Whether clients that reach a server at `host` take this `certificate`, in PEM. Raises ValueError."""
+    """Whether `certificate`, in PEM, is valid for the host name or IP address `host`. Raises ValueError."""
     if not is_host(host):
         return False
     wanted, certified = _alternative(host), ssl.PEM_cert_to_DER_cert(certificate)
-    return wanted in certified or (wanted[0] == 0x82 and wanted.lower() in certified.lower())  # the name of a host
+    # The tag 0x82 marks a host name. Those are compared without case, but the bytes of an IP address are not.
+    return wanted in certified or (wanted[0] == 0x82 and wanted.lower() in certified.lower())
 
 
 def is_of(certificate: str, machine: str) -> bool:
-    """Whether this `certificate`, in PEM, is that of `machine`. Raises ValueError."""
+    """Whether `certificate`, in PEM, was issued to `machine`. Raises ValueError."""
     return _name(machine) in ssl.PEM_cert_to_DER_cert(certificate)
 
 
 def _name(text: str) -> bytes:
-    """The name `CN=text`."""
+    """Encode the X.509 name `CN=text` in DER."""
     return _sequence(_der(0x31, _sequence(_id("550403"), _der(12, text.encode()))))
 
 
@@ -220,7 +227,7 @@ def _name_of_authority(key: Key) -> bytes:
 
 
 def _alternative(name: str) -> bytes:
-    """One of the names of a server: an IP address or the name of a host."""
+    """Encode an IP address or a host name as an entry of the extension subjectAltName."""
     try:
         return _der(0x87, ip_address(name).packed)
     except ValueError:

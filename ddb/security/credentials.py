@@ -3,7 +3,7 @@
 It is a JSON object with the addresses of the `servers`, the certificate of the cluster's `authority`, by which a client
 knows that it talks to the right servers, and a secret `token`. Only its owner may read the file.
 
-A token has 256 random bits, so nobody can guess it, and its SHA-256 gives nothing away. The cluster keeps only this
+A token has 256 random bits, so nobody can guess it or recover it from its SHA-256 hash. The cluster stores only that
 hash.
 """
 
@@ -29,18 +29,19 @@ if TYPE_CHECKING:
 ADMIN: Final = "admin.ddb"
 """The registry's file with the first administrator's credentials."""
 USES_MAX: Final = 1000
-"""One join code lets at most so many nodes join."""
+"""The most nodes that can join with one join code."""
 CURVE: Final = "prime256v1"
-"""OpenSSL 3.0 takes several milliseconds to choose among all curves. Every program knows this one (RFC 8446 §9.1)."""
+"""The only curve that ddb offers for the TLS key exchange. With all curves enabled, OpenSSL 3.0 takes several
+milliseconds to choose one. Every TLS implementation supports this one (RFC 8446 §9.1)."""
 
 
 def new_token() -> str:
-    """A new secret."""
+    """Generate a random token for a user."""
     return secrets.token_urlsafe(32)
 
 
 def hash_token(token: str) -> str:
-    """The hash by which the cluster knows `token`."""
+    """The SHA-256 hash of `token`, which the cluster stores in place of the token."""
     return sha256(token.encode("utf-8", "surrogatepass")).hexdigest()
 
 
@@ -68,7 +69,7 @@ class Credentials:
             raise BadRequest(f"{path} has no credentials; `ddb user add` writes such a file.") from None
 
     def save(self, path: str | Path) -> None:
-        """Write the new file `path`, which nobody else may read. Raises OSError, also if there is such a file."""
+        """Write the credentials to a new file that only its owner may read. Raises OSError, also if `path` exists."""
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(handle, "w", encoding="utf-8") as file:
             json.dump(asdict(self), file, indent=1)
@@ -78,17 +79,18 @@ class Credentials:
 
     @property
     def introduction(self) -> bytes:
-        """The first request on each connection, which says who asks."""
+        """The encoded `auth` request, which a client sends first on each connection."""
         return encode({"op": "auth", "token": self.token})
 
     def context(self) -> ssl.SSLContext:
-        """How a client speaks TLS with the servers of this authority. Raises BadRequest."""
+        """The TLS context for a client, which trusts only servers that this authority has certified. Raises
+        BadRequest."""
         return _context(self.authority)
 
 
 @lru_cache(16)
 def _context(authority: str) -> ssl.SSLContext:
-    import ssl  # which takes long, and few clients need it
+    import ssl  # imported late, because it is slow to load and most clients don't use TLS
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

@@ -1,17 +1,19 @@
 """How a machine gets its certificate.
 
-The registry has the authority. It makes *join codes*: the fingerprint of the authority, and a secret that works for one
-hour, once or as often as the operator says. A newcomer makes a key, and sends the secret only to a registry whose
-authority has that fingerprint. So nobody between them learns the secret, and nobody else can pose as the registry.
+The registry is the certificate authority. It makes *join codes*, which consist of the authority's fingerprint and a
+secret. A code works for one hour, once or as often as the operator says. A new node generates a key, and sends the
+secret only to a registry whose authority has that fingerprint. So nobody in between learns the secret, and nobody else
+can pose as the registry.
 
 Invariants:
-- Each certificate takes one use of a code, also one for new names. A node that missed the answer asks again, and gets
-  the same certificate.
-- A machine keeps its key. Nobody gets a certificate for a machine that has joined or registered with another key.
+- Each new certificate costs one use of a code, even if it only adds host names. A node that missed the reply asks
+  again, and gets the same certificate.
+- A machine keeps its key. Once it has joined or registered, nobody gets a certificate in its name for another key.
 
-    authority.pem     of the registry: the authority's key and certificate. Only joining needs it
-    codes.json        of the registry: the hashes of the secrets, what they were used for, and the machines' keys
-    certificate.pem   of every machine: its key, its certificate, and that of the authority
+The files:
+- authority.pem, at the registry: the authority's key and certificate. Only joining needs it.
+- codes.json, at the registry: the hashes of the secrets, what each was used for, and the machines' public keys.
+- certificate.pem, at every machine: its key, its certificate, and the authority's certificate.
 """
 
 from __future__ import annotations
@@ -49,8 +51,8 @@ SECRET_BYTES: Final = 10
 VALID_S: Final = 3600
 HOSTS_MAX: Final = 50
 ANSWER_S: Final = 3.0
-PATIENCE_S: Final = 10.0  # for a registry that is being started at the same time
-REGISTRY: Final = "registry"  # the name in its certificate
+PATIENCE_S: Final = 10.0  # how long a joining node keeps trying to reach the registry, which may still be starting
+REGISTRY: Final = "registry"  # the machine name in the registry's certificate
 AUTHORITY: Final = "authority.pem"
 CERTIFICATE: Final = "certificate.pem"
 CODE: Final = re.compile(r"(?<![\w-])(?:[A-Z2-7]{4}-?){10}(?![\w-])", re.ASCII | re.IGNORECASE)
@@ -66,15 +68,16 @@ def hosts_of(host: str, *others: str) -> list[str]:
 
 
 def command_of(server: str) -> str:
-    """How people start a "node" or a "registry", if they have the same kind of installation as this process."""
+    """The shell command that starts a "node" or a "registry", for use in messages. It assumes that ddb is installed in
+    the same way as for this process: as a package, or as a single zip file."""
     root = Path(__file__).parents[2]
     if root.is_dir():
         return f"python3 -m ddb.{server}"
-    return f"{'python3 ' if root.suffix else ''}{root.name} {server}"  # ddb.pyz, perhaps installed as ddb
+    return f"{'python3 ' if root.suffix else ''}{root.name} {server}"  # the zip file ddb.pyz, perhaps renamed to ddb
 
 
 def join_command(registry: str, code: str) -> str:
-    """The command for the host of a new node."""
+    """The command that an operator runs on a new node's host to join it with `code`."""
     return f"{command_of('node')} -ra {registry} --host ITS-ADDRESS --join {code}"
 
 
@@ -84,7 +87,7 @@ def is_exposed(host: str) -> bool:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         return not all(ip_address(address[0]).is_loopback for *_, address in found)
     except (OSError, ValueError):
-        return False  # nobody can listen there
+        return False  # the host does not resolve, so the server won't start at all
 
 
 def _save(path: Path, content: str) -> None:
@@ -97,7 +100,10 @@ def _save(path: Path, content: str) -> None:
 
 
 class Issuer:
-    """The authority and the join codes in the registry's `directory`. Clients reach the registry at these `hosts`."""
+    """The registry's certificate authority: it makes join codes, and exchanges them for certificates.
+
+    Its files are in `directory`. `hosts` are the registry's names and addresses, for its own certificate.
+    """
 
     def __init__(
         self,
@@ -106,7 +112,8 @@ class Issuer:
         authority: Authority | None = None,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """Begin with a new `authority`, or with the one in the directory. Raises StartupError."""
+        """Save the given `authority`, or without one load the saved one. Then issue the registry a new certificate.
+        Raises StartupError."""
         self._now = now
         self._codes_path = directory / "codes.json"
         path = directory / AUTHORITY
@@ -120,7 +127,7 @@ class Issuer:
                 self._codes = json.loads(text.read(self._codes_path))
             own = Key.new()
             issued = self.authority.issue(REGISTRY, own.public, hosts)
-            with contextlib.suppress(OSError):  # on a full disk, the certificate of the last start has to do
+            with contextlib.suppress(OSError):  # if the disk is full, keep the certificate from the last start
                 _save(directory / CERTIFICATE, own.pem + issued + self.authority.certificate)
         except PermissionError as error:
             raise StartupError(f"{error.filename} belongs to another user; have the registry's user own it.") from None
@@ -129,7 +136,7 @@ class Issuer:
         self.certificate = Certificate(directory / CERTIFICATE)
 
     def invite(self, uses: int = 1) -> str:
-        """Make a join code that gives so many certificates."""
+        """Make a join code that can be exchanged for `uses` certificates."""
         secret, now_s = secrets.token_bytes(SECRET_BYTES), self._now()
         codes = {hash: code for hash, code in self._codes.items() if "key" in code or now_s < code["until"]}
         self._keep({**codes, sha256(secret).hexdigest(): {"until": now_s + VALID_S, "uses": uses}})
@@ -144,8 +151,8 @@ class Issuer:
             raise ReadOnly("The registry's disk refuses to write; free some space there, then try again.") from None
 
     def join(self, request: dict[str, Any]) -> tuple[str, bool]:
-        """The certificate for the node that sends `request`, and whether it was made now. Raises Forbidden or
-        BadRequest."""
+        """Exchange the join code in `request` for a certificate. Returns the certificate, and whether it is new: a node
+        that repeats its request gets the one that it was issued before. Raises Forbidden or BadRequest."""
         hash = sha256(_bytes(request, "secret")).hexdigest()
         code = self._codes.get(hash)
         if code is None:
@@ -167,21 +174,25 @@ class Issuer:
         certificate = self.authority.issue(machine_of(id), public, hosts)
         codes = {name: other for name, other in self._codes.items() if name != hash}
         use, left = {"until": code["until"], **asked, "certificate": certificate}, code.get("uses", 1) - 1
-        # The last use takes the place of the code. Version 5.0.0 knows that form, and counts no `uses`.
+        # Each use is recorded as "HASH/USES-LEFT". The last one instead overwrites the code's own record, which is how
+        # version 5.0.0 marks a used code. That version ignores `uses`.
         self._keep(codes | ({f"{hash}/{left}": use, hash: {**code, "uses": left}} if left else {hash: use}))
         return certificate, True
 
     def keys_of(self, id: str) -> set[str]:
-        """The public keys with which the machine of the node `id` is known."""
+        """The public keys, in hex, that are on record for the machine of the node `id`."""
         machine = machine_of(id)
         return {use["key"] for use in self._codes.values() if "key" in use and machine_of(use["id"]) == machine}
 
     def has_shown(self, id: str, public: bytes) -> None:
-        """The machine of the node `id` has shown a certificate for the key `public`. The file of the codes may be lost,
-        or an old copy, and then any code would do to take the identity of this machine."""
+        """Record that the machine of the node `id` has connected with a certificate for the key `public`.
+
+        This matters if codes.json was lost, or restored from an old copy. Without a key on record, anybody with a join
+        code could get a certificate in this machine's name.
+        """
         if not self.keys_of(id):
             self._codes[machine_of(id)] = {"id": id, "key": public.hex()}
-            with contextlib.suppress(ReadOnly):  # it is saved with the next code
+            with contextlib.suppress(ReadOnly):  # if the disk is full, the key is saved with the next join code
                 self._keep(self._codes)
 
 
@@ -208,7 +219,8 @@ def _bytes(request: dict[str, Any], field: str) -> bytes:
 
 
 def unsecured(server: str, arguments: Sequence[str] | None, cause: str, secure: str) -> StartupError:
-    """The refusal of a server that other machines reach. The option `secure` would secure it."""
+    """The error for a server that would be open to other machines without security. Its message gives the `cause`, and
+    two ways to start the server: with the option `secure`, or with --insecure."""
     command = f"{command_of(server)} {shlex.join(sys.argv[1:] if arguments is None else arguments)}"
     return StartupError(
         f"{cause}\n  {command} {secure}\n"
@@ -224,14 +236,15 @@ def own_certificate(
     hosts: Sequence[str],
     addresses: Sequence[str] = (),
 ) -> Certificate:
-    """The certificate of the node `id` in its data `directory`. Raises StartupError.
+    """Load the certificate of the node `id` from its data `directory`, or get one from the `registry`.
 
-    The `registry` issues it for the join `code`, which may be in a file, unless there is one from its authority for
-    this node and all its `hosts`. A new one is for the `addresses` of these, too.
+    `code` is a join code, or a file that contains one. It is not used if the node already has a certificate from the
+    same authority that covers all its `hosts`. A new certificate also covers `addresses`, the IP addresses of those
+    hosts. Raises StartupError.
     """
     path = directory / CERTIFICATE
     if isinstance(code, Path) and not os.path.lexists(code) and BEGIN in _content(path):
-        code = None  # it has done its work, and somebody has tidied up
+        code = None  # the node has joined already, and somebody has since deleted the file with the used code
     if code is None:
         return Certificate(path)
     prefix, secret = _parts(_code_in(code) if isinstance(code, Path) else code)
@@ -255,14 +268,15 @@ def own_certificate(
     except StartupError as error:
         if known is None:
             raise
-        # Codes stay in files of settings. `check_certificate` says whether the node can do with what it has.
+        # A used code often stays in a configuration file, so don't fail for it. `check_certificate` decides later
+        # whether the old certificate is good enough.
         log.warning("The certificate stays as it is. %s", error.message)
     return Certificate(path)
 
 
 def check_certificate(directory: Path, told: str, others: Iterable[str]) -> list[str]:
-    """Raise StartupError unless the certificate in `directory` is for the host that clients are `told`. Returns a
-    warning if it lacks some of the node's `others` names."""
+    """Raise StartupError unless the certificate in `directory` covers the host that the node has `advertised` to
+    clients. Returns a list with one warning if it does not cover some of the node's other names, `others`."""
     path = directory / CERTIFICATE
     issued = _issued(path)
     remedy = "Start the node with --join and a new code from `ddb invite`. It keeps its identity and its data."
@@ -279,7 +293,7 @@ def check_certificate(directory: Path, told: str, others: Iterable[str]) -> list
 def _content(path: Path) -> str:
     """The text of a file, which is empty if there is no such file. Raises StartupError."""
     try:
-        return text.read(path, "replace")  # a key may be whole though the certificate beside it is damaged
+        return text.read(path, "replace")  # tolerate bad bytes: the key may be intact even if a certificate is damaged
     except FileNotFoundError:
         return ""
     except OSError as error:
@@ -287,14 +301,14 @@ def _content(path: Path) -> str:
 
 
 def _issued(path: Path) -> str:
-    """The certificate in the file `path` that is not the authority's."""
+    """The machine's own certificate, which is the first one in the file `path`. The authority's comes after it."""
     return BEGIN + _content(path).split(BEGIN)[1].partition(END)[0] + END
 
 
 def _code_in(path: Path) -> str:
-    """The join code in a file, which may have all that `ddb invite` prints. Raises StartupError."""
+    """Find the join code in a file, which may contain the whole output of `ddb invite`. Raises StartupError."""
     content = _content(path)
-    # The name of a host may look like a code, and stands before it in a command.
+    # If the file has a whole command, search only after --join. A host name before it could look like a code.
     codes = CODE.findall(content.partition("--join ")[2] or content)
     if len(set(codes)) != 1:
         what = "several join codes" if codes else "no join code"
@@ -304,17 +318,21 @@ def _code_in(path: Path) -> str:
 
 
 def _parts(code: str) -> tuple[bytes, bytes]:
-    """How the authority's fingerprint begins, and the secret, from a join `code`. Raises StartupError."""
+    """Split a join `code` into the first bytes of the authority's fingerprint, and the secret. Raises StartupError."""
     with contextlib.suppress(ValueError):
-        raw = b32decode(text.decode(os.fsencode(code)).upper().replace("-", "").strip())  # it may be "$(cat FILE)"
+        # The code may come from "$(cat FILE)", so it may have a byte order mark or a line ending.
+        raw = b32decode(text.decode(os.fsencode(code)).upper().replace("-", "").strip())
         if len(raw) == FINGERPRINT_BYTES + SECRET_BYTES:
             return raw[:FINGERPRINT_BYTES], raw[FINGERPRINT_BYTES:]
     raise StartupError("This is not a join code; copy all of what the registry shows. For a file, write --join-file.")
 
 
 def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> tuple[str, str]:
-    """The certificate that `request` asks for, and that of the registry's authority, whose fingerprint must begin with
-    `prefix`. Raises StartupError."""
+    """Ask the registry for a certificate. Returns it, and the certificate of the authority. Raises StartupError.
+
+    The first connection is unverified, and only fetches the authority's certificate, whose fingerprint must begin with
+    `prefix`. The second verifies the registry against that authority, and sends `request` with its secret.
+    """
     where = wire.format_address(*registry)
     deadline_s = time.monotonic() + PATIENCE_S
     logged = ""
@@ -323,7 +341,9 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             pem = str(ask(registry, context, {"op": "authority"})["authority"])
-            authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))  # what follows in `pem` is not hashed
+            # Keep only the certificate that the fingerprint covers. Otherwise an attacker could append a second
+            # authority to `pem`, and OpenSSL would trust both.
+            authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))
             if not fingerprint(authority).startswith(prefix):
                 raise StartupError(f"The server at {where} is not the registry that issued this join code.")
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -341,8 +361,11 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
 
 
 def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[str, Any], machine: str = "") -> Any:
-    """The reply of the server at `address`, which must be `machine` if that is given. `context` is for TLS. Raises
-    OSError, or a DdbError, also if the server answers with an error."""
+    """Send `request` to the server at `address`, and wait for its reply.
+
+    With a `context`, the connection uses TLS, and the server's certificate must name `machine` if that is given. Raises
+    OSError, or a DdbError if the reply is invalid or an error.
+    """
 
     def encrypt(sock: socket.socket) -> socket.socket:
         assert context is not None
@@ -369,7 +392,8 @@ def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[
 
 
 def _own_key(path: Path) -> Key:
-    """The key in `path`. It is written before it is used, so that a node that was killed asks with the same one."""
+    """Load the node's private key from `path`, or generate one. A new key is saved before it is used, so that a node
+    that is killed while joining asks again with the same key."""
     if not path.exists():
         _save_own(path, Key.new().pem)
     try:

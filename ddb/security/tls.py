@@ -1,13 +1,14 @@
 """TLS in the event loop, and the certificate with which a process proves which machine it is.
 
-A connection uses a `TlsSocket` like any other socket, so plain connections pay nothing. OpenSSL works on buffers in
-memory and never sees the socket.
+A connection uses a `TlsSocket` like any other socket, so plain connections have no overhead from TLS. OpenSSL works on
+buffers in memory and never sees the socket.
 
 Invariants:
-- `recv` returns all records that have come. So nothing waits inside OpenSSL while the selector sleeps.
-- In one call, OpenSSL handles any number of messages that serve only TLS itself, like KeyUpdate. An unauthenticated
-  client could keep the loop busy with them. So `recv` gives OpenSSL one record at a time, and counts the records
-  without data.
+- `recv` decrypts all complete records that it has read. The selector can't see data that is left inside OpenSSL, and
+  would never report it.
+- Some TLS records, like KeyUpdate, carry no data, and OpenSSL handles any number of them in one call. An
+  unauthenticated client could keep the loop busy with them. So `recv` gives OpenSSL one record at a time, and closes a
+  connection that sends too many without data.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from ddb.security.certificates import key_in
 from ddb.security.credentials import CURVE
 from ddb.util import clock, text
 
-RECORD_BYTES: Final = 1 << 14  # the largest (RFC 8446 §5.1)
-RECORD_HEAD_BYTES: Final = 5  # the last two of them are the length
-ENCRYPTED_BYTES_MAX: Final = RECORD_BYTES + 2048  # of a record, without its head (RFC 5246 §6.2.3)
-SEND_BYTES: Final = 1 << 16  # are encrypted for one system call
-EMPTY_RECORDS_MAX: Final = 100  # of one connection; the handshake takes a few
+RECORD_BYTES: Final = 1 << 14  # the most plaintext that one TLS record can hold (RFC 8446 §5.1)
+RECORD_HEAD_BYTES: Final = 5  # the header of a record; its last two bytes are the record's length
+ENCRYPTED_BYTES_MAX: Final = RECORD_BYTES + 2048  # the largest record, without its header (RFC 5246 §6.2.3)
+SEND_BYTES: Final = 1 << 16  # how much data is encrypted for one `send` system call
+EMPTY_RECORDS_MAX: Final = 100  # how many records without data a connection may send; the handshake needs a few
 NO_TLS: Final = "it does not speak TLS"
 CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
@@ -42,15 +43,15 @@ _REASONS: Final = {
 }
 _OTHER_HOST: Final = (62, 64)  # OpenSSL's codes: X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
-# Every request passes these, and `super()` is slow.
+# The plain socket's methods. Every request calls them, and this is faster than going through `super()`.
 _recv: Final = socket.socket.recv
 _send: Final = socket.socket.send
 
 
 class TlsSocket(socket.socket):
-    """Takes the place of `sock`, speaks TLS, and otherwise behaves like a plain socket that never blocks.
+    """A non-blocking socket that encrypts with TLS. It takes over the file descriptor of `sock`.
 
-    A server shakes hands in `recv`. A client calls `shake_hands` first.
+    On a server, the handshake happens within the first calls of `recv`. A client calls `shake_hands` first.
     """
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, is_server: bool) -> None:
@@ -59,9 +60,9 @@ class TlsSocket(socket.socket):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, is_server)
-        self._received = b""  # the beginning of a record
-        self._encrypted = b""  # is still to be sent
-        self._under_way = 0  # so many bytes of the data are in `_encrypted`
+        self._received = b""  # the start of a record whose end has not arrived yet
+        self._encrypted = b""  # encrypted bytes that the kernel has not taken yet
+        self._under_way = 0  # how many bytes of the caller's data are encrypted, but not yet reported as sent
         self._empty_records = 0
 
     def shake_hands(self, timeout_s: float) -> None:
@@ -87,7 +88,8 @@ class TlsSocket(socket.socket):
         raise TimeoutError
 
     def recv(self, buflen: int = RECORD_BYTES, flags: int = 0) -> bytes:
-        """Return the bytes that have come, decrypted. Empty at the end. Raises OSError, BlockingIOError included."""
+        """Read from the socket, and return the decrypted data, or b"" at the end of the stream. Raises BlockingIOError
+        if no data is ready yet, and OSError on a failure."""
         received = _recv(self, buflen)
         if not received or self._tls is None:
             return received
@@ -119,11 +121,13 @@ class TlsSocket(socket.socket):
             raise BlockingIOError
         if not records[-1]:
             with contextlib.suppress(OSError):
-                super().shutdown(socket.SHUT_RD)  # so that a selector goes on to report the end
+                # The other side has closed the TLS session. Make the selector report the socket again, so that the next
+                # `recv` returns b"".
+                super().shutdown(socket.SHUT_RD)
         return b"".join(records)
 
     def _alert(self, error: ssl.SSLError) -> OSError:
-        """Tell the other side that TLS has failed. Returns the error that a plain socket would raise."""
+        """Send the TLS alert for `error` to the other side. Returns an OSError for the caller to raise."""
         with contextlib.suppress(OSError):
             self.setblocking(False)
             self._flush()
@@ -131,7 +135,8 @@ class TlsSocket(socket.socket):
         return ConnectionAbortedError(errno.ECONNABORTED, reason_of(error))
 
     def send(self, data: Any, flags: int = 0) -> int:
-        """Encrypt `data` and send it. Returns how much of it has left. The next call must begin with the rest."""
+        """Encrypt and send `data`. Returns how many of its bytes were sent. The next call must pass the remaining bytes
+        first, because some of them may be encrypted already."""
         assert self._tls is not None
         size = len(data)
         sent = 0
@@ -149,7 +154,7 @@ class TlsSocket(socket.socket):
         return sent
 
     def _flush(self) -> bool:
-        """Send what is encrypted. Returns whether all of it has left."""
+        """Send the encrypted bytes that are waiting. Returns whether the kernel has taken them all."""
         self._encrypted += self._outgoing.read()
         try:
             while self._encrypted:
@@ -161,7 +166,7 @@ class TlsSocket(socket.socket):
     def shutdown(self, how: int) -> None:
         """Tell the other side that no more will be sent. Later bytes are not decrypted any more."""
         if self._tls is not None:
-            with contextlib.suppress(OSError):  # it has not said the same yet
+            with contextlib.suppress(OSError):  # `unwrap` raises because the other side has not closed its half yet
                 self._tls.unwrap()
             self._tls = None
             self._flush()
@@ -169,19 +174,19 @@ class TlsSocket(socket.socket):
 
     @property
     def machine(self) -> str:
-        """The name in the certificate of the other side, or an empty text if it has shown none."""
+        """The machine name in the other side's certificate, or "" if it has shown no certificate."""
         with contextlib.suppress(ValueError, AttributeError):  # before the handshake is done, and after `shutdown`
             return name_in(self._tls.getpeercert())  # type: ignore[union-attr]
         return ""
 
     @property
     def key(self) -> bytes:
-        """The public key of the `machine`, if there is one."""
+        """The public key in the other side's certificate, or b"" if it has shown no certificate."""
         return key_in(self._tls.getpeercert(binary_form=True) or b"") if self._tls is not None else b""
 
 
 def name_in(certificate: dict[str, Any] | None) -> str:
-    """The name in a verified `certificate`."""
+    """The common name (CN) in a `certificate` as `getpeercert` returns it, or "" if there is none."""
     return str(dict(part[0] for part in (certificate or {}).get("subject", ())).get("commonName", ""))
 
 
@@ -194,10 +199,11 @@ def reason_of(error: ssl.SSLError) -> str:
 
 
 class Certificate:
-    """The certificate of this process. The file `path` has its key, itself, and the certificate of its authority."""
+    """This process's TLS identity, loaded from `path`. That file has the private key, the process's certificate, and
+    the authority's certificate."""
 
     def __init__(self, path: Path) -> None:
-        """Raises StartupError."""
+        """Load the file. Raises StartupError if it is missing or damaged."""
         try:
             pem = text.read(path, "replace")
             self.authority = BEGIN + pem.rpartition(BEGIN)[2].rstrip() + "\n"
@@ -214,22 +220,25 @@ class Certificate:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_ecdh_curve(CURVE)
-        context.check_hostname = False  # machines know one another by their ids
+        context.check_hostname = False  # `dial` checks the machine name in the certificate instead
         context.verify_mode = ssl.CERT_OPTIONAL if protocol == ssl.PROTOCOL_TLS_SERVER else ssl.CERT_REQUIRED
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
-        context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # messages have lengths, so no end is missed
+        # Accept a connection that closes without TLS's closing message. That is safe, because each ddb message has a
+        # length, so a truncated one is noticed anyway.
+        context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
         context.load_cert_chain(path)
         context.load_verify_locations(cadata=self.authority)
         if protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # nobody resumes a session
+            context.num_tickets = 0  # ddb's clients never resume a TLS session, so issue no tickets for that
         return context
 
     def accept(self, sock: socket.socket) -> socket.socket:
-        """Speak TLS with the client on `sock`. Raises OSError."""
+        """Wrap the accepted socket `sock` in TLS, as the server. Raises OSError."""
         return TlsSocket(sock, self._server, is_server=True)
 
     def dial(self, sock: socket.socket, machine: str) -> TlsSocket:
-        """Speak TLS with the server on `sock`, which must be `machine`. `sock` has a timeout. Raises OSError."""
+        """Do the TLS handshake as the client, and check that the server's certificate names `machine`. Blocks for up to
+        the timeout of `sock`, which must have one. Raises OSError."""
         timeout_s = sock.gettimeout()
         assert timeout_s is not None
         encrypted = TlsSocket(sock, self.client, is_server=False)
@@ -245,7 +254,11 @@ class Certificate:
 
 @contextlib.contextmanager
 def _for_openssl(path: Path, pem: str) -> Iterator[Path]:
-    """A file with the text `pem` of `path`. OpenSSL takes a key only from a file, and knows no UTF-16."""
+    """Yield a file that OpenSSL can read and that contains `pem`, the decoded text of `path`.
+
+    OpenSSL loads a key only from a file, and can't read UTF-16. So if an editor has changed the encoding or the line
+    endings, this is a temporary copy. Otherwise it is `path` itself.
+    """
     if path.read_bytes() == pem.encode("ascii"):
         yield path
     else:
@@ -258,6 +271,7 @@ def _for_openssl(path: Path, pem: str) -> Iterator[Path]:
 def machine_of(node: str) -> str:
     """The name in the certificate of the node with this id.
 
-    A node that has quarantined its data rejoins with a new id on the same machine. The part before the "+" stays.
+    A node that has set its data aside rejoins under a new id, `OLD-ID+SUFFIX`. Only the part before the "+" counts
+    here, so the node keeps its certificate.
     """
     return f"node {node.partition('+')[0]}"

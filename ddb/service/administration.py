@@ -1,5 +1,5 @@
-"""The operations for administrators. They change who is a member, who leads, which version's features the cluster uses,
-and whether it takes plain connections.
+"""The operations for administrators: changing the members, moving the leadership, raising the feature level, and
+requiring TLS.
 
 The leader alone decides about these (forwarding.py passes the requests on to it). It refuses a change that no majority
 could commit.
@@ -48,14 +48,17 @@ class Administration:
         self._peers = peers
         self._autopilot = autopilot
         self._now = now
-        self._transfers: list[Responder] = []  # that wait for another member to lead
-        self._unanswered: list[tuple[str, Responder, DdbError]] = []  # removals of a leader, whose reply was lost
-        self._postponed: list[Callable[[], None]] = []  # changes that wait for a voter's next heartbeat
+        self._transfers: list[Responder] = []  # `transfer` requests that wait for the new leader to take over
+        # Requests to remove the leader that got no reply from it: the leader's id, the client, and the timeout error to
+        # report if the log doesn't show the removal either.
+        self._unanswered: list[tuple[str, Responder, DdbError]] = []
+        self._postponed: list[Callable[[], None]] = []  # retries of changes that found no majority (see `patient`)
 
     # --- members ------------------------------------------------------------------------------------------------
 
     def remove(self, request: Request, responder: Responder) -> None:
-        """Remove a member for good. Or refuse the machine of a node that has a certificate and is no member."""
+        """Remove a member permanently, and revoke its machine's certificate. In a secured cluster, `name` may also be
+        the id of a node that is no longer a member. Then only its certificate is revoked."""
         config = self._raft.config
         id = str(request.get("name"))
         if config.member(id) is None and self._identity.has_certificate and NODE_ID.fullmatch(id):
@@ -66,7 +69,8 @@ class Administration:
         present = {self._identity.id, *self._peers.introduced()}
         machine = machine_of(member.id)
         if machine not in [machine_of(other.id) for other in config.members if other.id in present]:
-            # No other node uses this certificate: the machine was not repaired, and its data was not copied.
+            # Revoke the certificate only if no connected member still uses it. A node that was repaired rejoins under a
+            # new id, but with the same certificate.
             config = replace(config, removed=(*config.removed, machine))
         if not config.voters:
             raise BadRequest(f"{member.name!r} is the last voter; a cluster can't be without any.")
@@ -77,7 +81,10 @@ class Administration:
         self._change(config, responder)
 
     def patient(self, change: Callable[[Request, Responder], None]) -> Begin:
-        """`change`, but it waits a moment for a majority. After a short pause of a machine, a voter only seems gone."""
+        """Wrap the handler `change`, so that it is retried for a moment if too few voters seem to be alive.
+
+        After a short pause of a machine, a healthy voter looks dead until its next reply arrives.
+        """
 
         def attempt(request: Request, responder: Responder, until: float) -> None:
             try:
@@ -97,10 +104,10 @@ class Administration:
         return handle
 
     def confirming(self, remove: Begin) -> Begin:
-        """`remove`, at a member that may have to pass it on.
+        """Wrap the handler `remove`, so that a client that removes the leader through a follower gets an answer.
 
-        If a leader is removed, the members close its connections as soon as they know that, and its reply may still be
-        on its way. Then this member's own log has the answer.
+        The members close their connections to a removed leader as soon as they learn of the removal, so its reply may
+        be lost. The follower then looks in its own log whether the removal was committed.
         """
 
         def handle(request: Request, responder: Responder, **user: int) -> None:
@@ -120,7 +127,8 @@ class Administration:
         return handle
 
     def _confirm_removals(self, now: float) -> None:
-        """Answer for a leader whose removal is committed."""
+        """Answer the requests to remove the leader whose replies were lost: with success once the local log shows the
+        removal as committed, or with the timeout at their deadline."""
         raft = self._raft
         for id, responder, error in self._unanswered:
             if id in raft.config.removed and raft.config_index <= raft.commit:
@@ -130,7 +138,7 @@ class Administration:
         self._unanswered = [(id, responder, error) for id, responder, error in self._unanswered if not responder.done]
 
     def promote(self, request: Request, responder: Responder) -> None:
-        """Let a learner vote."""
+        """Make a learner a voter."""
         config = self._raft.config
         member = named_member(config, request, "name")
         if member.voter:
@@ -151,13 +159,14 @@ class Administration:
         self._change(config, responder)
 
     def _lacks_majority(self, config: Configuration) -> bool:
-        """Whether too few voters of `config` are alive, and have the data, to go on."""
+        """Whether the voters of `config` that are alive and have caught up are fewer than a majority."""
         progress = self._raft.progress
         able = {id: health for id, health in self._autopilot.health().items() if progress[id].has_applied}
         return failures_survived(config, self._identity.id, able, self._autopilot.timeouts) < 0
 
     def _change(self, config: Configuration, responder: Responder) -> None:
-        """Make `config` the configuration, unless that is committed already. Raises what Raft.change raises."""
+        """Propose `config` as the new configuration, or reply at once if it is the committed one already. Raises the
+        errors of `Raft.change`."""
         raft = self._raft
         if config == raft.config and raft.config_index <= raft.commit:
             responder.reply(b'{"ok":true,"rev":%d}' % raft.config_index)
@@ -167,7 +176,7 @@ class Administration:
     # --- security and versions ----------------------------------------------------------------------------------
 
     def authority(self, request: Request) -> Request:
-        """The certificate by which clients know the machines of this cluster. Any node answers this."""
+        """The certificate of the cluster's certificate authority, with which clients verify its servers."""
         certificate = self._identity.certificate
         if certificate is None:
             raise BadRequest(NOT_SECURED.format(self._identity.name))
@@ -191,14 +200,14 @@ class Administration:
         self._change(replace(config, secured=True), responder)
 
     def upgrade(self, request: Request, responder: Responder) -> None:
-        """Use what the new version brings."""
+        """Raise the cluster's feature level, once all members run a version that supports the new one."""
         introductions = {self._identity.id: {"levels": upgrades.LEVELS}, **self._peers.introductions()}
         self._change(upgrades.upgraded(self._raft.config, introductions), responder)
 
     # --- the leader ---------------------------------------------------------------------------------------------
 
     def transfer(self, request: Request, responder: Responder) -> None:
-        """Have another voter lead, and reply once it does."""
+        """Transfer the leadership to another voter, and reply once that voter leads."""
         autopilot = self._autopilot
         is_named = request.get("to") is not None
         member = named_member(self._raft.config, request, "to") if is_named else autopilot.best_successor()
@@ -216,7 +225,7 @@ class Administration:
         self._transfers.append(responder)
 
     def tick(self, now: float) -> None:
-        """Answer the clients that wait for a new leader, or for a removal, or whose time is up."""
+        """Retry the postponed changes, and answer the removals and transfers that have finished or timed out."""
         if self._unanswered:
             self._confirm_removals(now)
         postponed, self._postponed = self._postponed, []

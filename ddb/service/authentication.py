@@ -1,16 +1,18 @@
-"""Authentication: a secured node finds out who asks, and whether they may.
+"""Authentication: a secured node finds out which user sent a request, and whether that user may make it.
 
 Rights are checked against the state from which a request is answered, or to which it is applied:
 
 - A write goes through the log with its user, and is checked when it is applied (state/users.py).
-- A read is checked when it is answered (replica/reads.py). A node that lags may not know yet that a right was taken
-  away, but then its data is from before that, too. A watch is checked again whenever the rights of any user change.
-- What only administrators may do is checked once this node has everything that was acknowledged before.
+- A read is checked when it is answered (replica/reads.py). A node that lags may not know yet that a right was revoked,
+  but then its data is also from before the revocation. A watch is checked again whenever the rights of any user change.
+- An administrator's request is checked once this node has applied all writes that were acknowledged before it.
 
-A node that has restarted applies its log only when there is a leader. Until then it can't vouch for users that the log
-adds, changes or removes. It tells them that it runs and has no leader, and nothing else: `ready` tells everybody that.
+A node that has restarted applies its log only when there is a leader. Until then, it can't authenticate users whom the
+unapplied entries add, change or remove. It tells such clients only that it runs and has no leader, which anybody can
+also learn from `ready`.
 
-Until the node requires TLS, clients without credentials may do everything: a running cluster is being secured.
+While a running cluster is being secured, its nodes don't require TLS yet, and clients without credentials may still do
+everything.
 """
 
 from __future__ import annotations
@@ -36,11 +38,11 @@ LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check c
 LEADERLESS_METRICS: Final = (
     "# HELP ddb_has_leader Whether this node knows a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"
 )
-_BY_KEYS: Final = Who.BY_KEYS  # looking up a member of an enum is slow
+_BY_KEYS: Final = Who.BY_KEYS  # cached, because looking up an enum member on every request is slow
 
 
 class Authentication:
-    """The checks of one node. `order` is that of the requests on its connections."""
+    """Authenticates and authorizes the requests at one node. `order` keeps each connection's requests in order."""
 
     def __init__(self, identity: NodeIdentity, replica: Replica, removals: Removals, order: RequestOrder) -> None:
         self._identity = identity
@@ -53,9 +55,11 @@ class Authentication:
         return self._identity.requires_tls(self._replica.raft.config)
 
     def begin(self, operation: Operation, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
-        """Call `begin(request, responder)` in its turn, if the client may do that. Raises a DdbError."""
+        """Authenticate the client, and then call `begin(request, responder)` once the earlier requests of its
+        connection allow it. Raises a DdbError if the request is refused."""
         connection = responder.connection
-        # The usual case: a known user goes on with reads or with writes of keys, whose handlers check the rights.
+        # The fast path: an authenticated user sends another read after a read, or another write after a write. The
+        # handlers of these operations check the rights to the keys themselves.
         if (
             operation.who is _BY_KEYS
             and connection.state is operation.ordering
@@ -73,7 +77,8 @@ class Authentication:
             self._identify(request["op"], responder, partial(self._begin, operation, begin, request, responder))
 
     def _admits(self, machine: str) -> bool:
-        """Whether `machine` has a certificate, and was not removed. It may join, also if it is no member now."""
+        """Whether the client has shown the certificate of a `machine` that was not removed. Such a machine may join the
+        cluster, even if it is not a member now."""
         return machine != "" and machine not in self._removals.ids
 
     def _begin(
@@ -87,12 +92,15 @@ class Authentication:
             self._order.add(operation.ordering, begin, request, responder)
 
     def _for_user(self, operation: Operation, begin: Begin, op: str, user: int) -> Begin:
-        """`begin`, for a `user` who has the right that `operation` declares. Raises Forbidden."""
+        """Wrap the handler `begin`, so that it runs only if `user` has the right that `operation` needs. Raises
+        Forbidden."""
         if operation.takes_user:
             begin = partial(begin, user=user)
         if operation.action is Action.WRITE or operation.who in (Who.USERS, Who.BY_KEYS, Who.OWNER):
-            return begin  # any check needs the command, so it is made when that is applied or answered
-        if operation.without_leader or operation.takes_user:  # a trace has to show an election, too
+            return begin  # the rights depend on the command, so they are checked when it is applied or answered
+        # These operations must work without a leader: a trace, for example, has to show an election. So check the
+        # rights against the local state, without asking the leader whether that is current.
+        if operation.without_leader or operation.takes_user:
             self.check(user, [op])
             return begin
         return partial(self._begin_checked, begin, user)
@@ -107,7 +115,7 @@ class Authentication:
     # --- who asks -----------------------------------------------------------------------------------------------
 
     def authenticate(self, request: dict[str, Any], responder: Responder) -> None:
-        """The op `auth`: the later requests of this connection are those of the user with the `token`."""
+        """Handle `auth`: all later requests on this connection are made as the user who owns the `token`."""
         if type(responder) is HttpResponder:
             raise BadRequest("Over HTTP, each request says who asks: send the header `Authorization: Bearer TOKEN`.")
         if type(request.get("token")) is not str:
@@ -120,7 +128,7 @@ class Authentication:
         self._find(request["token"], "auth", responder, known)
 
     def knows(self, token: str) -> bool:
-        """Whether somebody has this `token`."""
+        """Whether `token` belongs to a user, according to this node's state."""
         return self._replica.machine.users.with_token(hash_token(token)) is not None
 
     def lacks_credentials(self, responder: Responder) -> bool:
@@ -136,8 +144,8 @@ class Authentication:
         return connection.user not in users.by_id
 
     def _identify(self, op: str, responder: Responder, then: Callable[[User | None], None]) -> None:
-        """Call `then` with the user who asks for `op` at `responder`, or with None if it is nobody, and that is
-        allowed. Raises Unauthorized."""
+        """Find out which user sent the request `op`, and call `then` with that user. An anonymous client gives None, if
+        the node still allows those. Raises Unauthorized."""
         connection = responder.connection
         requires_tls = self.requires_tls()
 
@@ -156,7 +164,9 @@ class Authentication:
             try:
                 user = self._replica.machine.users.require(connection.user)
             except Unauthorized:
-                connection.set_user(None)  # so that it can't hold much, nor for long
+                # The user was removed. Mark the connection as unauthenticated again, so that the limits on memory and
+                # time for such connections apply.
+                connection.set_user(None)
                 raise
             then(user)
         elif requires_tls:
@@ -167,14 +177,15 @@ class Authentication:
             then(None)
 
     def _find(self, token: str, op: str, responder: Responder, then: Callable[[User], None]) -> None:
-        """Call `then` with the user who has this `token`, and asks for `op`. Raises Unauthorized and NoLeader."""
+        """Look up the user who owns `token`, and call `then` with it. If the local state can't be trusted for that,
+        first catch up with the leader. `op` is the requested operation. Raises Unauthorized and NoLeader."""
 
         def look_up() -> User:
             users = self._replica.machine.users
             user = users.with_token(hash_token(token))
             if not users.by_id and self._awaits_administrator:
                 raise NoLeader("This cluster is new, and its first node has yet to add the administrator; try again.")
-            if user is None and not users.by_id:  # the data is that of a cluster that was not secured
+            if user is None and not users.by_id:  # the cluster was created without security, so it has no first user
                 raise Unauthorized(
                     "This cluster has no users yet. Make an administrator on the host of a node: "
                     "ddb --server DATA-DIR/ddb.sock user add NAME --admin"
@@ -191,7 +202,9 @@ class Authentication:
             return
         responder.connection.set_user(None)
         if not is_new and (not OPERATIONS[op].without_leader or replica.raft.leader is not None):
-            responder.connection.await_reply(responder)  # the user may be so new that this node does not know it yet
+            # The user may be so new that this node does not know it yet. Catch up with the leader and look again, and
+            # hold back the connection's later requests meanwhile.
+            responder.connection.await_reply(responder)
             replica.reads.confirm(responder, lambda: attempt(lambda: then(look_up()), responder))
         elif op == "metrics":
             responder.reply(wire.encode({"ok": True, "text": LEADERLESS_METRICS}))
@@ -200,16 +213,23 @@ class Authentication:
 
     @property
     def _awaits_administrator(self) -> bool:
-        """Whether the founder has yet to add the first user (cluster/founding.py). Other nodes only see that the log
-        has nothing but the entry with which each term begins."""
+        """Whether the cluster is so new that its founder has not added the first user yet (cluster/founding.py).
+
+        The founder knows that from its own data. Other nodes infer it: the log has no more entries than there were
+        terms, so it holds only the empty entry with which each leader begins.
+        """
         replica = self._replica
         founding = self._identity.data.identity.founding or {}
         return founding.get("admin") is not None or replica.machine.applied <= replica.raft.term
 
     @cached_property
     def _changed_in_log(self) -> dict[str, int]:
-        """The users that the log changes or removes, each with the last revision that does, as far as that was not
-        applied when the first user came. The snapshot alone would give them back their rights after a restart."""
+        """For each user whom an unapplied log entry changes or removes, the revision of the last such entry.
+
+        After a restart, the state comes from the snapshot, where such a user still has the old rights. So `_find` does
+        not trust the state for that user until this revision is applied. The log is scanned only once, when the first
+        user authenticates.
+        """
         log = self._replica.raft.log
         changed = {}
         for batch in log.batches(self._replica.machine.applied):

@@ -1,11 +1,11 @@
 """Deadlines: a client says by when its write must begin, on this node's own clock (docs/protocol.md, "Deadlines").
 
 A node can't know how old a request is. It may have waited in a proxy, or the kernel may have retransmitted it, long
-after the client gave it up and wrote something newer. So the client reads this clock with `ping`, adds the time that it
-is willing to wait, and sends the sum along. The two machines' clocks need not agree.
+after the client gave up on it and wrote something newer. So the client reads the node's clock with `ping`, adds the
+time that it is willing to wait, and sends the sum with its write. The two machines' clocks need not agree.
 
-Invariant: a deadline from another node, or from before a restart, is refused. Each start sets the clock to a random
-number, so such a deadline is years in the past or in the future.
+Invariant: a deadline that was computed for another node, or before a restart, is refused. Each start adds a new random
+offset to the clock, so such a deadline is years in the past or in the future.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 from ddb.errors import BadRequest, Overloaded
 
-AHEAD_MS_MAX: Final = 3_600_000  # a deadline that is further ahead is that of another clock
+AHEAD_MS_MAX: Final = 3_600_000  # a deadline more than an hour ahead must have been computed from another clock
 
 
 class DeadlineClock:
@@ -26,12 +26,14 @@ class DeadlineClock:
         self._random_ms = random_ms
 
     def read_ms(self) -> int:
-        """The present reading."""
+        """The current time on this clock, as `ping` reports it."""
         return self._random_ms + int(1000 * self._now())
 
     def begin_by(self, deadline_ms: object, now: float) -> float:
-        """The `deadline` of a request as a moment of the monotonic clock. Raises BadRequest if it is no number, and
-        Overloaded if it has passed or is of another clock."""
+        """Convert the `deadline` of a request to a time on the monotonic clock.
+
+        Raises BadRequest if it is not an integer, and Overloaded if it has passed or comes from another clock.
+        """
         if type(deadline_ms) is not int:
             raise BadRequest(
                 "`deadline` is a whole number: the `clock` in this node's reply to ping, plus milliseconds."

@@ -1,6 +1,6 @@
 """Requests that only the leader can answer: a follower passes them on, unless they say `"forward":false`.
 
-Writes take another way to the leader, in batches (replica/writes.py at the top of ddb/).
+Writes don't go through this module. A follower forwards them in batches (replica/writes.py).
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ from ddb.replica.replica_state import ReplicaState
 PASSED_ON: Final = frozenset(
     {"op", "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to", "lease", "name"}
 )
-"""The leader is told only these fields of a request, and nothing else that came along."""
+"""The fields of a request that are forwarded to the leader. Any others that the client sent are dropped."""
 
 Request = dict[str, Any]
 
 
 class Forwarding:
-    """The way from one member to the leader."""
+    """Forwards requests from this member to the leader."""
 
     def __init__(self, state: ReplicaState, calls: Calls, now: Callable[[], float]) -> None:
         self._state = state
         self._calls = calls
         self._now = now
-        self._harmless: list[tuple[str, Responder]] = []  # requests that may be repeated, and the leader that has each
+        # Forwarded requests that are safe to retry, each with the id of the leader that it was sent to.
+        self._harmless: list[tuple[str, Responder]] = []
 
     def check(self, request: Request) -> None:
         """Raise NotLeader or NoLeader if `request` forbids forwarding, and this member does not lead."""
@@ -54,7 +55,7 @@ class Forwarding:
         return handle
 
     def ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """Have the leader answer. Raises NoLeader."""
+        """Forward `request` to the leader, whose reply goes to `responder`. Raises NoLeader."""
         known = {name: value for name, value in request.items() if name in PASSED_ON}
         leader = self._leader().id
         self._calls.ask(leader, known, self._state.leaders_ms(responder.deadline), responder, user)
@@ -62,8 +63,9 @@ class Forwarding:
             self._harmless.append((leader, responder))
 
     def tick(self) -> None:
-        """Stop waiting for a leader that was replaced. If it is frozen, its connection stays open, and a keep-alive
-        would wait until its deadline."""
+        """Fail the retryable requests that were sent to a leader that has since been replaced, so that their clients
+        retry. A frozen leader keeps its connections open, so a lease keep-alive would otherwise wait until its
+        deadline."""
         for asked, responder in self._harmless:
             if self._state.raft.leader not in (None, asked):
                 responder.fail(NoLeader("The leader has just changed; try again."))

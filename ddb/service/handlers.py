@@ -1,4 +1,4 @@
-"""The service: it takes each request of a client or a member, and begins the handler of its operation.
+"""The service: it takes each request of a client or a member, and calls the handler of its operation.
 
 protocol/operations.py declares the operations and their properties. This file gives each one its handler.
 
@@ -52,8 +52,11 @@ Request = dict[str, Any]
 
 
 class NodeService:
-    """The service behind `server`. `first_call_id` is a random number, so that no earlier incarnation has used the
-    call ids after it, nor shown such a clock."""
+    """Answers the requests that arrive at `server`.
+
+    `first_call_id` is a random number that differs at each start. It is the first id of forwarded requests, and the
+    offset of the clock for deadlines. So replies and deadlines from before a restart can't be taken for new ones.
+    """
 
     def __init__(
         self,
@@ -80,7 +83,9 @@ class NodeService:
         self._order = RequestOrder()
         self._calls = Calls(identity.id, cluster.peers.send, first_call_id)
         self._forwarding = Forwarding(state, self._calls, loop.now)
-        self._answered = {op: Tally({"": 0, "internal": 0}) for op in OPERATIONS}  # an alert waits for an increase
+        # Counts the replies to each operation. Internal errors start at 0 instead of being absent, because Prometheus
+        # can only alert on the increase of a counter that it has seen before.
+        self._answered = {op: Tally({"": 0, "internal": 0}) for op in OPERATIONS}
         self.routes = {**node_routes(), **web.routes("index.html", lambda: server.pages)}
         self.authentication = Authentication(identity, replica, cluster.removals, self._order)
         check_rights = self.authentication.check
@@ -135,7 +140,7 @@ class NodeService:
     # --- requests of clients ------------------------------------------------------------------------------------
 
     def request(self, request: Request, responder: Responder) -> None:
-        """Begin to answer `request`. Raises what is wrong with it."""
+        """Check `request`, and start its handler. Raises a DdbError if the request is invalid or refused."""
         op: Any = request.get("op")
         known = self._ops.get(op) if type(op) is str else None
         if known is None:
@@ -164,22 +169,26 @@ class NodeService:
             self._order.add(ordering, begin, request, responder)
 
     def _limit_time(self, action: Action, request: Request, responder: Responder, timeout_s: float) -> None:
-        """Set by when a request that changes something must begin, and by when it gets its reply."""
+        """Set the time limits of a request that changes something: `begin_by`, after which it must not start, and
+        `deadline`, by which it gets a reply."""
         deadline_ms = request.get("deadline")
         if deadline_ms is None:
-            sent_at = responder.connection.arrived_at  # a guess, which is long ago if this process stood still
+            # Count the timeout from the earliest time at which the request may have arrived. If this process was
+            # paused, that is the start of the pause.
+            sent_at = responder.connection.arrived_at
         else:
             sent_at = self._now()
             responder.begin_by = self._clock.begin_by(deadline_ms, sent_at)
-            if action is Action.ADMINISTER:  # it reaches the leader with one time for both
+            # A forwarded request carries only one deadline to the leader, so use the earlier of the two.
+            if action is Action.ADMINISTER:
                 timeout_s = min(timeout_s, responder.begin_by - sent_at)
         responder.deadline = sent_at + timeout_s
         if request.get("timeout_max") is not None:
             responder.deadline_max = sent_at + _timeout_max_s(request["timeout_max"])
 
     def _refuse_at_stalled_disk(self, request: Request) -> None:
-        """A follower that can't save falls behind, and may not even learn the leader's term. Its clients should not
-        wait for it."""
+        """Send the client to another node if this is a follower whose disk has stalled. Such a follower falls behind,
+        and may not even learn the leader's term. It can still serve stale reads."""
         if not self._state.is_leader and request.get("read") != "stale":
             raise ShuttingDown("The disk of this node has stalled; ask another.")
 
@@ -189,7 +198,7 @@ class NodeService:
         self._order.add(Ordering.READ, partial(self.watchers.watch, user=user), request, responder)
 
     def _ping(self, request: Request, responder: Responder) -> None:
-        """Say who answers here, show the clock for deadlines, and begin the heartbeats if a client asks for them."""
+        """Reply with this node's name and its clock for deadlines. Start heartbeats if the client asks for them."""
         reply: Request = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
         reply["clock"] = self._clock.read_ms()
         if request.get("heartbeats") is True and self._heartbeats.add(responder):
@@ -203,8 +212,11 @@ class NodeService:
         responder.reply(wire.encode(reply))
 
     def _ready(self, request: Request, responder: Responder) -> None:
-        """Whether linearizable reads can be served here. The proof is a count of no keys. An unauthenticated client
-        must not learn its revision."""
+        """Handle `ready`: succeed if this node can serve linearizable reads.
+
+        It tests that with a real read, which counts an empty range of keys. An unauthenticated client gets a bare "ok",
+        because it must not learn the revision.
+        """
         responder.deadline = min(responder.deadline, self._now() + READY_S)
         if self._has_certificate and self.authentication.lacks_credentials(responder):
             self._reads.confirm(responder, lambda: b'{"ok":true}')
@@ -212,7 +224,8 @@ class NodeService:
             self._reads.linearizable(NOTHING, responder)
 
     def _members(self, request: Request, responder: Responder) -> None:
-        """The leader knows more. Without one, the bare list is better than nothing."""
+        """Handle `members`. Only the leader knows each member's health, so a follower forwards the request. If there is
+        no leader, it answers with the list of members that it has."""
         state = self._state
         if not state.is_leader and state.leader is not None and request.get("forward") is not False:
             self._forwarding.ask_leader(request, responder)
@@ -222,7 +235,8 @@ class NodeService:
     # --- requests of members ------------------------------------------------------------------------------------
 
     def on_call(self, call: Call) -> None:
-        """Another member passes on a client's request. That one has checked who asks, and keeps the order."""
+        """Handle a client's request that another member has forwarded. That member has already authenticated the
+        client, and keeps its requests in order."""
         now = self._now()
         deadline = call.deadline_ms / 1000 or now + TIMEOUT_S
 
@@ -238,7 +252,7 @@ class NodeService:
                 raise Overloaded("The request took too long to reach the leader, and nothing was done; try again.")
             user = {"user": call.user} if call.user else {}
             begin({**call.request, "forward": False}, responder, **user)
-        except NotLeader:  # the client has not said `"forward":false`, so it should just try again
+        except NotLeader:  # `"forward":false` was added above and not by the client, so tell the client just to retry
             responder.fail(NoLeader("The leader has just changed; try again."))
         except DdbError as error:
             responder.fail(error)
@@ -262,12 +276,15 @@ class NodeService:
     # --- time passes --------------------------------------------------------------------------------------------
 
     def begin_waiting(self) -> bool:
-        """The turn's work is done: begin the requests that waited for it. Returns whether there were any."""
+        """Begin the requests that waited for earlier ones on their connection. The node calls this at the end of each
+        turn. Returns whether any has begun."""
         return self._order.resume()
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
-        if self._state.follows and self._state.raft.hears_leader(now):  # else watchers may be missing changes
+        """Do the periodic work: send progress events and heartbeats, collect traces, and time out requests."""
+        # A progress event tells a watcher that it is up to date. A node that is out of touch with the leader can't
+        # promise that, so it sends none.
+        if self._state.follows and self._state.raft.hears_leader(now):
             self.watchers.tick(now)
         self._heartbeats.tick(now, self._state.is_leader)
         self._forwarding.tick()
@@ -283,7 +300,7 @@ class NodeService:
 
 
 def _answer(fields: Callable[..., Request]) -> Begin:
-    """A handler that replies at once, with the `fields` for the request."""
+    """Make a handler that replies at once, with the fields that `fields(request)` returns."""
 
     def handle(request: Request, responder: Responder, **user: int) -> None:
         responder.reply(wire.encode({"ok": True, **fields(request, **user)}))

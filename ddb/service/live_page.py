@@ -1,4 +1,5 @@
-"""The operations of the live page that any member may pass on to the one that they name: `health` and `fault`."""
+"""The operations `health` and `fault`, which the live page uses. Each request names a member, and the node that
+receives it passes it on to that member."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ Request = dict[str, Any]
 
 
 class Lessons:
-    """`health` and `faults` are this member's. `calls` reach the others."""
+    """Handles `health` and `fault`. `health` and `faults` serve this member itself, and `calls` reaches the others."""
 
     def __init__(self, state: ReplicaState, health: Health, faults: Faults, calls: Calls) -> None:
         self._state = state
@@ -27,7 +28,7 @@ class Lessons:
         self._calls = calls
 
     def health(self, request: Request, responder: Responder) -> None:
-        """How a member has been for the last hour."""
+        """Reply with the health samples of the last hour, of the named member or else of this one."""
         raft = self._state.raft
         id = raft.id if request.get("name") is None else named_member(raft.config, request, "name").id
         if id == raft.id:
@@ -36,7 +37,11 @@ class Lessons:
             self._calls.ask(id, request, 0, responder)
 
     def fault(self, request: Request, responder: Responder) -> None:
-        """Break a node for a lesson. Only a node itself knows whether `ddb up` runs it; a dead one can't be asked."""
+        """Inject a fault into the named node, or heal it. This works only in a local cluster, as `ddb up` runs it.
+
+        The request is normally passed on to that node, because only the node itself knows whether `ddb up` runs it. A
+        dead node can't be asked, so this node requests its restart.
+        """
         if not are_offered():
             raise BadRequest("Only nodes that `ddb up` runs can be broken for a lesson.")
         raft = self._state.raft
@@ -50,7 +55,8 @@ class Lessons:
             self._faults.inject(request.get("do"), member.name, member.id == raft.id)
             responder.reply(b'{"ok":true}')
         elif request.get("do") in ("prolong", "heal"):
-            # `ddb up` takes care of a dead or frozen node, and an isolated one of itself. Nobody waits for them.
+            # The member may be dead, frozen or isolated. `ddb up` handles the first two cases, and the member itself
+            # the third. So tell both, and wait for neither.
             self._faults.inject(request["do"], member.name, is_own=False)
             self._calls.ask(member.id, request, 0, Continuation(responder.deadline))
             responder.reply(b'{"ok":true}')

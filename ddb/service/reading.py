@@ -19,8 +19,11 @@ from ddb.service.forwarding import Forwarding
 from ddb.state.commands import prepare_read, whole
 from ddb.state.history import prepare_history
 
-COUNTED_AT_ONCE: Final = 200_000  # keys: some 10 ms
-ALL_KEYS: Final[dict[str, Any]] = {"start": "", "end": None}  # their number is known
+# In a database with more keys, a worker thread counts a range. Counting this many blocks the event loop for about 10
+# ms.
+COUNTED_AT_ONCE: Final = 200_000
+# The store tracks the total, so this range needs no counting.
+ALL_KEYS: Final[dict[str, Any]] = {"start": "", "end": None}
 
 Request = dict[str, Any]
 
@@ -47,14 +50,15 @@ class Reading:
 
     @property
     def _must_ask_leader(self) -> bool:
-        """Whether this node falls behind, because its full disk can't take the log."""
+        """Whether reads must go to the leader. A follower whose disk is full can't save new entries, so it would never
+        catch up far enough to answer them."""
         state = self._state
         return state.log_waits and state.leader is not None and not state.is_leader
 
     # --- keys ---------------------------------------------------------------------------------------------------
 
     def read(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """`get`, `scan`, `count` and `history`."""
+        """Handle `get`, `scan`, `count` and `history`."""
         op = request["op"]
         is_of_the_past = op == "history" or request.get("rev") is not None
         asked = prepare_history(request) if is_of_the_past else prepare_read(request)
@@ -88,8 +92,11 @@ class Reading:
         self._reads.stale(command, reader, now)
 
     def _count(self, range: Request, responder: Responder, body: bytes) -> None:
-        """Have a worker thread count the keys of a large range that are there now. `body` is the reply to a count of
-        all keys."""
+        """Count the keys of a large range in a worker thread, and reply with the result.
+
+        `body` is the reply to a count of all keys, which was made first to check the rights and to wait until this node
+        is up to date. The reply to the client is that body, with the count replaced.
+        """
 
         def counted(count: int | None, error: Exception | None) -> None:
             if isinstance(error, CorruptStore):
@@ -106,19 +113,19 @@ class Reading:
     # --- leases and users ---------------------------------------------------------------------------------------
 
     def keep_alive(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """`lease_keepalive`. Only the leader keeps the time of leases."""
-        whole(request, "lease")  # raises what is wrong with it, also at a follower
+        """Handle `lease_keepalive`. Only the leader tracks when leases expire, so a follower forwards it."""
+        whole(request, "lease")  # validate the field here, so that a follower forwards no invalid request
         self._keep_alive_at_leader(request, responder, user=user)
 
     def list_leases(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """`lease_list`."""
+        """Handle `lease_list`."""
         if self._must_ask_leader:
             self._forwarding.ask_leader(request, responder, user)
         else:
             self._lease_expiry.answer_list(request, responder, user)
 
     def list_users(self, request: Request, responder: Responder) -> None:
-        """`user_list`."""
+        """Handle `user_list`: reply with the name and the rights of each user."""
 
         def listed() -> bytes:
             machine = self._replica.machine

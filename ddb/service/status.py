@@ -19,13 +19,13 @@ from ddb.state.commands import whole
 from ddb.tracing.health import Health
 from ddb.util.version import __version__
 
-SLOW_MS: Final = 500.0  # for an fsync, on the average of ten seconds
+SLOW_MS: Final = 500.0  # `status` warns of a slow disk if the mean fsync in the last health sample took longer
 LOG_LIMIT: Final = 100
 LOG_LIMIT_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 4 << 20
 
 OF_ALL_DATA: Final = frozenset({"keys", "sessions", "leases", "watchers", "digest", "longest_turn", "warnings"})
-"""Fields of `status` for those who may know of all keys."""
+"""The fields of `status` that only administrators see, because they reveal something about other users' data."""
 
 Answer = dict[str, Any]
 
@@ -54,14 +54,15 @@ class Status:
         self._loop = loop
 
     def status_for(self, request: dict[str, Any], user: int = 0) -> Answer:
-        """The part of `status` that `user` may see, or all of it if nobody has to say who asks (0)."""
+        """The fields of `status` that `user` may see. User 0 means that the client needs no credentials, and sees
+        all."""
         shown = self.status()
         if user and not self._engine.replica.machine.users.require(user).rights.is_admin:
             return {name: value for name, value in shown.items() if name not in OF_ALL_DATA}
         return shown
 
     def status(self) -> Answer:
-        """How this node is, and what it knows of its cluster."""
+        """The reply to `status`: the state of this node, and its view of the cluster."""
         identity = self._identity
         engine = self._engine
         machine = engine.replica.machine
@@ -115,7 +116,8 @@ class Status:
         return {"members": shown, "survives": self.survives()}
 
     def _member(self, member: Member, health: MemberHealth | None) -> Answer:
-        """Only the leader knows how a member is. Its own `health` is None."""
+        """Describe one member for `status`. Only the leader knows how the members are doing, so at a follower those
+        fields are None. `health` is None for the leader itself."""
         state = self._state
         timeouts = self._autopilot.timeouts
         shown: Answer = {
@@ -151,7 +153,7 @@ class Status:
     # --- warnings -----------------------------------------------------------------------------------------------
 
     def warnings(self) -> list[str]:
-        """Tell the people who run this node what is wrong, and what to do."""
+        """The warnings for operators. Each says what is wrong, and what to do about it."""
         found = (*self._cluster_warnings(), *self._engine.warnings(), *self._own_warnings())
         return [wire.printable(warning) for warning in found]
 

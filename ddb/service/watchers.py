@@ -1,9 +1,9 @@
-"""Watches: each watcher is told the changes that it wants, in order, as fast as it takes them.
+"""Watches: each watcher gets the changes of its keys, in order, as fast as its client reads them.
 
-A watcher is *live* while it has been told everything that was applied here. Live watchers get new changes at the end of
-each turn of the event loop. If the connection of a watcher is full, or the turn has no time left for it, the watcher
-stops being live. Nothing is queued for it. Once it has drained, it catches up from the history (state/history.py),
-a little in each turn. A watch that begins in the past begins by catching up.
+A watcher is *live* while it has been sent everything that this node has applied. Live watchers get new changes at the
+end of each turn of the event loop. If a watcher's connection is full, or the turn has no time left, the watcher stops
+being live, and nothing is queued for it. Once its connection has drained, it catches up from the history
+(state/history.py), a little in each turn. A watch that starts at a past revision begins by catching up.
 
 Invariants:
 - A watcher gets every change that it wants after its first revision, once, in the order of the log. If that is
@@ -31,20 +31,26 @@ from ddb.state.history import History, Page, event, first_revision, key_range
 
 log = logging.getLogger(__name__)
 
-DELIVERY_S: Final = 0.05  # how long new changes are delivered in one turn; more than a slice, as to catch up costs more
-READ_MAX: Final = 16  # results of reading the history that are kept, for other watchers at the same place
-CHANGES_A_TURN: Final = 2000  # of the history, that one watcher may look at
-PROGRESS_S: Final = 3.4  # between two progress events; with ROUND_TICKS below the 5 s that docs/protocol.md promises
-ROUND_TICKS: Final = 50  # ticks over which the progress events of all watchers are spread
-QUICK_MIN_S: Final = 0.5  # between two progress events on a connection with heartbeats
+# The time that one turn may spend on sending new changes. It is longer than the loop's usual time slice, because a
+# watcher that is skipped must catch up from the history, which costs more.
+DELIVERY_S: Final = 0.05
+READ_MAX: Final = 16  # how many reads of the history are cached, for other watchers at the same position
+CHANGES_A_TURN: Final = 2000  # how many changes of the history a watcher that catches up may scan in one turn
+# The interval between progress events. Together with the delay from ROUND_TICKS, it stays below the 5 s that
+# docs/protocol.md promises.
+PROGRESS_S: Final = 3.4
+ROUND_TICKS: Final = 50  # the progress events that are due are spread over this many ticks
+# A client that asked for heartbeats gets progress events more often, normally every QUICK_MIN_S. If the node would then
+# send more than QUICK_PER_S a second, the interval grows, up to QUICK_MAX_S.
+QUICK_MIN_S: Final = 0.5
 QUICK_MAX_S: Final = 0.9  # the same if there are so many that they would exceed QUICK_PER_S
 QUICK_PER_S: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
 class WatchRequest:
-    """A watch of the key `name`, or with `is_prefix` of all keys that begin with it. `first` is the first revision to
-    tell of; None means from now on."""
+    """The keys to watch: the key `name`, or with `is_prefix` all keys that begin with `name`. `first` is the first
+    revision to send, or None to send only future changes."""
 
     name: str
     is_prefix: bool
@@ -52,16 +58,16 @@ class WatchRequest:
 
     @property
     def command(self) -> Command:
-        """The watch as state/rights.py knows it."""
+        """This watch as a command, which is the form in which state/rights.py checks a user's rights."""
         return ["watch", {"start": self.name, "end": prefix_end(self.name) if self.is_prefix else self.name + "\0"}]
 
     def includes(self, key: str) -> bool:
-        """Whether the changes of `key` are wanted."""
+        """Whether this watch covers `key`."""
         return key.startswith(self.name) if self.is_prefix else key == self.name
 
 
 def prepare_watch(request: dict[str, Any]) -> WatchRequest:
-    """Check a `watch`. Raises BadRequest and TooLarge."""
+    """Validate a `watch` request, and return what it asks for. Raises BadRequest and TooLarge."""
     first = first_revision(request)
     key = request.get("key")
     prefix = request.get("prefix")
@@ -74,20 +80,21 @@ def prepare_watch(request: dict[str, Any]) -> WatchRequest:
 class WatchIndex:
     """Finds the watchers of a key.
 
-    A change costs one look for its key, and one for each different length of the watched prefixes, however many
+    A search costs one dict lookup for the key, and one for each distinct length of the watched prefixes, however many
     watchers there are.
     """
 
     def __init__(self) -> None:
-        # By name, and whether that is a prefix. The inner dicts are no sets, so that the order can be repeated.
+        # The watchers by (name, is_prefix). The inner dicts serve as sets with a fixed order, which the simulator needs
+        # to replay a run.
         self._watchers: dict[tuple[str, bool], dict[Watcher, None]] = {}
-        self._lengths: Counter[int] = Counter()  # of the watched prefixes, for each watcher
+        self._lengths: Counter[int] = Counter()  # for each length, how many watchers have a prefix that long
 
     def __bool__(self) -> bool:
         return bool(self._watchers)
 
     def add(self, watcher: Watcher, name: str, is_prefix: bool) -> None:
-        """`watcher` wants the changes of the key `name`, or of all keys that begin with it."""
+        """Register `watcher` for the key `name`, or with `is_prefix` for all keys that begin with `name`."""
         self._watchers.setdefault((name, is_prefix), {})[watcher] = None
         self._lengths[len(name)] += is_prefix
 
@@ -97,7 +104,7 @@ class WatchIndex:
         if not self._watchers[name, is_prefix]:
             del self._watchers[name, is_prefix]
         self._lengths[len(name)] -= is_prefix
-        self._lengths = +self._lengths  # without those that are 0
+        self._lengths = +self._lengths  # unary plus drops the lengths whose count is 0
 
     def find(self, key: str) -> list[Watcher]:
         """The watchers of `key`, each once."""
@@ -110,15 +117,15 @@ class WatchIndex:
 
 @dataclass(slots=True, eq=False)
 class Watcher:
-    """One watch. It has been told everything that it wants up to the revision `seen`."""
+    """One open watch. It has been sent all changes of its keys up to the revision `seen`, or further if it is live."""
 
     stream: Stream
     wanted: WatchRequest
     seen: int
-    user: int = 0  # whose rights it needs
+    user: int = 0  # the user who must keep the right to read these keys; 0 if no check is needed
     live: bool = False
     gone: bool = False
-    due_s: float = 0.0  # when it gets the next progress event
+    due_s: float = 0.0  # when the next progress event is due
 
 
 class Watchers:
@@ -135,11 +142,13 @@ class Watchers:
         self._history = history
         self._now = now
         self._check = check
-        self._users: object = None  # for whom the rights of all watchers were checked
+        self._users: object = None  # the table of users at the last check of rights; a change replaces it
         self._index = WatchIndex()
-        self._usual: deque[Watcher] = deque()  # by due_s; also those that are gone since
-        self._quick: deque[Watcher] = deque()  # the same for connections with heartbeats
-        self._pages: list[Page] = []  # applied, and not delivered yet
+        # The watchers, ordered by when their next progress event is due. Closed ones stay until they reach the front.
+        self._usual: deque[Watcher] = deque()
+        self._quick: deque[Watcher] = deque()  # likewise, for connections with heartbeats
+        self._pages: list[Page] = []  # the changes of batches that were applied but not yet sent to watchers
+        # Recent results of `_read_history`, by (name, is_prefix, revision seen, revision applied).
         self._read: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
         self._leaving = False
 
@@ -149,15 +158,17 @@ class Watchers:
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """The number of open watches."""
         return sum(not watcher.gone for watcher in self._all)
 
     # --- begin and end ------------------------------------------------------------------------------------------
 
     def watch(self, request: dict[str, Any], responder: Responder, user: int = 0) -> None:
-        """Begin a watch for `user`. Raises BadRequest and TooLarge, and what `_begin` raises."""
+        """Start a watch for `user`. Raises BadRequest, TooLarge, and the errors of `_begin`."""
         wanted = prepare_watch(request)
-        if wanted.first is None or user:  # "now" is after all that was acknowledged before, changes of rights included
+        # Catch up with the leader first. A watch from "now" must start after all writes that were already acknowledged,
+        # and a user's rights must be checked against the current state.
+        if wanted.first is None or user:
             self._replica.reads.confirm(responder, lambda: self._begin(wanted, responder, user))
         else:
             self._begin(wanted, responder, user)
@@ -195,7 +206,7 @@ class Watchers:
                 self._pages.clear()
 
     def _drop(self, watcher: Watcher, error: DdbError) -> None:
-        """End a watch that can't go on."""
+        """End a watch with an error event."""
         log.info("the watch of %r ends at revision %d: %s", watcher.wanted.name, watcher.seen, error.message)
         body = {"event": "error", "error": error.code, "message": error.message, **error.fields}
         watcher.stream.send([Event(b"error", wire.encode(body), None)])
@@ -219,7 +230,8 @@ class Watchers:
         return self._replica.machine.applied
 
     def turn(self) -> None:
-        """Deliver what was applied since the last call."""
+        """Send the changes that were applied since the last call. If the users have changed, first end the watches that
+        are no longer allowed."""
         users = self._replica.machine.users.by_id
         if users is not self._users:
             self._users = users
@@ -239,8 +251,8 @@ class Watchers:
                     return
 
     def _deliver(self, page: Page, ends_s: float) -> bool:
-        """Tell the changes of `page` to the live watchers. Returns False, and has told nobody, if that takes too
-        long."""
+        """Send the changes in `page` to the live watchers of their keys. Returns False, without having sent anything,
+        if `ends_at` passes before those watchers are found."""
         find = self._index.find
         found: dict[Watcher, list[Event]] = {}
         for rev, key, row, *_ in page.records:
@@ -260,19 +272,20 @@ class Watchers:
         return True
 
     def _fall_behind(self, watcher: Watcher, told: int) -> None:
-        """`watcher` was told everything up to `told`. It goes on from there with the history."""
+        """Make a live `watcher` catch up from the history. It has been sent everything up to the revision
+        `sent_rev`."""
         if watcher.live and not watcher.gone:
             watcher.live = False
             watcher.seen = max(watcher.seen, told)
             watcher.stream.wait_for_drain()
 
     def _stop_live(self, told: int) -> None:
-        """All live watchers were told everything up to `told`, and can't be told more in this way."""
+        """Make all live watchers catch up from the history. They have been sent everything up to `sent_rev`."""
         for watcher in self._all:
             self._fall_behind(watcher, told)
 
     def _catch_up(self, watcher: Watcher) -> None:
-        """Its connection has drained: tell `watcher` some whole revisions from the history."""
+        """Send `watcher` the next few revisions from the history. Called when its connection has drained."""
         if watcher.gone or watcher.live:
             return
         wanted = watcher.wanted
@@ -298,7 +311,8 @@ class Watchers:
         watcher.stream.send(events)
 
     def _read_history(self, wanted: WatchRequest, seen: int) -> tuple[list[Event], int]:
-        """The next events after the revision `seen`, and up to which revision these are all."""
+        """Read the next events for `wanted` after the revision `seen`. Returns them, and the revision up to which they
+        are complete. It never stops in the middle of a revision."""
         events: list[Event] = []
         size = 0
         for looked_at, (rev, key, row, *_) in enumerate(self._history.records(seen)):
@@ -311,7 +325,8 @@ class Watchers:
         return events, max(seen, self._applied)
 
     def _on_reset(self, told: int) -> None:
-        """The history is about to be replaced. Watchers go on with the new one if it has what came after `told`."""
+        """Prepare for a snapshot that replaces the history. The old history ends at `sent_rev`, and watchers continue
+        from there in the new one. If that does not reach back so far, `_catch_up` ends them with an error."""
         self._read.clear()
         self.turn()
         self._stop_live(told)
@@ -321,13 +336,14 @@ class Watchers:
         self._read.clear()
         if not self._usual and not self._quick:
             return
-        self.turn()  # events come before the progress event for their revision
+        self.turn()  # send pending changes first, or a progress event would overtake them
         self._send_progress(self._usual, 1 + len(self._usual) // ROUND_TICKS, now, PROGRESS_S)
         quick_s = min(max(len(self._quick) / QUICK_PER_S, QUICK_MIN_S), QUICK_MAX_S)
         self._send_progress(self._quick, len(self._quick), now, quick_s)
 
     def _send_progress(self, watchers: deque[Watcher], count_max: int, now: float, interval_s: float) -> None:
-        """Tell up to `count_max` of the `watchers` that are due how far they have got."""
+        """Send a progress event to at most `count_max` of the `watchers` that are due. The event names the revision up
+        to which the watcher has all changes."""
         events: dict[int, list[Event]] = {}  # by revision, so that each is encoded once
         for _ in range(count_max):
             if not watchers or watchers[0].due_s > now:
@@ -338,7 +354,8 @@ class Watchers:
             watcher.due_s = now + interval_s
             watchers.append(watcher)
             if watcher.stream.is_writable:
-                # A watcher that catches up may find nothing for a long time, and must not take its node for dead.
+                # A watcher that is catching up gets progress events, too. It may find no matching change for a long
+                # time, and its client would then think that the node is dead.
                 rev = max(watcher.seen, self._applied) if watcher.live else watcher.seen
                 if rev not in events:
                     events[rev] = [Event(b"progress", b'{"event":"progress","rev":%d}' % rev, rev)]

@@ -23,7 +23,7 @@ Request = dict[str, Any]
 
 
 class Writing:
-    """`check_rights` raises an error if a user may not do a command, as far as this node knows."""
+    """Handles the writes at one member. `check_rights` raises an error if this node's state denies a user a command."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Writing:
         self._loop = loop
 
     def write(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """Every write that is one entry of the log."""
+        """Handle a write that becomes one log entry, which is every write except `delete_range`."""
         entry, command = prepare(request, user, self._raft.config.level)
         if "forward" in request:
             self._forwarding.check(request)
@@ -54,8 +54,12 @@ class Writing:
             self._writes.add(entry, command, responder, responder.begin_by)
 
     def _write_at_any_rev(self, request: Request, responder: Responder, user: int) -> None:
-        """Write if the key has one of several revisions. The log has no "or", so read which one it has, and make that
-        the condition. If the key changes meanwhile, it gets a revision that the client can't have known."""
+        """Handle an HTTP write whose `If-Match` lists several revisions, any of which the key may have.
+
+        A condition in the log can name only one revision. So read the key first, and if its revision is in the list,
+        make that the condition. If the key changes in between, the condition rightly fails: the new revision can't be
+        in the client's list.
+        """
         revisions = request.pop(ANY_REV)
 
         def write(body: bytes) -> None:
@@ -68,7 +72,7 @@ class Writing:
         self._reads.linearizable(["get", request["key"]], Then(responder, write))
 
     def delete_range(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """The one write that may take several entries."""
+        """Handle `delete_range`. Unlike other writes, it may take several log entries (see `RangeDelete`)."""
         entry, command = prepare(request, user)
         self._forwarding.check(request)
         end = command[-1][-1] if user else command[-1]
@@ -79,11 +83,14 @@ class Writing:
             self._writes.add(entry, command, waiter, responder.begin_by)
 
     def _add_if_allowed(self, entry: bytes, command: Command, responder: Responder, waiter: Waiter, user: int) -> None:
-        """Have a write of a `user` done, whose result `waiter` gets. It is checked when it is applied, but a user who
-        may not do it must not fill the log."""
+        """Submit a write of `user` if the user has the right to it. The result goes to `waiter`.
+
+        The check that counts is made when the entry is applied. This earlier one keeps a user without the right from
+        filling the log.
+        """
         try:
             self._check_rights(user, command[-1])
-        except Forbidden:  # unless the right is so new that this node does not know it yet
+        except Forbidden:  # the right may be so new that this node lacks it, so catch up and check again
             responder.connection.await_reply(responder)  # later writes must not overtake this one
             self._reads.confirm(
                 responder, partial(self._check_and_add, entry, command, waiter, responder.begin_by, user)
@@ -97,9 +104,12 @@ class Writing:
 
 
 class RangeDelete:
-    """Deletes a range up to `end` for the client at `responder`, in steps that are entries of their own, because a
-    large one would hold up everything else. After half of the client's time it answers how far it has come.
-    It does so earlier if the request's `deadline` passes, because no step may begin after that."""
+    """Deletes a range of keys up to `end` in several steps, each of which is one log entry. A single large delete would
+    block all other requests.
+
+    If keys remain after half of the client's timeout, it replies with the number deleted so far and `"more":true`. It
+    does so earlier if the request's `deadline` passes, because no step may begin after that.
+    """
 
     is_writable = True
 
@@ -111,7 +121,7 @@ class RangeDelete:
         self._responder = responder
         self._answer_at = (loop.now() + responder.deadline) / 2
         self._deleted = 0
-        self._latest: Request = {}  # the reply to the latest step
+        self._latest: Request = {}  # the reply for the client if the deletion stops after the last finished step
         self._next = ""
 
     @property
@@ -123,10 +133,11 @@ class RangeDelete:
         return self._responder.done
 
     def reply(self, body: bytes) -> None:
-        """One step is done."""
+        """Handle the result of one step: start the next step, or answer the client."""
         reply = wire.decode_trusted(body)
         if not reply["ok"]:
-            is_definite = BY_CODE.get(reply["error"], Internal).definite  # this step was surely not done
+            # The failed step has certainly deleted nothing.
+            is_definite = BY_CODE.get(reply["error"], Internal).definite
             self._responder.reply(wire.encode(self._latest) if self._latest and is_definite else body)
             return
         self._deleted += reply["deleted"]
@@ -144,7 +155,8 @@ class RangeDelete:
             self._writes.add(*prepare(request, self._user), self, self._responder.begin_by)
 
     def fail(self, error: DdbError) -> None:
-        """One step failed."""
+        """Handle the failure of a step. If it has certainly deleted nothing, report the earlier steps as a partial
+        success. Otherwise pass the error on."""
         if self._latest and error.definite:
             self._responder.reply(wire.encode(self._latest))
         else:

@@ -1,10 +1,11 @@
-"""Faults for lessons: on the live page of a cluster that `ddb up` runs, visitors may break nodes, and see what happens.
+"""Fault injection: on the live page of a cluster that `ddb up` runs, visitors can break nodes and watch the effect.
 
-A node can't start itself again. So it writes the request into a file, where `ddb up` reads it
-(tools/local/fault_injection.py). A node only isolates itself. Then it neither sends nor hears messages of other
-members, and its connections stay open, as when a network loses everything. Only traces and faults still reach it.
+A node can't restart itself. So to kill, freeze or restart a node, it appends a line to a file that `ddb up` reads
+(tools/local/fault_injection.py). Only isolation is done by the node itself: it drops the messages to and from other
+members but keeps its connections open, as in a network partition. Requests for traces and faults still get through.
 
-All faults heal by themselves. The tour prolongs them again and again, so they outlive a closed page by HEAL_S at most.
+Each fault heals after HEAL_S. The page's guided tour keeps prolonging its faults, so they end at most HEAL_S after the
+page is closed.
 
 ddb.testing isolates nodes in the same way, but heals them itself.
 """
@@ -21,19 +22,19 @@ from ddb.errors import BadRequest
 from ddb.net.loop import Loop, Timer
 from ddb.net.peers import Peers
 
-FILE: Final = "DDB_FAULTS"  # the variable that names the file
+FILE: Final = "DDB_FAULTS"  # the environment variable with the path of the file for fault requests
 HEAL_S: Final = 30.0
-REPLY_S: Final = 0.1  # the client gets its reply before a node is killed or frozen
+REPLY_S: Final = 0.1  # a fault is delayed this long, so that the client gets its reply before the node dies
 FAULTS: Final = ("kill", "freeze", "isolate", "restart", "prolong", "heal")
 
 
 def are_offered() -> bool:
-    """Whether this node belongs to a local cluster, such as that of `ddb up`."""
+    """Whether faults may be injected. That is so only in a local cluster, such as that of `ddb up`."""
     return FILE in os.environ
 
 
 def are_recent() -> bool:
-    """Whether a visitor has asked for a fault so lately that it may just have healed."""
+    """Whether a fault was requested recently, so that this process may be a killed node that was just restarted."""
     file = Path(os.environ[FILE]) if are_offered() else None
     return file is not None and file.exists() and time.time() - file.stat().st_mtime < 2 * HEAL_S
 
@@ -47,7 +48,7 @@ class Faults:
         self._healing: Timer | None = None
 
     def inject(self, fault: object, name: str, is_own: bool) -> None:
-        """Have `fault` done to the node called `name`, which may be this one. Raises BadRequest."""
+        """Apply `fault` to the node called `name`. `is_own` says whether that is this node. Raises BadRequest."""
         if fault not in FAULTS:
             raise BadRequest(f"`do` is one of {', '.join(FAULTS)}.")
         if fault == "isolate":
@@ -67,7 +68,8 @@ class Faults:
         self._healing = self._loop.call_later(heal_s, partial(self.set_isolated, False))
 
     def set_isolated(self, isolated: bool) -> None:
-        """Begin or end an isolation now. One that begins in this way does not heal by itself."""
+        """Start or end this node's isolation, and cancel the timer that would heal it. An isolation that starts here
+        lasts until it is ended explicitly."""
         if self._healing is not None:
             self._healing.cancel()
             self._healing = None

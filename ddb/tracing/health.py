@@ -1,4 +1,4 @@
-"""How a node has been for the last hour: one sample every ten seconds, for the plots of the live page."""
+"""A node's health over the last hour: one sample every ten seconds, for the plots of the live page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KEPT: Final = 360
 
 
 class Health:
-    """The samples of one node, from `begin` on. `calls` measure how far away the other members are."""
+    """Takes health samples of this node, once `begin` is called. It pings the other members through `calls`."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class Health:
         self._calls = calls
         self._loop = loop
         self._wall_ms = wall_ms
-        self._before: dict[str, tuple[int, float]] = {}  # how often it was measured, and the sum in seconds
+        self._before: dict[str, tuple[int, float]] = {}  # each histogram's count and sum at the previous sample
 
     def begin(self) -> None:
         """Take a sample now, and then regularly."""
@@ -59,7 +59,8 @@ class Health:
         self.samples.append(sample)
 
     def _ping_members(self) -> dict[str, float]:
-        """The round trip to each member, by name. The dict fills as the replies come."""
+        """Ping all reachable members. Returns an empty dict at once, which fills with each member's round-trip time as
+        the replies arrive."""
         latency_ms: dict[str, float] = {}
         raft = self._state.raft
         began_s = self._loop.now()
@@ -73,7 +74,8 @@ class Health:
         return latency_ms
 
     def _mean_ms(self, name: str, times: Histogram) -> float | None:
-        """The mean since the last sample, if there was anything."""
+        """The mean of the durations that were added to `times` since the previous sample, or None if there were
+        none."""
         count = sum(times.counts)
         sum_s = times.sum_s
         old_count, old_sum_s = self._before.get(name, (0, 0.0))

@@ -14,7 +14,8 @@ def kind_of(batch: Batch) -> str:
     """Whether `batch` holds clients' writes, a configuration, or the empty entry with which a leader begins."""
     if batch.config is not None:
         return "config"
-    return "write" if batch.at_ms else "noop"  # consensus appends that one itself, and it has no wall clock
+    # Raft appends the no-op itself and has no wall clock, so only that entry lacks a timestamp.
+    return "write" if batch.at_ms else "noop"
 
 
 class LogTail:

@@ -1,7 +1,7 @@
-"""How to look into a running node: for the live page (recorder.py), and for the simulator.
+"""Hooks that show what a running node does, for the live page (recorder.py) and for the simulator.
 
-`observe` puts itself in front of a few methods of the replica and calls an `Observer` at each of them. The core knows
-nothing of this, so a node that nobody observes does not pay for it.
+`observe` wraps a few methods of the replica at run time, so that each also calls an `Observer`. The core has no code
+for this, so a node that nobody observes has no overhead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ Undo = Callable[[], None]
 
 
 class Observer:
-    """Sees what a node does, from its start to its end. It may raise Violation, and changes nothing."""
+    """Callbacks for each step that a node takes. An observer must not change the node. Those of the simulator raise an
+    error if they see an invariant broken."""
 
     def sending(self, message: Any) -> None:
         """The node sends `message` to another member."""
@@ -34,7 +35,7 @@ class Observer:
         """The node asks for the index that a linearizable read must wait for."""
 
     def ready(self, ready: Ready) -> None:
-        """Raft has handed out work: see `Ready`."""
+        """Raft has returned `ready`: the messages to send, and the entries to save and to apply."""
 
     def saving(self, save_id: int, batches: Sequence[Batch]) -> None:
         """The node has begun to save `batches`. They are durable when `save_id` is reported as saved."""
@@ -53,7 +54,7 @@ class Observer:
 
 
 def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo:
-    """Have `observer` called from now on, until the returned function is called."""
+    """Attach `observer` to a node. Returns a function that detaches it again."""
     raft = replica.raft
     hooks = [
         hook(replica.state, "send", before=observer.sending),
@@ -80,8 +81,11 @@ def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo
 def hook(
     owner: object, name: str, *, before: Callable[..., Any] | None = None, after: Callable[..., Any] | None = None
 ) -> Undo:
-    """Have `before(*arguments)` called before each call of a method of `owner`, and `after(result, *arguments)` after
-    it. Returns what ends that. Hooks of the same method must end in the reverse order."""
+    """Wrap the method `name` of the object `owner`, so that each call runs `before(*arguments)` first and
+    `after(result, *arguments)` last.
+
+    Returns a function that removes the hook. Several hooks on one method must be removed in reverse order.
+    """
     method = getattr(owner, name)
     is_own = name in vars(owner)
 

@@ -15,17 +15,19 @@ from ddb.util.version import __version__
 STARTED_S: Final = time.time()
 
 Metric = tuple[str, str, Any]
-"""The name, what it tells, and its value: a number, a Histogram, numbers by their labels, or None if it is unknown."""
+"""A metric's name, help text and value. The value is a number, a Histogram, a dict from labels to numbers, or None if
+it is unknown."""
 
 
 def text(metrics: Iterable[Metric]) -> str:
-    """The page with these `metrics`, and those of the process. Unknown ones are left out."""
+    """Render `metrics` and the standard process metrics in the text format of Prometheus. Metrics whose value is None
+    are left out."""
     known = [metric for metric in (*metrics, *_of_process()) if metric[2] is not None]
     return "".join(line + "\n" for metric in known for line in _lines(*metric))
 
 
 def memory_bytes() -> int | None:
-    """The memory that this process takes, if the system tells it."""
+    """The resident memory of this process, or None on a system without /proc."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:

@@ -1,10 +1,11 @@
-"""Records the messages and steps of one node, while somebody looks.
+"""Records the messages and steps of one node, for as long as somebody reads a trace.
 
-Rare events are all kept: elections, votes and why they were refused, roles, connections, members, snapshots. A write
-takes about twenty small steps, so of these only the latest are kept, and only those of the revisions that somebody asks
-for are told. So all members tell the steps of the same writes. While writes are rare, all steps are told.
+There are two kinds of records. *Events* are rare, and all are reported: elections, votes and why they were refused, and
+changes of roles, connections, members and snapshots. *Steps* are the stages of a write, about twenty for each. A busy
+node has too many to report, so it reports only those of the revisions that the collecting node asks for. That way, all
+members report on the same writes. While writes are rare, all steps are reported.
 
-A step that changes the log carries the end of the log as it was then (log_tail.py).
+A step that changes the log also records the last entries of the log at that moment (log_tail.py).
 
 No event has a key or a value in it.
 """
@@ -44,7 +45,8 @@ from ddb.tracing.observer import Observer, hook, observe
 EVENTS_KEPT: Final = 500
 STEPS_KEPT: Final = 4096
 RECENT_S: Final = 2.0
-RECENT_SAVES_MAX: Final = 6  # with more saves than these in RECENT_S, writes are not rare
+# With at most this many saves in RECENT_S, writes count as rare, and all steps are reported.
+RECENT_SAVES_MAX: Final = 6
 
 RARE: Final[Mapping[type[Any], tuple[str, tuple[str, ...]]]] = {
     ElectionRequest: ("election_request", ("term", "last_term", "last_index", "ask")),
@@ -55,13 +57,16 @@ RARE: Final[Mapping[type[Any], tuple[str, tuple[str, ...]]]] = {
     InstallSnapshot: ("install_snapshot", ("term", "index", "offset", "size")),
     SnapshotReply: ("snapshot_reply", ("term", "index", "offset", "installed")),
 }
-"""The messages that are always told, with their names and the fields that are shown."""
+"""The types of messages that are always reported, each with its name in the trace and the fields to show."""
 
 _REVISION = re.compile(rb'"rev":(\d+)')
 
 
 class Step(NamedTuple):
-    """One step of the revisions from `first` to `last`. A forwarded write has none yet, but a `request_id`."""
+    """One stage in the life of the log entries `first` to `last`, such as being sent, saved or applied.
+
+    A forwarded write has no revision yet, so both are 0. Its `request_id` links it to the reply, which has one.
+    """
 
     n: int
     at: float
@@ -76,7 +81,7 @@ class Step(NamedTuple):
 
 
 class Recorder(Observer):
-    """Records one member until `close`."""
+    """Records what one member does, until `close` is called."""
 
     def __init__(
         self,
@@ -91,20 +96,26 @@ class Recorder(Observer):
         self._raft = replica.raft
         self._peers = peers
         self._tail = LogTail(replica)
-        self._number = wall_ms() * 1000  # higher than any of an earlier recorder
-        self._reported = self._number  # the last number at the latest report
+        # Numbers the events and steps. It starts at the time in microseconds, so it is above the numbers of earlier
+        # recorders.
+        self._number = wall_ms() * 1000
+        self._reported = self._number  # the value of `_number` at the last call of `report`
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT)
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
-        self._links = defaultdict[str, Counter[str]](Counter)  # by peer: what was sent to it, and answered
-        self._saving: deque[tuple[int, int, int]] = deque()  # (save id, first, last)
+        # For each peer, the counts of appends and entries sent to it, and of its answers.
+        self._links = defaultdict[str, Counter[str]](Counter)
+        self._saving: deque[tuple[int, int, int]] = deque()  # saves in progress: (save id, first index, last index)
         self._saved_at = deque([float("-inf")], maxlen=RECENT_SAVES_MAX + 1)
-        self._dropped: tuple[int, int] | None = None  # the entries that the present append has cut off
-        self._agreed = self._raft.known_commit  # when this member took its role: no news up to here
-        self._told: dict[tuple[str, str, str], int] = {}  # the latest index in each kind of message with each peer
-        self._asks: dict[tuple[str, str, str], int] = {}  # the same for the number of a pre-vote
+        self._dropped: tuple[int, int] | None = None  # first and last index that the current append has truncated
+        # The commit index when this member took its current role. Progress up to this index is not recorded as a step.
+        self._agreed = self._raft.known_commit
+        # The last index that was seen, by (event, kind of message, peer). Only an index beyond it makes a new step.
+        self._told: dict[tuple[str, str, str], int] = {}
+        self._asks: dict[tuple[str, str, str], int] = {}  # the last pre-vote's number, by (event, message type, peer)
         self._state: object = None
         self._config: object = self._raft.config
-        self._names = {member.id: member.name for member in self._raft.config.members}  # also of those removed since
+        # Member names by id. Removed members stay, because old steps may still mention them.
+        self._names = {member.id: member.name for member in self._raft.config.members}
         self._there = {member.id for member in self._raft.config.members if replica.state.reaches(member.id)}
         self._undo = [
             observe(replica, log_writer, self),
@@ -118,13 +129,13 @@ class Recorder(Observer):
         self._note_role(at=round(1000 * (replica.state.led_since or self._now()), 3), log=self._tail.now())
 
     def close(self) -> None:
-        """Observe the node no more."""
+        """Stop recording, and remove the hooks from the node."""
         for undo in reversed(self._undo):
             undo()
 
     def report(self, after: int, revs: Collection[int]) -> dict[str, Any]:
-        """The rare events behind the number `after`, and all steps of the writes with these `revs`, or of all recent
-        ones if they are few."""
+        """Report the events whose number is above `after`, and all steps of the writes with the revisions `revs`. If
+        writes are rare, the steps of all recent writes are included."""
         self.asked_at = self._now()
         self._reported = self._number
         events = [event for event in self._events if event["n"] > after]
@@ -166,7 +177,8 @@ class Recorder(Observer):
             found |= {step.n: step for step in steps if step.n > after and step.at >= since and step.last}
         forwarded = {step.request_id: step for step in found.values() if step.request_id}
         for step in steps if forwarded else ():
-            if not step.last and (reply := forwarded.get(step.request_id)):  # only the reply knows the revision
+            # A forwarded write was recorded without a revision. Take that from the leader's reply to it.
+            if not step.last and (reply := forwarded.get(step.request_id)):
                 found[step.n] = step._replace(first=reply.first, last=reply.last)
         return [self._shown(step) for step in found.values()]
 
@@ -216,11 +228,11 @@ class Recorder(Observer):
 
     def _message(self, event: str, m: Any, peer: str, **more: Any) -> None:
         if type(m) is InstallSnapshot and (not m.data or 0 < m.offset < m.size - len(m.data)):
-            return  # the first chunk and the last one are enough
+            return  # record only the first and the last chunk of a snapshot
         if isinstance(m, ElectionRequest | ElectionReply):
             place = event, type(m).__name__, peer
             if self._asks.get(place) == m.ask:
-                return  # the same question is sent again until it is answered
+                return  # a pre-vote is resent until it is answered; record it only once
             self._asks[place] = m.ask
         if type(m) is SnapshotReply and not m.installed:
             return
@@ -243,7 +255,8 @@ class Recorder(Observer):
         return {"decision": decision.value, "why": "log"}
 
     def _replicated(self, event: str, m: Append, peer: str, log: dict[str, Any] | None = None) -> None:
-        """An append. Its commit index is a step only if it goes beyond the earlier ones."""
+        """Record a sent or received `Append`: one step for its entries, and one for its commit index if that has
+        advanced."""
         if m.batches:
             self._step(event, m.batches[0].first, m.batches[-1].last, "append", peer, kind=_kind(m.batches), log=log)
             if event == "sent":
@@ -251,7 +264,7 @@ class Recorder(Observer):
         self._advance(event, "commit", peer, m.commit, log)
 
     def _answered(self, event: str, m: AppendReply, peer: str) -> None:
-        """The answer to an append. It is a step only if it goes beyond the earlier ones."""
+        """Record an `AppendReply`. A refusal is an event. A success is a step only if it acknowledges new entries."""
         if not m.ok:
             self._add(event, message="append_refused", peer=self._name(peer), term=m.term, rejected=m.rejected)
             return
@@ -270,7 +283,7 @@ class Recorder(Observer):
         self._forward("received", m, m.src)
 
     def _forward(self, event: str, m: Forward | ForwardReply, peer: str) -> None:
-        """A write on its way between a follower and the leader. Only the answer says which revisions it has got."""
+        """Record a write that a follower forwards to the leader, or the reply. Only the reply has the revisions."""
         if isinstance(m, Forward):
             self._step(event, 0, 0, "forward", peer, request_id=m.ticket)
             return
@@ -288,11 +301,12 @@ class Recorder(Observer):
             if ready.batches:
                 first, last = ready.batches[0].first, ready.batches[-1].last
                 self._step("appended", first, last, kind=_kind(ready.batches), log=self._tail.now())
-            if ready.committed:  # some may be handed out again
+            if ready.committed:  # Raft may return a committed batch more than once, but `_advance` records it only once
                 self._advance("committed", "", "", ready.committed[-1].last, self._tail.now())
 
     def _note_peer(self, peer: str, is_there: bool) -> None:
-        """A member has introduced itself, or is gone. Attempts to reach a dead one are not told."""
+        """Record that `peer` has connected or disconnected. Repeated failures to reach a dead peer are recorded
+        once."""
         if (peer in self._there) != is_there:
             self._there ^= {peer}
             self._add("connected" if is_there else "disconnected", peer=self._name(peer))
@@ -319,12 +333,14 @@ class Recorder(Observer):
         while self._saving and self._saving[0][0] <= save_id:
             _, first, last = self._saving.popleft()
             self._saved_at.append(self._now())
-            self._step("saved", first, last, log={**self._tail.now(), "persisted": last})  # Raft learns it next
+            # Raft's own `durable` index is updated only after this hook, so put in the new value here.
+            self._step("saved", first, last, log={**self._tail.now(), "persisted": last})
 
     def applied(self, machine: StateMachine, batch: Batch, replies: list[bytes]) -> None:
         first = batch.first
         if self._steps and self._steps[-1].event == "applied" and self._steps[-1].n > self._reported:
-            first = self._steps.pop().first  # a member that catches up applies many batches in a row
+            # Merge with the previous step, because a member that catches up applies many batches in a row.
+            first = self._steps.pop().first
         self._step("applied", first, batch.last, log=self._tail.now())
 
     def restored(self, machine: StateMachine) -> None:
@@ -332,6 +348,6 @@ class Recorder(Observer):
 
 
 def _kind(batches: Sequence[Batch]) -> str:
-    """The kind of all these entries, or nothing if they differ."""
+    """The kind that all `batches` share ("write", "config" or "noop"), or "" if they differ."""
     kinds = set(map(kind_of, batches))
     return kinds.pop() if len(kinds) == 1 else ""

@@ -1,11 +1,11 @@
 """The operation `trace`: what all members say and do, as one stream of events.
 
-A browser allows few connections to a server, and a node may be out of its reach. So the node that is asked collects
-what the others have recorded: it asks each of them every quarter of a second, over the connections between members. A
-member records for as long as it is asked, and a little longer. So if the node that collects dies, another one can tell
-what led to that, and what came of it. These questions also reach a member that is isolated for a lesson.
+A browser may be unable to reach every node, and can open only a few connections. So the node that serves the trace
+collects the records of all others: it polls each of them four times a second, over the connections between members. A
+member keeps recording for RECORD_S after the last poll. So if the collecting node dies, the client can switch to
+another one and still see what happened in between. The polls also reach a member that is isolated (faults.py).
 
-Nothing waits for a slow reader. It is told how many events it has missed.
+Nothing waits for a slow reader. It misses events, and gets a `gap` event that says how many.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from ddb.tracing import faults
 from ddb.tracing.recorder import Recorder
 
 ASK_EVERY_S: Final = 0.25
-ANSWER_S: Final = 1.0  # a member that has not answered for so long is shown as silent
-RECORD_S: Final = 10.0  # for so long after the last question, a member goes on recording
-FOLLOW_S: Final = 1.0  # for so long, the steps of a write are collected, and then those of the latest one
+ANSWER_S: Final = 1.0  # a member that has not answered a poll for this long is shown as silent
+RECORD_S: Final = 10.0  # how long a member keeps recording after the last poll
+FOLLOW_S: Final = 1.0  # how long the steps of one write are collected, before the trace moves on to the latest write
 EVENTS_A_SECOND: Final = 200
 REVS_MAX: Final = 5
-EVENTS_KEPT: Final = 1000  # for a reader that comes later
+EVENTS_KEPT: Final = 1000  # how many recent events are kept, to replay them to a reader that connects later
 
 
 class Traces:
-    """The traces that clients read at one node. `status` tells the present state of this node, and `check` raises an
-    error if a user may not do something."""
+    """Serves `trace` at one node. `status` returns this node's status, and `check` raises an error if a user lacks the
+    right to a command."""
 
     def __init__(
         self,
@@ -55,20 +55,26 @@ class Traces:
         self._calls = calls
         self._status = status
         self._check = check
-        # A node that comes back from a lesson's fault catches up before anybody can ask it to record that.
+        # A node that restarts after an injected fault catches up before the first poll reaches it. So start recording
+        # now, or the trace would miss that.
         self._recorder = new_recorder() if faults.are_recent() else None
         self._readers: set[_Reader] = set()
         self._members = defaultdict[str, _Member](lambda: _Member(self._collected, now))
-        self._followed: dict[int, float] = {}  # the revisions whose steps are told, and until when
+        self._followed: dict[int, float] = {}  # the revisions whose steps are collected, and until when
         self._latest: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self._wall_ahead_ms = 0.0  # the time of day, less that of the monotonic clock
+        self._wall_ahead_ms = 0.0  # add this to the monotonic clock to get the wall clock
         self._ask_at = 0.0
-        self._first_answers_until = 0.0  # the first answers of the others have this long
+        # Until this time, a new trace waits for the members' first answers before it reports their state.
+        self._first_answers_until = 0.0
         self._second = 0.0
-        self._told = 0  # events in this second
+        self._told = 0  # how many events were sent in the current second
 
     def trace(self, request: dict[str, Any], responder: Responder, user: int = 0) -> None:
-        """The operation. Without `after` and `rev` it begins a stream."""
+        """Handle `trace`, which has three forms.
+
+        With `after`, it is another member's poll, and gets this node's records. With `rev`, it asks the running trace
+        to collect the steps of that write. With neither, it starts a stream of events.
+        """
         if user:
             self._check(user, ["trace"])
         after = request.get("after")
@@ -84,7 +90,7 @@ class Traces:
             self._follow(rev)
             self._ask_at = 0.0
             responder.reply(b'{"ok":true}')
-        elif responder.connection.sock is not None:  # else nobody would end the stream
+        elif responder.connection.sock is not None:  # a stream on a closed connection would never be removed
             responder.connection.await_reply(responder)  # from now on, the connection is only for the stream
             stream = responder.open(b'{"ok":true,"trace":true,"at":%d}' % self._wall_ms(), None, b"trace")
             reader = _Reader(stream, user)
@@ -99,7 +105,7 @@ class Traces:
                 stream.send([event])
 
     def tick(self, now: float) -> None:
-        """Collect what is new, if somebody reads it."""
+        """Poll the members if a client reads a trace. Stop recording if no poll has come for a while."""
         if self._recorder is not None and now - self._recorder.asked_at > RECORD_S:
             self._recorder.close()
             self._recorder = None
@@ -124,7 +130,7 @@ class Traces:
                 self._readers.discard(reader)
 
     def _report(self, after: int, revs: list[int]) -> dict[str, Any]:
-        """The records of this node since the event `after`, and its status."""
+        """This node's answer to a poll: its status, and its records since the event number `after`."""
         if self._recorder is None:
             self._recorder = self._new_recorder()
         return {**self._recorder.report(after, revs[-REVS_MAX:]), "status": self._status()}
@@ -167,12 +173,16 @@ class Traces:
                 }
             )
         if are_awaited and now < self._first_answers_until:
-            return  # they would be shown as silent
+            return  # send no state yet, or members whose first answer is still on its way would look silent
         at = round(1000 * now + self._wall_ahead_ms)
         self._tell({"event": "state", "node": raft.name, "at": at, "faults": faults.are_offered(), "members": shown})
 
     def _collected(self, member: _Member, reply: dict[str, Any], ahead_ms: float) -> None:
-        """`member`, whose monotonic clock is `ahead_ms` of the one here, has told what is new."""
+        """Send the new events in the `reply` of `member` to the readers, at most EVENTS_A_SECOND in all.
+
+        The member's monotonic clock is `ahead_ms` ahead of this node's. The events' times are converted to this node's
+        wall clock.
+        """
         now = self._now()
         applied = reply["status"]["log"]["applied"]
         if reply["status"]["role"] == "leader" and applied > member.applied and not self._followed:
@@ -183,7 +193,7 @@ class Traces:
             self._told = 0
         new = [event for event in reply["events"] if event["n"] not in member.seen]
         allowed = EVENTS_A_SECOND - self._told
-        if not member.seen:  # it tells the past, and so will the others
+        if not member.seen:  # each member's first reply has a backlog of events, so share the limit among them
             allowed = min(allowed, EVENTS_A_SECOND // len(self._members))
         if missed := max(0, len(new) - allowed):
             self._tell({"event": "gap", "count": missed})
@@ -218,19 +228,19 @@ class _Reader:
 
 
 class _Member:
-    """One member's answers. It is the Waiter of each question."""
+    """The polls of one member, and its latest answer. This object is also the `Waiter` that gets each poll's reply."""
 
     is_writable = True
 
     def __init__(self, collect: Callable[[_Member, dict[str, Any], float], None], now: Callable[[], float]) -> None:
-        self.last = 0  # the number of the last event that it has told
-        self.applied = 0  # the latest revision that was followed
-        self.seen: dict[int, None] = {}  # the numbers of the latest events
+        self.last = 0  # the number of the last event that the member has reported
+        self.applied = 0  # if the member leads, the last of its revisions whose steps were collected
+        self.seen: dict[int, None] = {}  # the numbers of recently received events, to drop duplicates
         self.done = True
         self.answered_at = float("-inf")
         self.status: dict[str, Any] | None = None
         self.links: dict[str, Any] = {}
-        self.log: dict[str, Any] | None = None  # a node of 5.0.0 tells none
+        self.log: dict[str, Any] | None = None  # the end of the member's log; version 5.0.0 does not report it
         self.is_isolated = False
         self.deadline = 0.0
         self._collect = collect
@@ -240,21 +250,25 @@ class _Member:
         self._ahead_ms = 0.0
 
     def begin(self, now: float) -> None:
-        """It is asked now."""
+        """Note that a poll is being sent now."""
         self.done = False
         self._asked_at = now
         self.deadline = now + ANSWER_S
 
     def reply(self, body: bytes) -> None:
-        """It has answered."""
+        """Handle the member's encoded reply to a poll."""
         reply = wire.decode_trusted(body)
         if reply.get("ok") is False:
-            self.done = True  # it is leaving, or of a version that has no traces
+            self.done = True  # the member is shutting down, or its version has no traces
         else:
             self.take(reply)
 
     def take(self, reply: dict[str, Any]) -> None:
-        """It has told what is new. The quickest answers tell best how its clock differs."""
+        """Store the member's answer to a poll, and pass its events on.
+
+        It also estimates the offset of the member's clock, assuming that the member answered halfway through the round
+        trip. The fastest round trips give the best estimate, so slower ones are ignored.
+        """
         self.done = True
         now = self._now()
         self.answered_at = now
@@ -271,5 +285,5 @@ class _Member:
         self._collect(self, reply, self._ahead_ms)
 
     def fail(self, error: DdbError) -> None:
-        """It has not answered."""
+        """Note that the poll has failed or timed out, so that the next one may be sent."""
         self.done = True

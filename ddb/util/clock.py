@@ -10,4 +10,5 @@ from typing import Final
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", None) or getattr(time, "CLOCK_MONOTONIC", None)
 
 now: Final[Callable[[], float]] = time.monotonic if _CLOCK is None else partial(time.clock_gettime, _CLOCK)
-"""The seconds since some moment. Nobody can set this clock, and it goes on while the machine sleeps."""
+"""Returns monotonic time in seconds. Setting the system time does not affect it. On Linux, it keeps counting while the
+machine is suspended, which `time.monotonic` does not."""

@@ -6,19 +6,20 @@ from bisect import bisect_left
 from typing import Final
 
 BOUNDS_S: Final = tuple(sorted([0.1, *(2**n / 1e6 for n in range(6, 25))]))
-"""From 64 µs to 17 s, each twice the one before. A disk is slow above 0.1 s, and only a bound makes that exact."""
+"""The upper bounds of the buckets, doubling from 64 µs to 17 s. The extra bound at 0.1 s lets an alert count exactly
+the fsyncs that took longer, which indicate a slow disk."""
 
 
 class Histogram:
-    """`counts[n]` says how often something took at most `BOUNDS_S[n]`, and longer than the bound before."""
+    """Counts durations in buckets. `counts[n]` is the number above `BOUNDS_S[n - 1]` and up to `BOUNDS_S[n]`."""
 
     __slots__ = ("counts", "sum_s")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(BOUNDS_S) + 1)  # the last one is for all that takes longer
+        self.counts = [0] * (len(BOUNDS_S) + 1)  # the extra bucket counts durations above the highest bound
         self.sum_s = 0.0
 
     def add(self, took_s: float) -> None:
-        """It took `took_s` once more."""
+        """Count one duration of `took_s` seconds."""
         self.counts[bisect_left(BOUNDS_S, took_s)] += 1
         self.sum_s += took_s

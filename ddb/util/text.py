@@ -1,7 +1,7 @@
-"""Text as people save it. Everything that ddb parses, from a file or from standard input, is read here.
+"""Reads text however an editor has saved it. All files and standard input that ddb parses go through this module.
 
-Editors and shells on Windows write a byte order mark, UTF-16 and CR LF. Old programs on a Mac end lines with CR. The
-parsers behind this module see none of that. Values that ddb stores as they are don't come through here.
+Editors and shells on Windows write a byte order mark, UTF-16 and CR LF. Old programs on a Mac end lines with CR. This
+module hides those differences from the parsers. Values that ddb stores unchanged don't go through it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 from typing import IO, Any, Final
 
 ENCODINGS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is the beginning of this one
+    (codecs.BOM_UTF32_LE, "utf-32"),  # must come first, because this mark starts with the UTF-16 LE mark
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -20,12 +20,12 @@ ENCODINGS: Final = (
 
 
 def encoding_of(beginning: bytes) -> str:
-    """The encoding of a text with this `beginning`: the one that its byte order mark names, or else UTF-8."""
+    """The encoding that the byte order mark at the `beginning` of a file indicates. UTF-8 if there is no mark."""
     return next((name for mark, name in ENCODINGS if beginning.startswith(mark)), "utf-8-sig")
 
 
 def decode(data: bytes, errors: str = "strict", keep_ends: bool = False) -> str:
-    """`data` as text, without a byte order mark, and with "\\n" at the end of each line, unless you `keep_ends`."""
+    """Decode `data`, and drop its byte order mark. Unless `keep_ends` is set, each line ending becomes "\\n"."""
     return stream(io.BytesIO(data), errors, keep_ends).read()
 
 
@@ -36,9 +36,10 @@ def read(path: str | os.PathLike[str], errors: str = "strict") -> str:
 
 
 def stream(source: IO[bytes], errors: str = "strict", keep_ends: bool = False) -> io.TextIOWrapper:
-    """The text that `decode` would return, as a file. It never closes `source`.
+    """Wrap `source` in a text file that decodes like `decode`. Closing the wrapper leaves `source` open.
 
-    A line from a pipe is there as soon as it has arrived. Only after a CR does it wait for the next character.
+    A line from a pipe can be read as soon as it has arrived. Only after a CR does the reader wait for one more
+    character, which may be an LF.
     """
     beginning = b""
     while any(mark.startswith(beginning) and mark != beginning for mark, _ in ENCODINGS) and (byte := source.read(1)):
@@ -48,7 +49,7 @@ def stream(source: IO[bytes], errors: str = "strict", keep_ends: bool = False) -
 
 
 class _Rejoined(io.RawIOBase):
-    """The `beginning` that was taken from a stream, and then its `rest`."""
+    """A stream that first returns the `beginning` that was already read from `rest`, and then continues with `rest`."""
 
     def __init__(self, beginning: bytes, rest: IO[bytes]) -> None:
         self._beginning = io.BytesIO(beginning)

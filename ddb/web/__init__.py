@@ -1,8 +1,9 @@
 """The live page: its files, and how a node serves them. Begin with index.html and main.js.
 
-The page loads nothing from elsewhere, and may speak only to the members of the cluster, so that it can go on at another
-one if this node dies. A policy can't change while its page is open. So when the members change, the page loads one of
-these files into a frame, whose policy names the new ones, and speaks through it.
+The page loads nothing from other servers. Its Content-Security-Policy lets it connect only to the members of the
+cluster, so that it can switch to another member if this node dies. The policy of an open page can't change. So when the
+members change, the page loads one of these files into a hidden iframe, which gets a new policy, and sends its requests
+through that frame (connection.js).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 from ddb.net.http import NotFound, Request, Response
 from ddb.net.http_api import Routes
 
-_ADDRESS = re.compile(r"[\w.-]+:\d+", re.ASCII)  # as a policy may name it
+_ADDRESS = re.compile(r"[\w.-]+:\d+", re.ASCII)  # an address that is safe to put into a Content-Security-Policy
 
 TYPES: Final = {
     "html": "text/html; charset=utf-8",
@@ -30,7 +31,8 @@ POLICY: Final = (
 
 
 def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
-    """Serve `page` at `/`. It may speak to `servers`, each HOST:PORT."""
+    """The routes that serve the file `page` at `/`, and the other files under `/web/`. `servers()` returns the
+    HOST:PORT of each server to which the page may connect."""
 
     def show(request: Request) -> Response:
         name = request.path.removeprefix("/web/") if request.path != "/" else page
@@ -50,12 +52,12 @@ def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
 
 
 def origins(addresses: Iterable[str]) -> frozenset[str]:
-    """The HOST:PORT that a browser may call the servers at `addresses`."""
+    """Each HOST:PORT under which a browser may know the servers at `addresses`. 127.0.0.1 also counts as localhost."""
     found = {address.lower() for address in addresses}
     return frozenset(found | {address.replace("127.0.0.1:", "localhost:") for address in found})
 
 
 @cache
 def _files() -> dict[str, bytes]:
-    """All files by name, also from a zip archive."""
+    """The contents of the page's files, by name. This also works if ddb runs from a zip archive."""
     return {file.name: file.read_bytes() for file in files(__name__).iterdir() if file.name.rpartition(".")[2] in TYPES}

@@ -2,29 +2,30 @@
 
 import { $, element, say } from "./page.js";
 
-const SILENT_MS = 2500; // a node that speaks four times a second and is silent for so long is frozen or cut off
-const PATIENCE_MS = 7000; // a node answers within 5 s, if only to say that it can't
-const ALONE_MS = 10000; // for so long, a node without a majority is heard before the others are asked again
+const SILENT_MS = 2500; // a trace sends four events a second, so this much silence means a frozen or lost node
+const PATIENCE_MS = 7000; // the timeout of a request; a live node answers within 5 s, at least with an error
+const ALONE_MS = 10000; // while a node sees no majority, the page tries another member at most this often
 
 const home = location.host;
 export let servers = [home];
-export let server = home; // the one that is asked: it was the last to speak
+export let server = home; // the node that gets the page's requests: the last one that sent a trace event
 export let serving = ""; // the name of the member that gets the requests
-export let names = []; // of the members
-export let cluster; // its id: there may be another one at the same addresses one day
-let detour = ""; // gets the requests while `server` is cut off from the other members
-let token = ""; // only in memory
+export let names = []; // the names of all members
+export let cluster; // the cluster's id, to notice when another cluster takes over the same addresses
+let detour = ""; // the address that gets the requests instead of `server`, while that one is isolated
+let token = ""; // the visitor's token; it is never saved in the browser's storage
 let [send, admitted] = [fetch, ""];
 
 const url = (host, path) => `${location.protocol}//${host}${path}`;
 const headers = () => (token ? { Authorization: `Bearer ${token}` } : {});
 
-// Numbers that JavaScript would write differently stay as they are: they become strings that begin with a secret mark.
+// JavaScript would change some JSON numbers, such as 1.0 or an integer above 2^53. To keep them exact, `parse` turns
+// each into a string that starts with this random mark, and `format` turns it back.
 const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
 const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
-const TOKENS = /\\.|"|-?\d[-+.\deE]*/g; // of valid JSON: an escape, a quote, or a number
+const TOKENS = /\\.|"|-?\d[-+.\deE]*/g; // in valid JSON, matches an escape, a quote, or a number
 export function parse(text) {
-  JSON.parse(text); // must come first, because only valid JSON can be cut so simply
+  JSON.parse(text); // throws if the text is not valid JSON, for which TOKENS would not work
   let isText = false;
   const exact = text.replace(TOKENS, (one) => {
     if (one === '"') isText = !isText;
@@ -34,7 +35,10 @@ export function parse(text) {
 }
 export const format = (value, space) => JSON.stringify(value, null, space).replaceAll(MARKED, "$1");
 
-/** Ask the cluster, or the member at `host`. The reply has `ok`. Only reads are sent again if a node is lost. */
+/**
+ * Send a request to the cluster, or to the member at `host`, and return the reply. A failure is a reply whose `ok` is
+ * false. If the connection fails, only a read is retried, because a write may already have been applied.
+ */
 export async function ask(request, isRead = false, decode = parse, host = "") {
   for (let attempt = 0; ; attempt++) {
     let [response, reply] = [];
@@ -54,7 +58,8 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
 
 /** Get a token from the visitor. */
 async function signIn() {
-  if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:")); // no token in the clear
+  // Never send a token unencrypted: reload the page over HTTPS. The promise never resolves.
+  if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:"));
   const dialog = $("#sign-in");
   say($("#sign-in p"), token ? "This token is not valid." : "This cluster is secured.");
   if (!dialog.open) dialog.showModal();
@@ -70,7 +75,10 @@ function know(members) {
   if (server === home && admitted !== String(servers)) admit();
 }
 
-/** The policy of this page names the members that there were when it was loaded. That of a new frame names all. */
+/**
+ * Let the page reach members that joined after it was loaded. Its Content-Security-Policy forbids that, but a new
+ * iframe gets a policy with the current members. So send all requests with that frame's `fetch`.
+ */
 function admit() {
   admitted = String(servers);
   const load = () => frame.contentDocument && (send = frame.contentWindow.fetch);
@@ -80,12 +88,17 @@ function admit() {
 
 const after = (host) => servers[(servers.indexOf(host) + 1) % servers.length];
 
-/** Read the trace for ever. `take` gets each event, by this browser's clock. If none answers, call `lost`. */
+/**
+ * Read the trace forever, and switch to another member if one fails. `take` gets each event, with its time converted to
+ * this browser's clock. `lost` is called if no member answers, or if one refuses the user.
+ */
 export async function follow(take, lost) {
-  let [failures, asked, why] = [0, 0, ""]; // `asked`: when others were, because a node had no majority
+  // `asked` is when the page last left a node because that node saw no majority. `why` is the text of a refusal.
+  let [failures, asked, why] = [0, 0, ""];
   for (let host = server; ; host = (why || document.hidden) && host === server ? host : after(host)) {
     const stop = new AbortController();
-    const rest = () => document.hidden && stop.abort(); // all pages share a browser's six connections to a node
+    // A hidden tab closes its stream, because all tabs share the browser's limit of six connections to one server.
+    const rest = () => document.hidden && stop.abort();
     document.addEventListener("visibilitychange", rest, { signal: stop.signal });
     while (document.hidden) await new Promise((done) => setTimeout(done, 250));
     let timer = setTimeout(() => stop.abort(), SILENT_MS);
@@ -126,7 +139,10 @@ export async function follow(take, lost) {
   }
 }
 
-/** The server-sent events at `path`, until `signal` or a failure. (`EventSource` can't send a token.) */
+/**
+ * Yield the server-sent events at `path`, until `signal` aborts or the connection fails. This uses `fetch`, because
+ * `EventSource` can't send a token.
+ */
 export async function* stream(path, decode, signal, host = server) {
   const response = await send(url(host, path), { headers: headers(), signal });
   if (response.status === 401) throw { asked: await signIn() };

@@ -1,30 +1,31 @@
-// The picture: a column for each member, time downwards, messages as arrows.
+// The sequence diagram: each member has a column, time runs downwards, and messages are arrows.
 //
-// No two labels overlap, because the picture makes room for them. A row has lines for its marks, and below them lines
-// for the labels of the arrows that leave it. A label takes the first line on which its place is free.
+// Each row of the recording is as high as its labels need, so that no two overlap. Its upper text lines hold the marks,
+// which are the events at one member. Its lower lines hold the labels of the arrows that start in this row. Each label
+// goes on the first line that has room at its position.
 
 import { shape } from "./page.js";
 import { isThere } from "./states.js";
 import { label, pause } from "./words.js";
 
-const LINE_MAX = 22; // pixels
-const LINE_BY_FONT = 1.25; // the least height of a line
-const BARE = 0.3; // lines, for a row without marks
-const CLEAR = 1; // the same, if a label below is so wide that it would hide the start of its arrows
+const LINE_MAX = 22; // the greatest height of a text line, in pixels
+const LINE_BY_FONT = 1.25; // the least height of a text line, as a multiple of the font size
+const BARE = 0.3; // the height, in lines, of the upper part of a row that has no marks
+const CLEAR = 1; // replaces BARE if a label in the row is so wide that it would hide the start of its arrows
 const GAP = 6; // pixels between two labels
-const ROWS_BEYOND = 12; // arrows from and to so many rows beyond the edges are drawn
+const ROWS_BEYOND = 12; // this many rows above and below the view are laid out, for arrows that cross its edge
 const IS_VOTE = /vote|election|timeout/;
 
 const ruler = document.createElement("canvas").getContext("2d");
 
-/** Give a label `half` of its width, and move it inside a picture of this `width`. */
+/** Set `half` of a label to half its width in pixels, and move its `x` so that it fits into `width`. */
 function measured(one, width) {
   one.half = (ruler.measureText(one.words).width + GAP) / 2;
   one.x = Math.max(one.half, Math.min(width - one.half, one.x));
   return one;
 }
 
-/** Give each of `labels` its `line`. Returns the number of lines. */
+/** Put each of `labels` on the first `line` where it overlaps no other. Returns the number of lines used. */
 function stack(labels, width) {
   const lines = [];
   for (const one of labels) {
@@ -36,7 +37,10 @@ function stack(labels, width) {
   return lines.length;
 }
 
-/** The labels of one row, and its height in lines. `x` gives a member's place, or nothing if it has no column. */
+/**
+ * Lay out the row `number`: returns its labels, and its height in lines. `x(name)` returns the position of a member's
+ * column, or false if it has none.
+ */
 function layOut(recording, number, x, column, width) {
   const { arrows = [], marks = [], quiet } = recording.rows[number] ?? {};
   const mine = (event) => (recording.owns(event) ? "mine" : "");
@@ -47,7 +51,7 @@ function layOut(recording, number, x, column, width) {
   if (quiet) {
     said.push({ words: pause((quiet / 1000).toFixed(1), recording.membersAt(number)), x: width / 2, kind: "quiet" });
   }
-  const messages = new Map(); // arrows that say the same and leave in the same direction share a label
+  const messages = new Map(); // arrows with the same sender, direction and text share one label
   for (const arrow of arrows.filter(({ from, to }) => x(from) && x(to))) {
     const [words, side] = [label(arrow.event), Math.sign(x(arrow.to) - x(arrow.from))];
     const kind = `${IS_VOTE.test(arrow.event.message) ? "vote" : ""} ${mine(arrow.event)}`;
@@ -70,8 +74,10 @@ function drawArrow(points, kind, isLost) {
 }
 
 /**
- * Draw the rows of `recording` up to `head`. If that is between two of them, arrows are on their way.
- * The rows of a `scene` move closer together until they fit, and earlier rows fade. `idle` is a last line.
+ * Draw the rows of `recording` up to `head`. If `head` has a fraction, the arrows are drawn partway.
+ *
+ * During the tour, the rows of the current `scene` are squeezed until they fit, and earlier rows are faded. `idle` is
+ * an optional text below the last row.
  */
 export function draw(svg, recording, head, scene, idle) {
   const { width, height } = svg.getBoundingClientRect();
@@ -85,11 +91,11 @@ export function draw(svg, recording, head, scene, idle) {
   const row = (at) => laidOut.get(at) ?? laidOut.set(at, layOut(recording, at, x, column, width)).get(at);
   const lineMin = LINE_BY_FONT * parseFloat(fontSize);
 
-  let lines = 1.5; // of the scene, with its margins
+  let lines = 1.5; // the height of the scene in text lines, starting with its margins
   for (let at = scene?.last; at >= scene?.first && lines * lineMin < height; at--) lines += row(at).lines;
   const line = Math.max(lineMin, Math.min(LINE_MAX, height / lines));
 
-  // The picture fills from the top. Then the head stays at the lower edge, and earlier rows move up.
+  // The diagram fills from the top. Once it is full, the head stays at the lower edge, and earlier rows scroll up.
   const room = height - line * (idle ? 2 : 1);
   let [first, above] = [now + 1, line * row(now + 1).lines * (head - now)];
   while (first > recording.first && above < room) above += line * row(--first).lines;
@@ -98,14 +104,14 @@ export function draw(svg, recording, head, scene, idle) {
   for (let at = first; at <= now + ROWS_BEYOND; top += line * row(at++).lines) row(at).top = top;
   const y = (at) => row(Math.min(at, now + ROWS_BEYOND)).top + (line * row(at).upper) / 2;
 
-  const [lives, arrows, words, crosses] = [[], [], [], []]; // each covers the ones before
+  const [lives, arrows, words, crosses] = [[], [], [], []]; // layers of shapes, from bottom to top
   const across = (x1, x2, y1, y2, kind) => lives.push(shape("line", { class: kind, x1, x2, y1, y2 }));
   const write = ({ words: text, kind, x, half }, y, more) => {
-    if (y < lineMin / 2) return; // the edge would cut it
+    if (y < lineMin / 2) return; // skip a label that the top edge would cut
     words.push(shape("rect", { x: x - half, y: y - lineMin / 2, width: 2 * half, height: lineMin }));
     words.push(shape("text", { class: `${kind} ${more}`, x, y }, text));
   };
-  const absent = new Map(); // by name: since which height the member is dead or cut off
+  const absent = new Map(); // for each member that is dead or cut off, the y at which its absence began
   for (let at = first; at <= now; at++) {
     const { said, sent, quiet, upper, top } = row(at);
     const age = at < scene?.first ? "earlier" : "";

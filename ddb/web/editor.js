@@ -1,7 +1,7 @@
 // The editor of one key, and its history.
 //
-// Every write has the condition that the key is still as the editor read it, or that it does not exist if it is new.
-// Only the button "… anyway" replaces a value that the editor did not load.
+// Every write is conditional: the key must still have the revision that the editor read, or must not exist if it is
+// new. Only the button "… anyway" overwrites a value that the editor did not load.
 
 import { ask } from "./connection.js";
 import { $, element, say } from "./page.js";
@@ -10,9 +10,10 @@ import { number } from "./words.js";
 
 const DONE = { put: "saved", delete: "deleted" };
 
-let open = { key: "", rev: 0, text: "" }; // as it was read or saved; `rev` 0: there is no such key
-let conflict = null; // the write that was refused: its `op`, and the `rev` that the key had instead
-let choice = 0; // counts the choices, so that a late reply to an earlier one is ignored
+// The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist.
+let open = { key: "", rev: 0, text: "" };
+let conflict = null; // if a write's condition failed: its `op`, and the `rev` that the key really had
+let choice = 0; // incremented whenever a key is opened, so that a late reply for the previous key is ignored
 let [isWriting, isRefreshing] = [false, false];
 
 const typedKey = () => keyIn($("#key").value);
@@ -28,18 +29,19 @@ export function choose(key) {
   return true;
 }
 
-/** Begin a new key in `folder`. Returns like `choose`. */
+/** Start editing a new key in `folder`. Returns false if the visitor prefers to keep unsaved changes. */
 export function create(folder) {
   if (!mayLeave()) return false;
   choice += 1;
   load({ key: folder, rev: 0, value: "" }, "");
   enter($("#key"));
-  const end = $("#key").value.length - (keyText(folder) === folder ? 0 : 1); // before a closing quote
+  // If the key is shown in quotes, put the cursor before the closing quote.
+  const end = $("#key").value.length - (keyText(folder) === folder ? 0 : 1);
   $("#key").setSelectionRange(end, end);
   return true;
 }
 
-/** Treat the open key as a new one, because its revision means nothing any more. */
+/** Treat the open key as a new one, and show the message `why`. Revisions of a replaced cluster are meaningless. */
 export function forget(why) {
   open = { ...open, rev: 0 };
   showState();
@@ -70,7 +72,7 @@ function enter(field) {
   $("#fields").scrollIntoView({ block: "nearest" });
 }
 
-/** Returns false if another key was chosen meanwhile. */
+/** Read `key`, and show it in the editor. Returns false if the visitor has opened another key in the meantime. */
 async function read(key) {
   const mine = ++choice;
   const reply = await ask({ op: "get", key }, true);
@@ -89,7 +91,7 @@ function load({ key, rev, value }, absent) {
   showState();
   tell(rev ? `Revision ${number(rev)}` : absent);
   $("#past").replaceChildren();
-  if (rev || absent) loadDetails(open); // a new key has no name yet
+  if (rev || absent) loadDetails(open); // skip this for a key that is being created: it has no history to load
 }
 
 async function loadDetails(mine) {
@@ -109,7 +111,7 @@ function showState() {
   $("#conflict").hidden = !conflict;
 }
 
-/** One change of the key, and how it differs from the one `before`. */
+/** The list item for one `change` in the key's history, with a diff against the change `before` it. */
 function past(change, before) {
   const lines = (one) => (one?.event === "put" ? valueText(one.value).split("\n").slice(0, 400) : []);
   const title = [`Revision ${number(change.rev)}`, new Date(change.at).toLocaleString()];
@@ -118,7 +120,7 @@ function past(change, before) {
   return element("li", {}, element("small", {}, title.join(", ")), text);
 }
 
-/** The lines that are in both, with what was taken out and put in: by their longest common subsequence. */
+/** A diff of the lines `old` and `now`, computed from their longest common subsequence. */
 function difference(old, now) {
   const longest = Array.from({ length: old.length + 1 }, () => new Uint16Array(now.length + 1));
   for (let i = old.length - 1; i >= 0; i--) {
@@ -145,12 +147,14 @@ async function write(op, rev) {
     const reply = await ask({ op: "lease_list", key }, true);
     if (!reply.ok) return tell(reply.message);
     request.value = valueIn(text);
-    request.lease = reply.leases[0]?.lease; // without it, the key would outlive its lease
+    request.lease = reply.leases[0]?.lease; // keep the key's lease: a put without it would make the key permanent
   }
   const reply = await ask(request);
   if (!reply.ok) return tell(reply.message);
-  const stored = op === "put" && reply.applied && (await ask({ op: "get", key }, true)); // ddb may round a number
-  if (typedKey() !== key) return tell(`${keyText(key)} was ${reply.applied ? "" : "not "}${DONE[op]}.`); // moved on
+  // Read the value back to show what was stored, because ddb may round a number.
+  const stored = op === "put" && reply.applied && (await ask({ op: "get", key }, true));
+  // If the visitor has opened another key in the meantime, only report the result.
+  if (typedKey() !== key) return tell(`${keyText(key)} was ${reply.applied ? "" : "not "}${DONE[op]}.`);
   if (!reply.applied) return showConflict(op, rev, reply);
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
   if ($("#value").value === text) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
@@ -183,15 +187,16 @@ function act(action) {
 
 $("#editor").addEventListener("submit", async (event) => {
   event.preventDefault();
-  if (isWriting) return; // a double click would conflict with itself
+  if (isWriting) return; // the second write of a double click would conflict with the first
   isWriting = true;
   await act(event.submitter?.value);
   isWriting = false;
-  if (event.submitter?.closest("[hidden]")) $("#doing").focus({ preventScroll: true }); // its button is gone
+  // If the pressed button is hidden now, move the focus to the heading.
+  if (event.submitter?.closest("[hidden]")) $("#doing").focus({ preventScroll: true });
 });
 addEventListener("beforeunload", (event) => isEdited() && event.preventDefault());
 $("#value").addEventListener("input", showState);
 $("#key").addEventListener("input", () => {
-  conflict = null; // it was about another key
+  conflict = null; // the conflict was about the key that was in this field before
   showState();
 });

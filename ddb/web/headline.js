@@ -1,4 +1,4 @@
-// The headline: in five seconds, whether anything is wrong.
+// The headline, which shows at a glance whether anything is wrong with the cluster.
 
 import { servers } from "./connection.js";
 import { $, element, say } from "./page.js";
@@ -10,7 +10,10 @@ const listed = (members) => new Intl.ListFormat("en-GB").format(members.map((mem
 /** "n1 is …" or "n1 and n2 are …", or nothing if there are no such members. */
 const about = (members, one, several) => members.length && `${listed(members)} ${members.length > 1 ? several : one}`;
 
-/** Put the state of `members` into a few words. A `state` event may know of more failures, such as stalled disks. */
+/**
+ * Sum up the health of `members` as { mood, headline, facts }. The newest `state` event, if given, has the leader's own
+ * estimate, which also counts failures such as stalled disks.
+ */
 function judge(members, state) {
   const voters = members.filter((member) => member.voter);
   if (!voters.length) return { mood: "bad", headline: "No cluster yet.", facts: "This node is waiting to join one." };
@@ -48,7 +51,10 @@ function show({ mood, headline, facts }) {
   say($("#facts"), facts);
 }
 
-/** Tell how `members` are now, with the newest `state` event, or without one how they were `at` an earlier time. */
+/**
+ * Show the headline for `members`. For the present, pass the newest `state` event. For an earlier moment, pass null and
+ * the time `at`.
+ */
 export function showHeadline(members, state, at) {
   const { facts, ...rest } = judge(members, state);
   show({ ...rest, facts: state || !at ? facts : `As of ${clock(at)}. ${facts}` });
@@ -60,14 +66,14 @@ export function showWarnings({ members }) {
   say($("#warnings"), [...new Set(warnings)].join("\n"));
 }
 
-/** The page gets no trace: a node has given this `refusal`, or none answers. */
+/** Show why the page gets no trace: a node has refused it with the message `refusal`, or else no node answers. */
 export function showTrouble(refusal) {
   say($("#warnings"), "");
   if (refusal) return show({ mood: "warn", headline: "You can only see keys on this page.", facts: refusal });
-  if ($("#facts a")) return; // the links must stay, or nobody could click them
+  if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
   show({ mood: "bad", headline: "No member answers this page.", facts: "Still trying." });
   if (servers.length > 1) {
-    // If the node that gave this page was removed, the others don't answer the page, but they have their own.
+    // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
     const open = location.protocol === "https:" ? " If your browser does not trust them yet, open " : " Or open ";
     $("#facts").append(open, ...servers.map((host) => element("a", { href: `//${host}` }, host, " ")));
   }

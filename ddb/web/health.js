@@ -1,4 +1,4 @@
-// The last hour: one small plot for each thing that goes wrong slowly.
+// The Health view: plots of the last hour, for problems that build up slowly, such as a disk that fills.
 
 import { ask, names } from "./connection.js";
 import { $, element } from "./page.js";
@@ -24,7 +24,7 @@ const plots = [
   ["Free disk", "left for data", (sample) => sample.disk_free_bytes, BYTES],
 ];
 
-/** Draw the plots, and again and again while they are seen. */
+/** Fetch all members' samples and draw the plots. Repeats for as long as the view is visible. */
 export async function look() {
   const read = async (name) => ({ name, ...(await ask({ op: "health", name, timeout: 2 }, true, JSON.parse)) });
   const members = (await Promise.all([...names].sort().map(read))).map((reply) => ({ samples: [], ...reply }));
@@ -35,7 +35,7 @@ export async function look() {
   timer = setTimeout(() => $("#health").hidden || look(), names.length ? SAMPLE_MS : 500);
 }
 
-/** The times that all plots cover: those of the samples, but at least a minute and at most an hour. */
+/** The time range of all plots: that of the samples, but at least a minute and at most an hour. */
 function period(members) {
   const times = members.flatMap(({ samples }) => samples.map((sample) => sample.at));
   const last = Math.max(...times);

@@ -1,6 +1,6 @@
 // The view of the keys: a search by prefix, a breadcrumb, and a table of folders and keys.
 //
-// The prefix is its only state, and is kept in the address: `#keys/PREFIX`. So a folder is a plain link, and the
+// The view's only state is the prefix, which is kept in the URL as `#keys/PREFIX`. So a folder is a plain link, and the
 // browser's history and bookmarks work.
 
 import { cluster } from "./connection.js";
@@ -13,7 +13,7 @@ import { count, number } from "./words.js";
 const CHECK_MS = 1000;
 
 let listing = null;
-let lines = new Map(); // the lines of the table, by the name of their row
+let lines = new Map(); // the table's <tr> elements, by the name of their key or folder
 let chosen = ""; // the key that was clicked last
 let listed = cluster;
 
@@ -26,11 +26,11 @@ function prefixInAddress() {
   try {
     return decodeURIComponent(text);
   } catch {
-    return text; // typed by hand, like "100%"
+    return text; // not valid percent-encoding, such as a hand-typed "100%"
   }
 }
 
-/** Show the prefix that the address names. */
+/** List the keys with the prefix that is in the URL. */
 export function find() {
   const prefix = prefixInAddress();
   $("#find").value = keyText(prefix);
@@ -43,7 +43,7 @@ function list(prefix) {
   listing = new Listing(prefix, show, isSeen);
   showBreadcrumb();
   show();
-  if (hadFocus) $("#list").focus({ preventScroll: true }); // the link that had it is gone
+  if (hadFocus) $("#list").focus({ preventScroll: true }); // the link that had the focus was just removed
 }
 
 function showBreadcrumb() {
@@ -114,7 +114,8 @@ setInterval(() => {
 // --- what the visitor does
 
 $("#find").addEventListener("input", ({ target }) => {
-  const prefix = keyIn(target.value).replace(/\p{Cs}/gu, "\ufffd"); // half of a surrogate pair fits in no address
+  // Replace lone surrogates, for which `encodeURIComponent` would throw.
+  const prefix = keyIn(target.value).replace(/\p{Cs}/gu, "\ufffd");
   list(prefix);
   history.replaceState(null, "", addressOf(prefix));
 });

@@ -1,7 +1,7 @@
 // The keys and folders that begin with a prefix, kept up to date while others write.
 //
-// The database knows no folders. As in S3, all keys that are equal up to the first "/" after the prefix make one row.
-// A scan that ends inside a folder goes on behind it, so a folder costs at most one scan, however large it is.
+// The database has no folders. As in S3, all keys that are equal up to the first "/" after the prefix form one row. If
+// a scan ends inside a folder, the next one starts after that folder. So even a huge folder costs at most one scan.
 //
 // Invariants:
 // - The rows are sorted like the keys in the database, and every row before `#next` is listed.
@@ -11,38 +11,38 @@
 import { ask, server, stream } from "./connection.js";
 
 const SCAN_KEYS = 100;
-const PEEK_KEYS = 10; // after a folder has filled a whole scan, because its neighbours are probably large too
+const PEEK_KEYS = 10; // the smaller scan after one folder has filled a whole scan; the next is probably large too
 const PAGE_ROWS = 500;
-const ROWS_MAX = 5000; // that come by themselves, while others write
-const UPDATE_MS = 250; // between two updates, however many changes there are
+const ROWS_MAX = 5000; // keys that others add can grow the list up to this many rows
+const UPDATE_MS = 250; // the list is updated at most this often, however many changes there are
 const RETRY_MS = 2000;
 
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
-/** The database sorts by code points. JavaScript's `<` does not: it puts emoji before U+E000 to U+FFFF. */
+/** Compare by code points, as the database does. JavaScript's `<` would put emoji before U+E000 to U+FFFF. */
 function isBefore(a, b) {
   let at = 0;
   while (at < a.length && a[at] === b[at]) at++;
   return (a.codePointAt(at) ?? -1) < (b.codePointAt(at) ?? -1);
 }
 
-/** The first string after all keys of a row. "0" is the character after "/". */
+/** The first string that sorts after all keys of a row. For the folder "a/" that is "a0", as "0" follows "/". */
 const behind = ({ name, isFolder }) => (isFolder ? `${name.slice(0, -1)}0` : `${name}\0`);
 
 export class Listing {
   rows = []; // { name, isFolder, rev, version }; `name` includes the prefix, and a folder has no `rev` or `version`
   total = null; // the number of keys with the prefix, including those in folders
   failure = null; // the reply to the last read, if it failed
-  isOutdated = false; // the watch can't go on, so a new listing must replace this one
-  #next = ""; // the start of the next scan; null if all is read
+  isOutdated = false; // the watch has ended for good, so the caller must create a new listing
+  #next = ""; // the key at which the next scan starts; null once all keys are read
   #limit = SCAN_KEYS;
   #wanted = PAGE_ROWS;
-  #changes = new Map(); // by the name of their row: a summary of the changes that are not applied yet
+  #changes = new Map(); // the changes that are not applied to the rows yet, merged for each row
   #isCounted = false;
-  #watching = null; // aborts the current request of the watch; null if there is no watch
+  #watching = null; // the AbortController of the watch's current request; null until the watch starts
   #isClosed = false;
 
-  /** `show` is called after each update. Nothing is watched unless `isSeen()`. */
+  /** `show` is called after each update. The watch pauses while `isSeen()` is false. */
   constructor(prefix, show, isSeen) {
     Object.assign(this, { prefix, show, isSeen });
     this.#run();
@@ -82,7 +82,7 @@ export class Listing {
     }
   }
 
-  /** The reply to a read within the prefix. Throws the reply if the read failed, or if nobody needs it any more. */
+  /** Send a read for this prefix, and return the reply. Throws the reply if it failed or the listing is closed. */
   async #read(request) {
     const reply = await ask({ ...request, prefix: this.prefix }, true, JSON.parse);
     if (!reply.ok || this.#isClosed) throw reply;
@@ -102,7 +102,7 @@ export class Listing {
   }
 
   async #count() {
-    this.#isCounted = true; // first, because a change that arrives meanwhile needs another count
+    this.#isCounted = true; // set before the read, so that a change that arrives during it triggers another count
     this.total = (await this.#read({ op: "count" })).count;
     this.show();
   }
@@ -135,7 +135,8 @@ export class Listing {
     if (this.rows[at]?.name !== name) return;
     let end = at + 1;
     if (isFolder) {
-      // The folder may have other keys. Find the first key from here on: all rows before its row are gone.
+      // A key in the folder was deleted, but others may remain. So find the first key at or after the folder, and
+      // remove only the rows before that key's row.
       const [first] = (await this.#read({ op: "scan", start: name, limit: 1, keys_only: true })).items;
       end = first ? this.#place(this.#rowOf(first).name) : this.rows.length;
     }
@@ -147,7 +148,8 @@ export class Listing {
   #queue(event) {
     const row = this.#rowOf(event);
     const endsInDelete = event.event === "delete";
-    const hasPut = !endsInDelete || this.#changes.get(row.name)?.hasPut; // of another key in the folder, perhaps
+    // Remember an earlier put in this row, which may have been to another key of the same folder.
+    const hasPut = !endsInDelete || this.#changes.get(row.name)?.hasPut;
     this.#changes.set(row.name, { row, hasPut, endsInDelete });
     if (endsInDelete || event.version === 1) this.#isCounted = false;
   }
@@ -179,7 +181,7 @@ export class Listing {
         }
       } catch (error) {
         if (error.refusal) return (this.isOutdated = true); // the user has lost the right to these keys
-        // Otherwise the node is gone, and the next one goes on.
+        // Any other error means that the node is gone. The loop then resumes the watch at the next one.
       } finally {
         clearInterval(timer);
         watching.abort();

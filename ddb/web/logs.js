@@ -3,12 +3,12 @@
 import { $, element } from "./page.js";
 import { isThere } from "./states.js";
 
-const COLUMNS = 8; // as many entries as a member tells
+const COLUMNS = 8; // a member reports this many entries of its log (ENTRIES in tracing/log_tail.py)
 const KINDS = { write: "a write", noop: "a new leader's no-op", config: "a change of the members" };
 
 let shown = "";
 
-/** Text that only a screen reader gets, and text that only the eye gets. */
+/** `spoken` makes text for screen readers only, and `seen` makes text that screen readers skip. */
 const spoken = (text) => element("span", { class: "spoken" }, text);
 const seen = (attributes, ...parts) => element("span", { ...attributes, "aria-hidden": "true" }, ...parts);
 
@@ -36,7 +36,8 @@ export function showLogs(members) {
   const heads = indexes.map((index) => {
     const short = index < 10000 ? `${index}` : `…${`${index}`.slice(-3)}`;
     const isReplaced = members.some(({ log }) => log?.entries.some(([at, , , was]) => at === index && was));
-    const attributes = { scope: "col", class: isReplaced && "replaced" }; // it needs room for two terms
+    // The column of a replaced entry must be wider, because it shows the old and the new term.
+    const attributes = { scope: "col", class: isReplaced && "replaced" };
     return element("th", attributes, seen({ title: index }, short), spoken(`${index}`));
   });
   $("#logs thead tr").replaceChildren(element("th", { scope: "col" }, "index"), ...heads);

@@ -1,4 +1,4 @@
-// The page: it reads the trace, and shows the moment at which its reader looks.
+// The page's entry point: it records the trace, and draws the moment that the visitor has selected in the player.
 
 import { ask, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
@@ -16,7 +16,7 @@ import { Tour } from "./tour.js";
 import { hint, valueIn } from "./values.js";
 import { pause } from "./words.js";
 
-const old = saved(); // the recording, if this page is a file that holds one
+const old = saved(); // the saved recording, if this page was opened from a downloaded file
 const loaded = old ? null : parts();
 const recording = old ?? new Recording();
 const player = new Player(recording, !!old);
@@ -63,7 +63,10 @@ async function write(fields, member = { name: serving }) {
   return reply;
 }
 
-/** Write the form's key. The example that the form begins with replaces no other value. */
+/**
+ * Write the key in the form, and return a message about the result. If the form still has its example, the write is
+ * conditional, so that a curious click never overwrites real data.
+ */
 async function submit(form) {
   const fields = { key: form.key.value, value: valueIn(form.value.value) };
   if ([form.key, form.value].every((field) => field.value === field.defaultValue)) {
@@ -84,7 +87,7 @@ $("#write").addEventListener("input", (event) => say($("#write output"), hint(ev
 $("#save").addEventListener("click", () => save(recording, loaded));
 
 function turnTo() {
-  const [part] = location.hash.split("/"); // the rest is a prefix of keys
+  const [part] = location.hash.split("/"); // in "#keys/PREFIX", the part after the slash is for keys.js
   const name = !old && ["#keys", "#health"].includes(part) ? part : "#live";
   drawn = "";
   document.querySelectorAll("main").forEach((one) => (one.hidden = `#${one.id}` !== name));
@@ -96,7 +99,7 @@ function turnTo() {
 addEventListener("hashchange", turnTo);
 turnTo();
 
-// --- life
+// --- the animation loop and the trace
 
 function frame(before) {
   requestAnimationFrame((now) => {

@@ -1,4 +1,4 @@
-// The heads of the columns, and what can be done with a member.
+// The members' headings above the diagram, and the dialog with the actions on one member.
 
 import { ask } from "./connection.js";
 import { $, element, say } from "./page.js";
@@ -7,7 +7,7 @@ import { count, shown } from "./words.js";
 let [chosen, latest] = ["", null];
 const heads = new Map();
 
-/** Show these members. Their elements stay the same, so that the keyboard does not lose its place. */
+/** Show a heading for each member. The elements are reused, so that the keyboard focus stays where it is. */
 export function showMembers(members) {
   const names = members.map((member) => member.name);
   if ([...heads.keys()].join("\n") !== names.join("\n")) {
@@ -28,7 +28,7 @@ export function showMembers(members) {
   }
 }
 
-/** The `state` event has come: tell more about the chosen member. */
+/** Update the open dialog of a member from a new `state` event. */
 export function tellMember(state) {
   const { members, faults } = (latest = state);
   $("#faults").hidden = !faults;
@@ -72,7 +72,7 @@ function request(action, name) {
   return ask(action === "remove" ? { op: "member_remove", name } : { op: "fault", name, do: action });
 }
 
-/** Do something with a member, and tell what came of it. Returns the reply. */
+/** Perform `action` on the member `name`, and show the result. Returns the reply. */
 export async function act(action, name) {
   const reply = await request(action, name);
   say($("#write output"), reply.ok ? `${name} ${done[action]}` : reply.message);
@@ -89,6 +89,6 @@ $("#member").addEventListener("click", async (event) => {
   const name = chosen;
   const reply = await act(action, name);
   if (name !== chosen) return;
-  if (reply.ok) $("#member").close(); // what comes of it is worth seeing
+  if (reply.ok) $("#member").close(); // close the dialog, so that the visitor sees the effect in the diagram
   else say(output, reply.message);
 });

@@ -1,4 +1,4 @@
-// Small helpers for the page. All text goes through `textContent`, because keys and values are hostile.
+// Small helpers for the DOM. Keys and values are untrusted, so text is always inserted as text, never as HTML.
 
 export const $ = (selector) => document.querySelector(selector);
 
@@ -9,7 +9,7 @@ export function element(name, attributes = {}, ...children) {
   return fill(document.createElement(name), attributes, children);
 }
 
-/** The same for a part of a picture. */
+/** Like `element`, but for SVG. */
 export function shape(name, attributes = {}, ...children) {
   return fill(document.createElementNS(SVG, name), attributes, children);
 }
@@ -23,7 +23,7 @@ function fill(node, attributes, children) {
   return node;
 }
 
-/** Show `text`, and touch nothing if it is there already. */
+/** Set the text of `node`. If it is unchanged, leave the DOM alone, so that a selection in it survives. */
 export function say(node, text) {
   if (node.textContent !== text) node.textContent = text;
 }

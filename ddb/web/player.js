@@ -1,4 +1,4 @@
-// The player: it moves the head, the row of the recording that the page shows.
+// The player, which pauses, steps and replays the recording. Its *head* is the number of the row that is shown.
 
 import { $, say } from "./page.js";
 import { clock } from "./words.js";
@@ -7,15 +7,15 @@ const ROWS_A_SECOND = 3; // in slow motion at 1×, so that the eye can follow
 const calm = matchMedia("(prefers-reduced-motion: reduce)");
 
 export class Player {
-  head = -1; // between two rows while it moves
+  head = -1; // the row that is shown; it has a fraction while it moves between two rows
   isPlaying = true;
-  looks = 0; // how often the visitor has chosen a row
+  looks = 0; // how often the visitor has paused at a row; the tour watches this
   scene = null; // the tour's rows { first, last }: the head goes through them slowly, and stays at the last one
   #recording;
   #isFile;
   #replaysTo = -1; // the visitor has asked for a replay up to this row
 
-  /** `isFile`: the recording was saved, so it has no present. */
+  /** `isFile` is true for a saved recording, to which no new rows are added. */
   constructor(recording, isFile) {
     [this.#recording, this.#isFile] = [recording, isFile];
     if (isFile) this.look(recording.end);
@@ -61,10 +61,13 @@ export class Player {
 
   #moveTo(row) {
     const { first, end } = this.#recording;
-    this.head = Math.min(end, Math.max(first, row)); // what was before `first` is forgotten
+    this.head = Math.min(end, Math.max(first, row)); // the recording has dropped the rows before `first`
   }
 
-  /** Let time pass. The head goes slowly through a replay, a scene and my own write, and hurries through the rest. */
+  /**
+   * Move the head by `seconds` of playing time. It goes slowly through a replay, a scene of the tour and the visitor's
+   * own write, and quickly through everything else.
+   */
   advance(seconds) {
     if (!this.#isRunning) return this.#moveTo(this.head);
     const { end, mine } = this.#recording;
@@ -76,7 +79,7 @@ export class Player {
     return this.#moveTo(Math.min(next, this.#stop, !isSlow && this.head < first - 1 ? first - 1 : end));
   }
 
-  /** The head as it is drawn. For a visitor who wants no motion, it jumps from row to row. */
+  /** The head as it is drawn. If the visitor prefers reduced motion, it jumps from row to row. */
   get shown() {
     return calm.matches ? Math.floor(this.head) : this.head;
   }
@@ -94,7 +97,8 @@ export class Player {
 }
 
 function pressButton(event) {
-  const own = `input, textarea, select, dialog${event.key === " " ? ", button" : ""}`; // they need this key
+  // These elements use the key themselves, so it must not also control the player.
+  const own = `input, textarea, select, dialog${event.key === " " ? ", button" : ""}`;
   if ($("#live").hidden || event.target.closest(own) || event.ctrlKey || event.metaKey || event.altKey) return;
   const button = { " ": "#pause", ArrowLeft: "#back", ArrowRight: "#step" }[event.key];
   if (!button) return;

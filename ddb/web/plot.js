@@ -5,14 +5,15 @@
 import { shape } from "./page.js";
 import { clock } from "./words.js";
 
-const STEPS_MAX = 4; // on each axis, which leaves room for the labels on a phone
-const TIME_STEPS_S = [15, 30, 60, 120, 300, 600, 900]; // each divides the offset of every time zone
-const [COLORS, DASHES] = [6, 5]; // in style.css. Together they tell 30 lines apart
+const STEPS_MAX = 4; // the most intervals on each axis; more would leave no room for the labels on a phone
+// Each of these divides 15 minutes, so the ticks fall on round times in every time zone.
+const TIME_STEPS_S = [15, 30, 60, 120, 300, 600, 900];
+const [COLORS, DASHES] = [6, 5]; // how many style.css defines; combined, they distinguish 30 lines
 
 const tickText = new Intl.NumberFormat("en", { maximumSignificantDigits: 6 }).format;
 const stroke = (index) => `series color${index % COLORS} dash${index % DASHES}`;
 
-/** Round values from 0 up to `most` or just beyond, in steps of 1, 2 or 5 times a power of ten. */
+/** The ticks of the value axis: from 0 to `most` or just beyond, in steps of 1, 2 or 5 times a power of ten. */
 export function valueTicks(most, stepMin) {
   const least = Math.max(stepMin, (most || 1) / STEPS_MAX);
   const power = 10 ** Math.floor(Math.log10(least));
@@ -20,7 +21,7 @@ export function valueTicks(most, stepMin) {
   return Array.from({ length: Math.ceil((most || 1) / step) + 1 }, (_, n) => n * step);
 }
 
-/** Round times of day from `first` to `last`, each with its label. */
+/** The ticks of the time axis: round times between `first` and `last`, each as [time, label]. */
 function timeTicks(first, last) {
   const step = 1000 * (TIME_STEPS_S.find((one) => 1000 * one * STEPS_MAX >= last - first) ?? TIME_STEPS_S.at(-1));
   const ticks = [];
@@ -30,7 +31,7 @@ function timeTicks(first, last) {
   return ticks;
 }
 
-/** A piece of the line number `index`, for a legend. */
+/** A short sample of the line number `index`, in its colour and dashes, for the legend. */
 export const swatch = (index) =>
   shape("svg", { class: "swatch", "aria-hidden": "true" }, shape("path", { class: stroke(index), d: "M0 5h22" }));
 
@@ -53,7 +54,8 @@ export function plot(lines, { first, last, gapMs, unit, stepMin, description }) 
     return [shape("line", { class: "grid", x1: at, x2: at, y1: 0, y2: "100%" }), label];
   });
   const paths = lines.flatMap((points, index) => {
-    const isJoined = (at) => points[at]?.[0] - points[at - 1]?.[0] <= gapMs; // to the point before it
+    // Whether the point `at` is close enough in time to the previous one to be joined to it.
+    const isJoined = (at) => points[at]?.[0] - points[at - 1]?.[0] <= gapMs;
     const places = points.map(([time, value]) => `${x(time)} ${y(value)}`);
     const line = places.map((place, at) => `${isJoined(at) ? "L" : "M"}${place}`);
     const dots = places.filter((_, at) => !isJoined(at) && !isJoined(at + 1)).map((place) => `M${place}h0`);

@@ -1,41 +1,46 @@
 // The recording: events of all members, in an order in which causes come before their effects.
 //
-// Each row is a moment. The members' clocks differ, so the order follows from causes: a message is received below the
-// row where it was sent, a leader is followed below the row where it won, and what one member does goes downwards.
+// Each row is one moment. The members' clocks differ, so timestamps alone can't order the events. Three rules do: a
+// message is received in a later row than it was sent, a member follows a leader in a later row than that leader won,
+// and the events of one member keep their order.
 
 import { isThere, stateOf, States } from "./states.js";
 
-const SETTLE_MS = 500; // the members are asked four times a second, so the cause may come after its effect
-const PAUSE_MS = 30; // after a pause, everything begins in a new row
-const QUIET_MS = 1000; // a pause that is worth a row of its own
-const FLIGHT_MS = 500; // a message that is under way for longer was probably lost, and sent again
-const WRITE_MS = 2000; // later events with the revision of my write belong to a member that catches up
+// Each event waits this long for its row. The members are polled four times a second, so an effect may arrive before
+// its cause.
+const SETTLE_MS = 500;
+const PAUSE_MS = 30; // after a gap this long, the next events start below all existing rows
+const QUIET_MS = 1000; // a gap this long gets a row of its own, which shows its length
+const FLIGHT_MS = 500; // a message that has not arrived after this long was probably lost and sent again
+// Events count as part of the visitor's write for this long. Later ones with its revision come from a member that
+// catches up.
+const WRITE_MS = 2000;
 const ROWS_MAX = 40000;
-const KEPT_MAX = 5000; // of other things
+const KEPT_MAX = 5000; // the size limit of the maps and sets that match events to each other
 const QUESTIONS = { append_reply: "append", election_reply: "election_request", vote_reply: "vote_request" };
-const ENDED = { role: "follower", leader: null, isolated: false }; // a process starts again like this
+const ENDED = { role: "follower", leader: null, isolated: false }; // the state in which a dead member will restart
 const GONE = { marks: [], arrows: [] };
 
 export class Recording {
   rows = []; // { at, base, quiet?, marks: [], arrows: [] }
   first = 0; // the first row that is still kept
   changes = 0; // grows whenever the rows may look different
-  began = Infinity; // when all members recorded: earlier records may lack
-  since = 0; // when the present stream began: what happened before may not have been told
+  began = Infinity; // when all members had started to record; earlier events may be missing
+  since = 0; // when the current trace stream began; events before that may be missing
   states = new States();
-  present = []; // the members as the newest `state` event has them, which is ahead of the rows
-  mine = {}; // my latest write: its revision `rev`, its `first` and `last` row, and `at` what time it began
+  present = []; // the members according to the newest `state` event, which is more recent than the last row
+  mine = {}; // the visitor's latest write: its revision `rev`, its `first` and `last` row, and its start time `at`
   #queues = new Map(); // by member: events that are not placed yet
-  #seen = new Map(); // by member: the numbers of the events that have come
-  #latest = new Map(); // by member: its last row, and what was there
-  #sent = new Map(); // arrows that nobody has received yet, by what they carry
-  #orphans = new Map(); // receipts whose sending is unknown
-  #won = new Map(); // the row in which a leader won its term
+  #seen = new Map(); // by member: the numbers of the events received so far, to drop duplicates
+  #latest = new Map(); // by member: the row and the kind of its latest event
+  #sent = new Map(); // the arrows of messages that were sent but not yet received, by `keyOf`
+  #orphans = new Map(); // `received` events whose `sent` event is missing, by `keyOf`
+  #won = new Map(); // by leader and term: the row in which that leader won the election
   #at = 0;
   #floor = 0;
-  #base = 0; // when things began to happen after the last pause
+  #base = 0; // the time of the first event after the last gap; story.js shows times relative to it
 
-  /** The recording that `toJSON` has described. */
+  /** Restore a recording from the output of `toJSON`. */
   static from({ states, ...rest }) {
     return Object.assign(new Recording(), rest, { states: new States(states) });
   }
@@ -49,7 +54,7 @@ export class Recording {
     return this.rows.length - 1;
   }
 
-  // --- events come
+  // --- receiving events
 
   /** Take an event of the trace. */
   take(event) {
@@ -65,7 +70,7 @@ export class Recording {
     queue.splice(place, 0, { ...event, came: performance.now() });
   }
 
-  /** Take an event that the page itself has seen. It comes after all that its member has told so far. */
+  /** Add an event that the page has made up itself. It is queued after all events that its member has reported. */
   note(event) {
     const queue = listIn(this.#queues, event.node);
     queue.push({ ...event, n: queue.at(-1)?.n ?? 0, came: performance.now() });
@@ -81,16 +86,19 @@ export class Recording {
     }
   }
 
-  /** The write with this revision is mine. It was sent when `row` was the newest. */
+  /** Highlight the write with the revision `rev` as the visitor's own. It was sent when `row` was the newest row. */
   follow(rev, row) {
     this.mine = { rev };
     this.changes += 1;
     for (let at = row + 1; at <= this.end; at++) this.eventsAt(at).forEach((event) => this.#claim(event, at));
   }
 
-  // --- events get their rows
+  // --- assigning events to rows
 
-  /** Give the events their rows that came so long before `now` that all causes must have come. */
+  /**
+   * Give a row to each queued event that arrived at least `wait` ms before `now`. By then, its cause should have
+   * arrived, too.
+   */
   settle(now, wait = SETTLE_MS) {
     const time = ([event, next]) => (event.event === "status" && next ? Math.min(event.at, next.at) : event.at);
     for (;;) {
@@ -112,22 +120,30 @@ export class Recording {
     return event.event === "role" && event.role !== "leader" && isComing(event.leader);
   }
 
-  /** The oldest arrow that may be the sending of this receipt without having been slow. */
+  /** The oldest unfinished arrow that matches this `received` event, and was sent at most FLIGHT_MS before it. */
   #underWay(receipt) {
     return this.#sent.get(keyOf(receipt))?.find((arrow) => arrow.event.at > receipt.at - FLIGHT_MS);
   }
 
-  /** A status has no row of its own. It adds what no event has told, such as the writes that were not traced. */
+  /**
+   * Apply a member's status, which gets no row of its own. It fills in changes that no event has reported, such as
+   * writes that were not traced.
+   */
   #placeStatus({ node, at, state: { answers, voter, isGone, ...rest } }) {
     this.#noteAnswers(node, answers, at);
-    const isStale = this.states.latest(node)?.answers === false; // it is from before the silence
-    const isEarly = this.#queues.get(node).some(({ event }) => event !== "status"); // it may give these events away
+    // A silent member's status dates from before it fell silent.
+    const isStale = this.states.latest(node)?.answers === false;
+    // If events of this member are still queued, the status could show their effects before they appear.
+    const isEarly = this.#queues.get(node).some(({ event }) => event !== "status");
     if (!this.states.change(node, this.end, { voter, isGone, ...(isStale || isEarly ? {} : rest) })) return;
     this.changes += 1;
     this.#latest.set(node, { row: this.end });
   }
 
-  /** Mark it if a member falls silent or is back. A hint counts only if the present bears it out. */
+  /**
+   * Add a mark if a member falls silent or comes back. An event such as a broken connection only suggests that, so the
+   * newest `state` event must agree.
+   */
   #noteAnswers(node, answers, at, fields = {}) {
     const isTrue = this.present.some((member) => member.name === node && member.answers === answers);
     if (!isTrue || this.states.latest(node)?.answers !== !answers) return;
@@ -187,13 +203,14 @@ export class Recording {
     return Math.max((this.#latest.get(node)?.row ?? -1) + 1, this.#floor);
   }
 
-  /** Take the arrow that ends in this receipt from those under way. */
+  /** Remove and return the unfinished arrow that this `received` event completes. */
   #sending(receipt) {
     const arrows = this.#sent.get(keyOf(receipt)) ?? [];
-    return arrows.splice(arrows.indexOf(this.#underWay(receipt)), 1)[0]; // the last one, if all are old
+    // If all are too old, the index is -1: the newest.
+    return arrows.splice(arrows.indexOf(this.#underWay(receipt)), 1)[0];
   }
 
-  /** Draw the arrow for a receipt in `row` or later, whose sender did not record yet. */
+  /** Make up the arrow for a `received` event in `row` or later, whose sender was not recording yet. */
   #inferSending(receipt, row) {
     const [from, to] = [receipt.peer, receipt.node];
     const answered = this.#sent.get(keyOf({ ...receipt, event: "sent", message: QUESTIONS[receipt.message] }))?.pop();
@@ -217,7 +234,7 @@ export class Recording {
     return this.rows[number];
   }
 
-  // --- questions
+  // --- queries
 
   /** The events of this row. */
   eventsAt(row) {
@@ -230,7 +247,7 @@ export class Recording {
     return this.states.at(row);
   }
 
-  /** Whether the event belongs to my write. */
+  /** Whether the event belongs to the visitor's latest write. */
   owns(event) {
     const { rev, at = event.at } = this.mine;
     return event.first <= rev && rev <= event.last && Math.abs(event.at - at) < WRITE_MS;
@@ -244,7 +261,7 @@ export class Recording {
 
 const listIn = (lists, key) => lists.get(key) ?? lists.set(key, []).get(key);
 
-/** Forget the oldest of too many. */
+/** Drop the oldest entry of a Map or Set that has grown beyond KEPT_MAX. */
 function trim(kept) {
   if (kept.size > KEPT_MAX) kept.delete(kept.keys().next().value);
 }

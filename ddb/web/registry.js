@@ -1,4 +1,4 @@
-// The registry's page: who is registered, with links to their pages.
+// The registry's page: it lists the registered nodes, with links to their own pages.
 
 import { $, element, say } from "./page.js";
 
@@ -11,7 +11,7 @@ async function look() {
     return element("li", {}, element("a", { href: `${location.protocol}//${address}/` }, `${name} at ${address}`));
   });
   const isNew = links.map((one) => one.textContent).join("") !== $("#nodes").textContent;
-  if (reply && isNew) $("#nodes").replaceChildren(...links); // or else a link would lose the focus
+  if (reply && isNew) $("#nodes").replaceChildren(...links); // only on a change, or a link would lose the focus
   setTimeout(look, 2000);
 }
 

@@ -1,4 +1,4 @@
-// A recording as a file: a page of its own that holds everything, and needs no cluster.
+// Saves a recording as one HTML file, which contains the page's code and works without a cluster.
 
 import { element } from "./page.js";
 import { Recording } from "./recording.js";
@@ -16,7 +16,7 @@ async function gather(name, sources) {
   return sources;
 }
 
-/** The parts of this page. They are loaded early, because the cluster may be gone when somebody wants to save. */
+/** Fetch the page's HTML, CSS and scripts. Call this early: the cluster may be down when the visitor saves. */
 export const parts = () => Promise.all([read("/"), read("/web/style.css"), gather("main", new Map())]);
 
 /** Offer the recording as a download. */
@@ -38,7 +38,7 @@ export async function save(recording, loaded) {
   setTimeout(() => URL.revokeObjectURL(url), 60000);
 }
 
-/** The recording in this page, if it is such a file. */
+/** The recording that is embedded in this page if it is a saved file, or else null. */
 export function saved() {
   const found = document.querySelector("script#recording");
   return found && Recording.from(JSON.parse(found.textContent));

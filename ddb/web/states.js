@@ -17,7 +17,7 @@ export class States {
     return this.#versions.get(name)?.at(-1).state;
   }
 
-  /** From `row` on, these `fields` of a member have changed. Returns whether that is news. */
+  /** Record that these `fields` of a member apply from `row` on. Returns whether its state has changed. */
   change(name, row, fields) {
     const before = this.latest(name) ?? { name, voter: true, answers: true };
     const state = { ...before, ...fields };
@@ -30,7 +30,7 @@ export class States {
     return true;
   }
 
-  /** The members in this row, by name. */
+  /** The states of all members in this row, sorted by name. */
   at(row) {
     const states = [...this.#versions.values()].map((versions) => {
       let [low, high] = [0, versions.length];
@@ -49,17 +49,17 @@ export class States {
   }
 }
 
-/** The state of a member of a `state` event that was sent `at` that time. */
+/** Convert one member of a `state` event to a state. `at` is the time of that event. */
 export function stateOf({ name, voter, answers, isolated = false, status, log }, at) {
   if (!answers || !status) return { name, voter, answers, isGone: false };
   const { role, term, leader, leader_age: age } = status;
   const { last, persisted, commit, applied } = status.log;
-  log ??= { entries: [], last, persisted, commit, applied }; // a node of 5.0.0 does not tell its entries
+  log ??= { entries: [], last, persisted, commit, applied }; // version 5.0.0 does not report its entries
   const since = at - 1000 * age;
   return { name, voter, answers, isGone: false, isolated, role, term, leader: leader?.name ?? null, since, log };
 }
 
-/** `log`, in which an entry that has replaced another one has the old term as its fourth part. */
+/** A copy of `log` in which each entry that has replaced one in `before` gets a fourth element: the old term. */
 function withReplaced(log, before) {
   const entries = log.entries.map(([index, term, kind]) => {
     const old = before?.entries.find((entry) => entry[0] === index);
@@ -69,14 +69,14 @@ function withReplaced(log, before) {
   return { ...log, entries };
 }
 
-/** Whether the member can take part in the cluster. */
+/** Whether the member takes part in the cluster: it answers, and is not isolated. */
 export const isThere = (member) => member.answers && !member.isolated;
 
-/** The leader among the members that are there: the one in the highest term, if several say so. */
+/** The leader among the members that take part. If several claim to lead, the one with the highest term. */
 export const leaderOf = (members) =>
   members.filter((member) => isThere(member) && member.role === "leader").sort((a, b) => b.term - a.term)[0];
 
-/** How many more voters may fail. Negative if no majority is there. */
+/** How many more voters may fail before the majority is lost. Negative if it is lost already. */
 export function margin(members) {
   const voters = members.filter((member) => member.voter);
   return voters.filter(isThere).length - Math.floor(voters.length / 2) - 1;

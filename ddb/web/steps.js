@@ -16,13 +16,13 @@ const followers = (members) => there(members).filter((member) => member.voter &&
 const has = ({ log }, index) => log?.persisted >= index && log.applied >= index;
 const hasUncommitted = (member) => member?.log?.persisted > member?.log?.commit;
 
-/** Whether the members that are there follow one leader, and have saved and applied its whole log. */
+/** Whether all reachable members are in the leader's term, and have saved and applied its whole log. */
 function agree(members) {
   const leader = leaderOf(members);
   return !!leader && there(members).every((member) => member.term === leader.term && has(member, leader.log?.last));
 }
 
-/** Whether a leader has begun its term with its no-op. */
+/** Whether the leader has appended an entry of its own term, which a new leader does first (its no-op). */
 const hasBegun = (leader) => !!leader && leader.log?.entries.at(-1)?.[1] === leader.term;
 
 const myWrite = ({ row, mine }) => row === mine.first;
@@ -38,7 +38,8 @@ const partition = (members) => ["partition", leaderOf(members)];
 const reconnect = (members) => ["heal", cutOff(members)];
 const healAll = (members) => ["heal", ...members.filter((member) => !isThere(member))];
 
-// Preparations. Each returns false if the cluster has what its name says.
+// Preparations for a step. Each returns the action that establishes what its name asks for, or false if that holds
+// already.
 const needMajority = (members) => margin(members) < 0 && healAll(members);
 const needSpare = (members) => margin(members) < 1 && healAll(members);
 const needMinority = (members) => margin(members) >= 0 && killMajority(members);
@@ -53,7 +54,7 @@ export const steps = [
     ends: ({ members, mine }) => leaderOf(members)?.log?.commit >= mine.rev,
   },
   { prepare: needMajority, offer: play, ends: allApplied },
-  { offer: () => ["back"] }, // it has no scene: it is done when the visitor has looked at another row
+  { offer: () => ["back"] }, // this step has no scene, and is done once the visitor has moved to another row
   {
     prepare: needMajority,
     offer: (members) => ["transfer", followers(members)[0]],
@@ -122,7 +123,7 @@ export const steps = [
   },
 ];
 
-/** As many dead voters as a majority lacks, those with the longest logs first. The others will have to catch up. */
+/** The dead voters to restart for a majority, longest logs first. The others stay dead, for a later step. */
 function newest(members) {
   const voters = dead(members).filter((member) => member.voter);
   return voters.sort((a, b) => (b.log?.last ?? 0) - (a.log?.last ?? 0)).slice(0, -margin(members));

@@ -1,7 +1,7 @@
 // The events of the diagram as a table, the newest last.
 //
 // The order is the diagram's, in which causes come before their effects. Members work at the same time, so an event may
-// have happened later than one below it. Such a line shows no time.
+// have a later timestamp than one below it. Its time is left blank, so that the column never runs backwards.
 
 import { $, element } from "./page.js";
 import { clock, sentence } from "./words.js";

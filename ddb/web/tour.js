@@ -10,7 +10,7 @@ import { isThere } from "./states.js";
 import { steps } from "./steps.js";
 
 const PROLONG_MS = 5000; // a fault heals 30 s after the last such request, so a closed page leaves none behind
-const EFFECT_MS = 10000; // for so long, the tour waits for an action to show before it offers one again
+const EFFECT_MS = 10000; // after an action, its button stays disabled this long, while the tour waits for the effect
 const ROWS_SEARCHED = 1000;
 const MEMBERS_MIN = 3; // with fewer, no majority survives a failure
 const FAULTS = ["kill", "heal", "partition"];
@@ -28,7 +28,7 @@ const LABELS = {
 // The tour's writes go to a random key, so they replace nobody's value.
 const KEY = `tour/${crypto.getRandomValues(new Uint32Array(1))[0].toString(36)}`;
 const PUT = { key: KEY, value: "Written by the tour of the live page. You can delete it." };
-const BRIEF = { ...PUT, timeout: 1 }; // for a write that can't succeed
+const BRIEF = { ...PUT, timeout: 1 }; // for a write that is meant to fail, so that it fails quickly
 
 const texts = [...document.querySelectorAll("#tour li")];
 
@@ -37,11 +37,11 @@ export class Tour {
   #player;
   #write;
   #state = null; // the newest `state` event
-  #at = -1; // the number of the step
-  #since = 0; // its scene begins in this row or later
-  #searched = -1; // the recording had so many changes at the last search for it
-  #looks = 0; // of the player, when the step began
-  #isWaiting = false; // the step continues the scene before it, but not until the reader says so
+  #at = -1; // the index of the current step; -1 if the tour is closed
+  #since = 0; // the step's scene is searched from this row on
+  #searched = -1; // the value of `recording.changes` at the last search for the scene
+  #looks = 0; // the value of `player.pauses` when the step began
+  #isWaiting = false; // the step continues the previous scene, and waits for the visitor's click to do so
   #isDone = false;
   #busyUntil = 0;
   #failure = ""; // why the last action has not worked
@@ -75,7 +75,7 @@ export class Tour {
     }
     $("#tour").hidden = !step;
     document.body.classList.toggle("touring", !!step);
-    say($("#write output"), ""); // it may tell of a fault that ends with the tour
+    say($("#write output"), ""); // clear the message, which may be about a fault that is healed now
     if (!step) return this.#tellFaults("heal");
     texts.forEach((text, at) => (text.hidden = at !== to));
     say($("#tour h2"), `Step ${to + 1} of ${steps.length}: ${texts[to].dataset.title}`);
@@ -89,7 +89,7 @@ export class Tour {
 
   // --- the action
 
-  /** The action that the step offers now, and its members. No action, if there is nobody to do it with. */
+  /** The action that the step offers now, and the names of its members. Empty if no member fits the action. */
   #offer() {
     const { present, states } = this.#recording;
     const [step, now] = [steps[this.#at], present.map((one) => ({ ...states.latest(one.name), ...one }))];
@@ -110,7 +110,7 @@ export class Tour {
     if (at === this.#at) [this.#failure, this.#busyUntil] = [failure, failure ? 0 : Date.now() + EFFECT_MS];
   }
 
-  /** Do an action. Returns why it has not worked, or "" if it has, as far as the replies tell. */
+  /** Perform an action. Returns an error message if a reply was not the expected one, and otherwise "". */
   async #do(action, names) {
     if (action === "write") return surprise(await this.#write(PUT));
     if (action === "refusal") return surprise(await this.#write(BRIEF), "no_leader");
@@ -125,7 +125,7 @@ export class Tour {
 
   // --- the scene
 
-  /** Look for the step's scene, and bring the card up to date. `state` is the newest `state` event, if any. */
+  /** Search the recording for the step's scene, and update the tour's card. `state` is the newest `state` event. */
   update(state) {
     this.#state = state;
     const [step, player] = [steps[this.#at], this.#player];
@@ -178,7 +178,7 @@ export class Tour {
   }
 }
 
-/** Words for a reply that is not the expected `error`, or not a success if none is expected. Otherwise "". */
+/** Returns "" if `reply` is as expected: the given `error`, or a success if none is given. Otherwise a message. */
 function surprise(reply, error) {
   if (error ? reply.error === error : reply.ok) return "";
   return reply.message ?? "The write succeeded, because the cluster has changed meanwhile.";

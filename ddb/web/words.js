@@ -1,9 +1,10 @@
-// What an event means, in words: `label` for the picture, `sentence` for the list beside it.
+// The wording of events: `label` gives the short text for the diagram, and `sentence` the long one for the table.
 
 const range = (e) => (e.first === e.last ? `${e.last}` : `${e.first}–${e.last}`);
 const revisions = (e) => `${e.first < e.last ? "revisions" : "revision"} ${range(e)}`;
 
-// Only a client's write is called a write. Entries of several kinds have no `kind`, nor have those of a 5.0.0 node.
+// The singular and plural for each `kind` of log entry. An event has no `kind` if its entries are of mixed kinds, or if
+// it comes from version 5.0.0.
 const kinds = { write: ["write", "writes"], noop: ["no-op", "no-ops"], config: ["config", "configs"] };
 const entries = (e) => `${(kinds[e.kind] ?? ["entry", "entries"])[Number(e.first < e.last)]} ${range(e)}`;
 const content = (e) => ({ noop: " (a new leader's no-op)", config: " (a change of the members)" })[e.kind] ?? "";
@@ -82,7 +83,7 @@ export function label(e) {
   return (e.event === "sent" ? messages[e.message]?.[0] : marks[e.event]?.[0])?.(e) ?? e.message ?? e.event;
 }
 
-/** What the member did, after its name. Empty if the event says nothing new. */
+/** The event as a sentence whose subject, the member's name, is left out. Empty if the event needs no line. */
 export function sentence(e) {
   if (e.event === "received") return refusals[e.why]?.(e) ?? "";
   return (e.event === "sent" ? messages[e.message]?.[1](e, e.peer) : marks[e.event]?.[1](e)) ?? e.event;
@@ -93,7 +94,7 @@ const shapes = { leader: "◆", follower: "●", candidate: "▲", learner: "○
 /** A role as a shape and a word. */
 export const shown = (role) => `${shapes[role] ?? "?"} ${role}`;
 
-/** What happened while these members were quiet. */
+/** The label for a period without events, such as "3 s of heartbeats" or "3 s without a leader". */
 export const pause = (seconds, members) =>
   `${seconds} s ${members.some((one) => one.answers && one.leader) ? "of heartbeats" : "without a leader"}`;
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);

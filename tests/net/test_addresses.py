@@ -13,7 +13,7 @@ from ddb.net.addresses import dial, listen_at
 from tests.support.harness import hold_port
 from tests.support.names.sitecustomize import resolver
 
-ELSEWHERE = "198.51.100.7"  # nothing is sent there
+ELSEWHERE = "198.51.100.7"  # an address reserved for documentation; nothing is sent there
 NAMES = {
     "two.example": ["127.0.0.21", "127.0.0.22", "127.0.0.21"],
     "both.example": ["::1", "127.0.0.21"],
@@ -47,7 +47,7 @@ def test_a_server_says_where_nobody_reaches_it(stack: ExitStack, caplog: pytest.
     assert not caplog.text
     listen(stack, "partly.example")
     assert f"also stands for {ELSEWHERE}, which this machine does not have" in caplog.text
-    listen(stack, "two.example")  # as Debian does with the name of the machine
+    listen(stack, "two.example")  # Debian maps the machine's own name to a loopback address like this
     assert "two.example stands for 127.0.0.21, 127.0.0.22, so other machines can't reach this server" in caplog.text
     for name, cause in (("other.example", "Cannot assign|Can't assign"), ("no.example", "Name or service not known")):
         with pytest.raises(StartupError, match=f"({cause}).* no address of this machine"):

@@ -15,7 +15,7 @@ ECHO = {"op": "echo", "value": 1}
 
 
 class Peer:
-    """What an outgoing connection has seen."""
+    """Opens an outgoing connection, and records its events."""
 
     def __init__(self, loop: Loop, address: tuple[str, int], timeout_s: float = TIMEOUT_S, **options: Any) -> None:
         self.events: list[Any] = []
@@ -28,8 +28,8 @@ class Peer:
 def test_an_outgoing_connection_opens_talks_and_closes() -> None:
     with running() as server, Loop() as loop:
         peer = Peer(loop, server.server.address)
-        peer.connection.send(frames(ECHO))  # before it is open
-        assert peer.events == []  # never in the middle of the call
+        peer.connection.send(frames(ECHO))  # output is buffered until the connection is open
+        assert peer.events == []  # no callback runs in the middle of the call
         turn_until(loop, lambda: len(peer.events) == 2)
         assert peer.events == ["open", b'{"ok":true,"value":1}']
         server.call(server.server.close)
@@ -61,7 +61,8 @@ def test_no_answer_is_given_up_in_time() -> None:
 
 def test_a_connection_by_name_tries_every_address() -> None:
     with running() as server, Loop() as loop:
-        peer = Peer(loop, ("localhost", server.server.address[1]))  # ::1 refuses where it comes first
+        # If localhost resolves to ::1 first, that address refuses, and the next one must be tried.
+        peer = Peer(loop, ("localhost", server.server.address[1]))
         turn_until(loop, lambda: peer.events)
         assert peer.events == ["open"]
 

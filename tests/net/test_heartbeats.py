@@ -1,4 +1,4 @@
-"""The heartbeats of a leader move deadlines on."""
+"""A leader's heartbeats extend the deadlines of waiting writes."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ from tests.support.serving import Echo, read_all, running, talk
 
 
 def cut(stream: bytes, limit: int = 1000) -> tuple[list[Any], DdbError | None]:
-    """What a parser makes of `stream`."""
+    """Parse `stream`. Returns the requests, and the parser's error if it has one."""
     parser = HttpParser(limit, {"localhost", "here"})
     return parser.feed(stream), parser.error
 
@@ -301,7 +301,7 @@ def routed(
     headers: dict[str, str] | None = None,
     routes: Routes | None = None,
 ) -> Any:
-    """What the routes make of a request: a NativeRequest, a Response, or the response to what they raise."""
+    """Route a request. Returns the NativeRequest or the Response, or the error response if the handler raises."""
     path, _, _ = target.partition("?")
     request = ddb_http.parse_head(f"{method} {target} HTTP/1.1\r\nHost: here".encode())
     names = {name.replace("_", "-"): value for name, value in (headers or {}).items()}

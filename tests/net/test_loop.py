@@ -200,7 +200,7 @@ def test_events_for_watchers_leave_in_slices_and_all_else_at_once() -> None:
     class Slow:
         def __init__(self, number: int) -> None:
             self.number = number
-            self.stream = number or None  # only events for watchers can wait
+            self.stream = number or None  # the loop may postpone only the flush of a stream
 
         def flush(self) -> None:
             time.sleep(SLICE_S / 2)

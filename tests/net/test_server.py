@@ -595,7 +595,7 @@ class PausedServer:
         self.now_s += pause_s
 
     def settle(self) -> None:
-        """Turn until what is read counts as fresh again."""
+        """Run the loop until it no longer assumes that its input dates from the pause."""
         while self.loop.arrived_at != self.loop.turned_at:
             self.now_s += loop_module.PAUSE_S / 2
             self.loop.turn(0)

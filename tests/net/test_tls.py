@@ -38,7 +38,7 @@ def server(issuer: Issuer) -> Iterator[Running]:
 
 @pytest.fixture(params=[ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=str)
 def context(issuer: Issuer, request: pytest.FixtureRequest) -> ssl.SSLContext:
-    """How a client speaks TLS."""
+    """The TLS context of a client."""
     made = ssl.create_default_context(cadata=issuer.authority.certificate)
     made.minimum_version = made.maximum_version = request.param
     return made
@@ -68,7 +68,7 @@ def test_all_dialects_are_spoken_inside(server: Running, context: ssl.SSLContext
                 data = client.recv(1 << 16)
                 assert data, received
                 received += data
-    with server.connect() as client:  # and others may speak plainly
+    with server.connect() as client:  # a client without TLS is still served
         client.sendall(frames(ECHO))
         assert read_frames(client, 1) == [ECHOED]
 
@@ -115,7 +115,7 @@ def test_a_client_that_sends_no_more_gets_its_replies(server: Running, context: 
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # the end must be TLS's own, close_notify
     with context.wrap_socket(server.connect(), server_hostname="127.0.0.1", suppress_ragged_eofs=False) as client:
         client.sendall(frames(*[ECHO] * 3, {"op": "large", "size": 1_000_000}))
-        socket.socket.shutdown(client, socket.SHUT_WR)  # without a word in TLS, like many programs
+        socket.socket.shutdown(client, socket.SHUT_WR)  # close without TLS's close_notify, as many programs do
         assert len(read_frames(client, 4)) == 4
         assert client.recv(1) == b""
     wait(lambda: is_alone(server), TIMEOUT_S)
@@ -128,7 +128,7 @@ def test_clients_that_hang_up_during_the_handshake_do_no_harm(server: Running, c
     hello = outgoing.read()
     with contextlib.ExitStack() as stack:
         silent = stack.enter_context(server.connect())
-        silent.sendall(hello[:1])  # and it says no more for now
+        silent.sendall(hello[:1])  # this client stalls after one byte of the handshake
         for end in (1, 5, 6, len(hello) // 2, len(hello) - 1, len(hello)):
             for resets in (False, True):
                 client = server.connect()
@@ -147,7 +147,7 @@ def test_clients_that_hang_up_during_the_handshake_do_no_harm(server: Running, c
 def test_a_client_that_sends_many_records_without_data_is_ended(
     server: Running, context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Here these are the records of the handshake, because Python can't send others."""
+    """The records without data are those of the handshake, because Python can't send any others."""
     monkeypatch.setattr(tls, "EMPTY_RECORDS_MAX", 1)
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):

@@ -26,7 +26,7 @@ LARGE = {"op": "echo", "value": '"' * UNAUTHENTICATED_BYTES_MAX}
 
 
 def authenticate(request: dict[str, Any], responder: Responder) -> None:
-    """The user whose id is the token."""
+    """Authenticate the client as the user whose id equals the token."""
     responder.connection.set_user(request["token"])
     responder.reply(b'{"ok":true}')
 
@@ -38,7 +38,7 @@ def issuer(tmp_path_factory: pytest.TempPathFactory) -> Issuer:
 
 @pytest.fixture
 def server(issuer: Issuer, tmp_path: Path) -> Iterator[Running]:
-    """It takes 40 connections."""
+    """A server that requires TLS, and takes at most 40 connections."""
     echo = Echo()
     echo.other = authenticate
     closed = Access(
@@ -106,12 +106,13 @@ def test_a_client_that_does_not_authenticate_in_time_is_disconnected(
 @pytest.mark.parametrize("announced", [131_000, 16_385])
 @pytest.mark.parametrize("first", [1, 2, 16_000])
 def test_openssl_does_not_wait_for_a_long_client_hello(server: Running, announced: int, first: int) -> None:
-    """It would take memory for all that is announced."""
+    """OpenSSL would allocate as much memory as the ClientHello announces."""
     message = b"\x01" + announced.to_bytes(3, "big") + b"\x03\x03" + bytes(20_000)
     records = (message[:first], message[first:16_000])
     with server.connect() as client:
         client.sendall(b"".join(b"\x16\x03\x01" + len(part).to_bytes(2, "big") + part for part in records if part))
-        with contextlib.suppress(ConnectionResetError):  # it has not read all of that
+        # The server may close with unread input, which resets the connection.
+        with contextlib.suppress(ConnectionResetError):
             assert read_all(client) == b""
 
 

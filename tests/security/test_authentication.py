@@ -14,7 +14,7 @@ ID = "12345678-1234-1234-1234-123456789abc"
 
 
 def test_a_machine_with_a_certificate_sees_the_status_until_it_is_removed(secured_nodes: None) -> None:
-    """A node with damaged data asks for it before it joins again. The cluster may have forgotten that node."""
+    """A node with damaged data asks for the status before it rejoins, even if the cluster has forgotten that node."""
     one = Simulated(1)
     one.settle()
 

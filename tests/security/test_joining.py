@@ -43,7 +43,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 def begin(tmp_path: Path, clock: Clock) -> Callable[..., Issuer]:
-    """Start the registry's issuer, again and again."""
+    """A function that starts the registry's issuer. Calling it again simulates a restart."""
     return lambda authority=None: Issuer(tmp_path, ["localhost"], authority, clock)
 
 
@@ -130,7 +130,7 @@ def test_a_code_gives_as_many_certificates_as_it_has_uses(begin: Callable[..., I
 
 
 def saved_forms(content: str) -> list[bytes]:
-    """How editors and shells save `content`."""
+    """`content` in each encoding and line ending in which an editor or a shell may save it."""
     windows = content.replace("\n", "\r\n")
     return [
         windows.encode("utf-8-sig"), windows.encode("utf-16"), codecs.BOM_UTF16_BE + content.encode("utf-16-be"),
@@ -191,7 +191,7 @@ def test_a_file_without_one_code_is_named(begin: Callable[..., Issuer], tmp_path
 def test_a_newcomer_trusts_only_the_authority_that_its_code_names(
     begin: Callable[..., Issuer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody between the newcomer and the registry adds an authority. OpenSSL would trust both."""
+    """A man in the middle appends a second authority to the real one. OpenSSL would trust both."""
     true = next(found for found in iter(Authority.new, None) if "=" in found.certificate)
     issuer = begin(true)
     code, added = issuer.invite(), Authority.new().certificate

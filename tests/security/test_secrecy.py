@@ -39,13 +39,13 @@ MORE: list[Reply] = [
     {"if": [{"key": "", "exists": True}]},
     {"if": [{"prefix": "", "count": 1}]},
 ]
-FIRST = 9  # revision after the users were added
+FIRST = 9  # the first revision after the users were added
 FOUNDATIONS = range(FIRST, FIRST + 12, 2)  # revisions at which others have made a lease or a session
 
 
 def drawn(rng: random.Random, last: int, own: list[int]) -> Reply:
-    """A request of the table with other keys, revisions and numbers, and perhaps with other fields. `own` are the user's
-    leases and sessions."""
+    """A random request: a template from the table of operations, with random keys, revisions, numbers and perhaps extra
+    fields. `own` are the ids of the user's leases and sessions."""
     op = rng.choice(rng.choice([OPERATIONS, OF_DATA, OF_DATA]))
     request = {**rng.choice([template for template in TEMPLATES if template["op"] == op]), **rng.choice(MORE)}
     for name, value in rng.sample(FIELDS, rng.choice([0, 0, 0, 0, 1])):
@@ -135,6 +135,6 @@ def test_what_a_user_may_not_read_changes_no_answer(secured_nodes: None, seed: i
 
 
 def test_an_administrator_is_answered_differently(secured_nodes: None) -> None:
-    """So the test above can fail."""
+    """The secret keys do change an administrator's answers. This shows that the test above is able to fail."""
     both = zip(answers(0, 1, "admin"), answers(0, 2, "admin"))
     assert any(one != other for one, other in both)

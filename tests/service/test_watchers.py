@@ -110,7 +110,7 @@ class Node:
             machine=self.machine, state=SimpleNamespace(corrupt=False), reads=SimpleNamespace(confirm=self._read)
         )
         self.now = 0.0
-        self.slow_s = 0.0  # what passes between two looks at the clock
+        self.slow_s = 0.0  # how far the clock advances each time that it is read
         self.reads: list[Any] = []
         self.all: list[dict[str, Any]] = []
         self.watching = Watchers(self.replica, self.history, self._look_at_clock)  # type: ignore[arg-type]
@@ -160,7 +160,8 @@ class Node:
 
 
 def changes(responder: FakeResponder) -> list[dict[str, Any]]:
-    """The changes that it was told, without `more`, which must say whether others of the same revision follow."""
+    """The changes that the watcher got, without their field `more`. Asserts that `more` is set exactly if another
+    change of the same revision follows."""
     told = [event for event in responder.connection.events() if event["event"] in ("put", "delete")]
     revs = [event["rev"] for event in told]
     assert [event.pop("more", False) for event in told] == [a == b for a, b in pairwise([*revs, None])]

@@ -1,4 +1,4 @@
-"""Traces in a simulated cluster: what is told, and that nobody pays when nobody looks."""
+"""Traces in a simulated cluster: what they report, and that a node records nothing while nobody reads one."""
 
 from __future__ import annotations
 

@@ -73,7 +73,8 @@ class SimulatedPage:
         elif action == "heal" and name in self._dead:
             self._dead.remove(name)
             self.sim.cluster.hosts[name].start()
-        elif action != "prolong" and request["op"] != "trace":  # a real timer sends the one, and the other is needless
+        # Ignore "prolong", which a real timer sends at unpredictable times, and `trace`, which needs no answer here.
+        elif action != "prolong" and request["op"] != "trace":
             replies = list[Any]()
             self.sim.cluster.ask(request, at or self._connected(), request.get("timeout", 5.0), replies.append)
             self.sim.wait(lambda: replies)

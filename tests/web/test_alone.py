@@ -1,4 +1,4 @@
-"""The live page with a cluster that is made up in the browser, so that it can fail and hurry as a test wants."""
+"""The live page against a fake cluster inside the browser, whose failures and timing the test controls."""
 
 from __future__ import annotations
 

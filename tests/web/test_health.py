@@ -33,7 +33,7 @@ window.fetch = async (address, options) => {
 
 @pytest.fixture(scope="module")
 def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Page]]:
-    """A cluster of five, and its leader's page on a phone in India."""
+    """A cluster of five, and its leader's page on a phone in India, whose time zone has a half-hour offset."""
     directory = tmp_path_factory.mktemp("health")
     with Cluster(directory, 5) as cluster, Browser(directory) as browser:
         page = browser.open(f"http://{cluster.wait_ready().address}/", 390, 664, first=AN_HOUR)
