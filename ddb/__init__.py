@@ -35,18 +35,23 @@ if TYPE_CHECKING:
     from ddb.tools.local.embedded import start_node as start_node
     from ddb.tools.local.embedded import start_registry as start_registry
 else:
-    _OF_NODES = dict.fromkeys(
+    _SERVER_EXPORTS = dict.fromkeys(
         ("start_node", "NodeProcess", "start_registry", "RegistryProcess"), "ddb.tools.local.embedded"
     )
-    _OF_NODES["StartupError"] = "ddb.errors"
+    _SERVER_EXPORTS["StartupError"] = "ddb.errors"
 
     def __getattr__(name: str) -> Any:
         if name in ("aio", "errors", "testing"):
             return importlib.import_module(f"ddb.{name}")
-        if name in _OF_NODES:
-            return getattr(importlib.import_module(_OF_NODES[name]), name)
+        if name in _SERVER_EXPORTS:
+            return getattr(importlib.import_module(_SERVER_EXPORTS[name]), name)
         if name == "__all__":
-            return [*importlib.import_module("ddb.client.generated.api").__all__, *_OF_NODES, "__version__", "aio"]
+            return [
+                *importlib.import_module("ddb.client.generated.api").__all__,
+                *_SERVER_EXPORTS,
+                "__version__",
+                "aio",
+            ]
         # The client's API has these two functions, and classes. Any other name may be a submodule that Python is about
         # to import, and must not load the client.
         if name in ("command", "connect") or name[0].isupper():

@@ -286,7 +286,7 @@ class ServerParser(argparse.ArgumentParser):
             "--allow-host",
             type=host_names,
             default=(),
-            action=_Gather,
+            action=_Concatenate,
             dest="allow_hosts",
             metavar="NAME[,…]",
             help="also accept this name in the HTTP Host header; IP addresses and the server's own names always work",
@@ -342,7 +342,7 @@ class ServerParser(argparse.ArgumentParser):
         self._variables[variable] = option
 
 
-class _Gather(argparse.Action):
+class _Concatenate(argparse.Action):
     """The argparse action of a repeatable option. Its `type` returns tuples, which are concatenated."""
 
     def __call__(self, parser: object, namespace: argparse.Namespace, values: Any, option: str | None = None) -> None:

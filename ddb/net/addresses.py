@@ -16,7 +16,7 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ddb.errors import StartupError
 from ddb.wire import format_address
@@ -31,11 +31,20 @@ PORTS_TRIED: Final = 10
 # `bind` fails with these errors if this machine doesn't have the address.
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
-SocketAddress = tuple[socket.AddressFamily, Any]
-"""An address family, and an address in the form that its sockets take."""
-
 Encrypt = Callable[[socket.socket], socket.socket]
 """Wraps a connected socket in TLS. The socket must have a timeout. Raises OSError."""
+
+
+class SocketAddress(NamedTuple):
+    """One of the addresses to which a host name resolves."""
+
+    family: socket.AddressFamily
+    address: Any  # for `bind` and `connect`: (IP address, port), and two more fields for IPv6
+
+    @property
+    def ip(self) -> str:
+        """The IP address, without the port."""
+        return str(self.address[0])
 
 
 def _look_up(host: str, port: int) -> list[SocketAddress]:
@@ -44,11 +53,11 @@ def _look_up(host: str, port: int) -> list[SocketAddress]:
         found = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)
     except UnicodeError:
         raise socket.gaierror(socket.EAI_NONAME, "no host has such a name") from None
-    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+    return list(dict.fromkeys(SocketAddress(family, address) for family, _, _, _, address in found))
 
 
 def _is_loopback(place: SocketAddress) -> bool:
-    return ip_address(place[1][0]).is_loopback
+    return ip_address(place.ip).is_loopback
 
 
 def why(error: Exception) -> str:
@@ -86,7 +95,7 @@ def listen_at(host: str, port: int) -> list[socket.socket]:
 
 def listen_on_loopback(port: int) -> list[socket.socket]:
     """Listening sockets at 127.0.0.1, and at ::1 if this machine has it. Raises StartupError."""
-    return _listeners("127.0.0.1", port, also=[(socket.AF_INET6, ("::1", port))])[0]
+    return _listeners("127.0.0.1", port, also=[SocketAddress(socket.AF_INET6, ("::1", port))])[0]
 
 
 def addresses_at(host: str, port: int) -> list[str]:
@@ -126,7 +135,7 @@ def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], 
                 at = (address[0], port, *address[2:])
                 listener = socket.create_server(at, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
             except OSError as error:
-                left_out.append((family, address))
+                left_out.append(SocketAddress(family, address))
                 # Skip only an address that this machine lacks. If another program has the port at one of the addresses,
                 # some clients would reach that program instead of this server, so that is an error.
                 if error.errno not in NOT_HERE or len(left_out) == len(places):
@@ -137,7 +146,7 @@ def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], 
             port = listener.getsockname()[1]
         undo.pop_all()
     # Many containers have no ::1, so a missing loopback address is not worth a warning.
-    return listeners, [place[1][0] for place in left_out if not _is_loopback(place)]
+    return listeners, [place.ip for place in left_out if not _is_loopback(place)]
 
 
 def _is_numeric(host: str) -> bool:
@@ -159,7 +168,7 @@ def dial(address: tuple[str, int], timeout_s: float, source: str | None, encrypt
         try:
             return _connect(place, timeout_s, source, encrypt)
         except OSError as error:
-            failures[place[1][0]] = error.with_traceback(None)
+            failures[place.ip] = error.with_traceback(None)
     reasons = (why(error) if at == address[0] else f"{at}: {why(error)}" for at, error in failures.items())
     is_tls = all(isinstance(error, ConnectionAbortedError) for error in failures.values())
     raise (ConnectionAbortedError if is_tls else ConnectionError)("; ".join(reasons))
@@ -172,8 +181,8 @@ def _connect(place: SocketAddress, timeout_s: float, source: str | None, encrypt
         sock.settimeout(timeout_s)
         for own in _look_up(source, 0) if source else ():
             can_reach = _is_loopback(place) or not _is_loopback(own)
-            if own[0] == family and can_reach:
-                sock.bind(own[1])
+            if own.family == family and can_reach:
+                sock.bind(own.address)
                 break
         sock.connect(address)
         # If nobody listens at a local port, the kernel may pick that same port as the source, and TCP then connects the

@@ -3,7 +3,7 @@
 A client asks for them once for each connection. If none comes, it knows that the node is frozen or out of reach, and
 not just busy. Idle connections get none. Watches get progress events instead (service/watchers.py).
 
-A client gives a write that it can safely retry a short timeout, so that it quickly leaves a node that is cut off from
+If a write is safe to retry, the client sets a short timeout, so that it quickly leaves a node that is cut off from
 the cluster. But if the leader only has a slow disk, going elsewhere would not help. So with each heartbeat, a leader
 extends the deadlines of the waiting writes, up to their `timeout_max`.
 """
@@ -25,7 +25,7 @@ class Heartbeats:
 
     def __init__(self) -> None:
         self._encoded: dict[ClientConnection, bytes] = {}  # the heartbeat in the dialect of each connection
-        self._due_s = 0.0
+        self._due_at = 0.0
 
     def add(self, responder: Responder) -> bool:
         """Send heartbeats on the connection of `responder` from now on. Returns False for an HTTP connection, which
@@ -38,9 +38,9 @@ class Heartbeats:
 
     def tick(self, now: float, is_leader: bool) -> None:
         """Send the heartbeats that are due."""
-        if now < self._due_s:
+        if now < self._due_at:
             return
-        self._due_s = now + HEARTBEAT_S
+        self._due_at = now + HEARTBEAT_S
         for connection, heartbeat in list(self._encoded.items()):
             if connection.closed or connection.stream is not None:
                 del self._encoded[connection]

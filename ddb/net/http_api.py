@@ -44,7 +44,7 @@ ANY_REV: Final = "any_rev"
 The service reads the key, and makes the matching revision the write's first condition (service/writing.py). The field's
 value is a tuple. Decoded JSON never contains tuples, so a client can't set this field itself.
 """
-NO_VALUES: Final = ("multipart/form-data", "application/merge-patch+json", "application/json-patch+json")
+REFUSED_TYPES: Final = ("multipart/form-data", "application/merge-patch+json", "application/json-patch+json")
 """Content types that a PUT refuses: such a body wraps or patches a value, and is not the value itself."""
 
 STATUS: Final = {
@@ -107,12 +107,12 @@ def node_routes() -> Routes:
     changes = ("key", "prefix", "from", "to", "limit", "reverse")
     return {
         "/kv": {
-            "GET": operation("scan", *OF_READS, *OF_RANGES, "rev", "reverse", "keys_only", "limit"),
+            "GET": operation("scan", *READ_FIELDS, *RANGE_FIELDS, "rev", "reverse", "keys_only", "limit"),
             "DELETE": delete_range,
         },
         "/kv/": {"GET": get, "PUT": put, "DELETE": delete},
         "/watch": {"GET": watch},
-        "/history": {"GET": operation("history", *OF_READS, *changes)},
+        "/history": {"GET": operation("history", *READ_FIELDS, *changes)},
         "/members": {"GET": operation("members")},
         "/trace": {"GET": operation("trace")},
         **_common_routes(),
@@ -271,7 +271,7 @@ def get(request: Request) -> NativeRequest:
         return Response(200, value.encode(), TEXT_TYPE, headers)
 
     key = _key(request)
-    return NativeRequest(request, {"op": "get", "key": key, **_query(request, *OF_READS, "rev")}, show)
+    return NativeRequest(request, {"op": "get", "key": key, **_query(request, *READ_FIELDS, "rev")}, show)
 
 
 def put(request: Request) -> NativeRequest:
@@ -298,7 +298,7 @@ def delete(request: Request) -> NativeRequest:
 
 def delete_range(request: Request) -> NativeRequest:
     """Delete all keys in a range. The operation takes no condition, so the service refuses a request with one."""
-    content = {"op": "delete_range", **_query(request, *OF_RANGES)}
+    content = {"op": "delete_range", **_query(request, *RANGE_FIELDS)}
     if content.get("prefix") == "" and "start" not in content:
         raise BadRequest("The `prefix` is empty, perhaps by mistake. To delete all keys, write `start=`.")
     return _write(request, content, lambda reply, _: Response(200, reply))
@@ -310,7 +310,7 @@ def watch(request: Request) -> NativeRequest:
     The stream starts at the revision `from`. A browser that reconnects sends `Last-Event-ID`, and the stream then
     resumes after that revision.
     """
-    content = {"op": "watch", **_query(request, *OF_ALL, "key", "prefix", "from")}
+    content = {"op": "watch", **_query(request, *COMMON_FIELDS, "key", "prefix", "from")}
     if "key" not in content:
         content.setdefault("prefix", "")
     last = request.headers.get("last-event-id")
@@ -347,14 +347,14 @@ def _write(
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
         content["if"] = conditions
-    return NativeRequest(request, {**content, **_query(request, *OF_ALL, "client", "seq", "lease")}, show)
+    return NativeRequest(request, {**content, **_query(request, *COMMON_FIELDS, "client", "seq", "lease")}, show)
 
 
 def _value(request: Request) -> Any:
     """The value in the body: JSON if its Content-Type says so, otherwise text."""
     content_type = request.headers.get("content-type", "").lower()
     kind = content_type.partition(";")[0].strip()
-    if kind in NO_VALUES:
+    if kind in REFUSED_TYPES:
         raise HttpError(415, f"A PUT stores its body as the whole value; send the value itself, not {kind}.")
     if kind == JSON_TYPE or kind.endswith("+json"):
         return decode_value(request.body)
@@ -417,9 +417,9 @@ def _flag(text: str, name: str) -> bool:
         raise BadRequest(f"`{name}` must be true or false.") from None
 
 
-OF_ALL: Final = ("timeout", "forward")
-OF_READS: Final = (*OF_ALL, "read", "max_lag")
-OF_RANGES: Final = ("prefix", "start", "end")
+COMMON_FIELDS: Final = ("timeout", "forward")
+READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
+RANGE_FIELDS: Final = ("prefix", "start", "end")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("key", "prefix", "start", "end", "read"), lambda text, name: text),
     **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "timeout", "max_lag"), _number),

@@ -56,10 +56,10 @@ TURN_KEPT_S: Final = 3600.0  # how long `longest_turn_s` remembers its maximum
 class Timer:
     """A call in the future, repeated every `interval_s` seconds if that is given."""
 
-    __slots__ = ("due_s", "fn", "interval_s", "posted")
+    __slots__ = ("due_at", "fn", "interval_s", "posted")
 
-    def __init__(self, due_s: float, fn: Callable[[], None], interval_s: float | None) -> None:
-        self.due_s = due_s
+    def __init__(self, due_at: float, fn: Callable[[], None], interval_s: float | None) -> None:
+        self.due_at = due_at
         self.fn: Callable[[], None] | None = fn
         self.interval_s = interval_s
         self.posted = False  # the call is waiting in the loop's queue
@@ -91,7 +91,7 @@ class TimerThread:
         self._thread = threading.Thread(target=self._run, name="timers", daemon=True)
 
     def add(self, timer: Timer) -> Timer:
-        self._due.enterabs(timer.due_s, 0, self._fire, (timer,))
+        self._due.enterabs(timer.due_at, 0, self._fire, (timer,))
         self._changed.set()
         if self._thread.ident is None and not self._closed:
             self._thread.start()
@@ -117,8 +117,8 @@ class TimerThread:
             timer.posted = True
             self._post(timer.run)
         if timer.interval_s is not None:
-            timer.due_s = max(timer.due_s + timer.interval_s, now())
-            self._due.enterabs(timer.due_s, 0, self._fire, (timer,))
+            timer.due_at = max(timer.due_at + timer.interval_s, now())
+            self._due.enterabs(timer.due_at, 0, self._fire, (timer,))
 
 
 class Loop:
@@ -129,15 +129,15 @@ class Loop:
         self.on_turn: list[Callable[[], None]] = []
         self.turned_at = now()  # when this turn began
         self.arrived_at = self.turned_at  # the earliest time at which this turn's input may have arrived
-        self.dirty: list[Connection] = []  # the earliest time at which this turn's input may have arrived
+        self.dirty: list[Connection] = []  # the connections to flush at the end of this turn
         self.longest_turn_s = 0.0  # the duration of the longest turn in about the last TURN_KEPT_S
-        self._longest_until_s = 0.0
+        self._longest_expires_at = 0.0
         self._selector = selectors.DefaultSelector()
         self._timers = TimerThread(self.post)
         self._posted: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         # Work for clients that has to wait for a later time slice, oldest first.
         self._deferred: dict[Connection, Callable[[], None]] = {}
-        self._slice_ends_s = 0.0
+        self._slice_ends_at = 0.0
         self._settled_at = 0.0  # by this time, all input that piled up during the last pause has been read
         self._stopped = False
         self._closed = False
@@ -223,18 +223,18 @@ class Loop:
             timeout_s = 0
         events = self._selector.select(timeout_s)
         self._awake = True
-        began_s = now()
-        before_s = self.turned_at
-        self.turned_at = began_s
-        if began_s - before_s > PAUSE_S:
-            self._settled_at = began_s + SETTLE_S
-            self.arrived_at = before_s
-        elif began_s > self._settled_at:
-            self.arrived_at = began_s
+        began_at = now()
+        previous_at = self.turned_at
+        self.turned_at = began_at
+        if began_at - previous_at > PAUSE_S:
+            self._settled_at = began_at + SETTLE_S
+            self.arrived_at = previous_at
+        elif began_at > self._settled_at:
+            self.arrived_at = began_at
         if events:
             self._dispatch(events)
             if len(events) >= BUSY_EVENTS:
-                self._gather(began_s + GATHER_S)
+                self._gather(began_at + GATHER_S)
         if posted:
             for _ in range(len(posted)):
                 fn, args = posted.popleft()
@@ -245,35 +245,35 @@ class Loop:
             fn()
         if self.dirty:
             self.flush()
-        turn_s = now() - began_s
-        if turn_s > self.longest_turn_s or began_s > self._longest_until_s:
+        turn_s = now() - began_at
+        if turn_s > self.longest_turn_s or began_at > self._longest_expires_at:
             self.longest_turn_s = turn_s
-            self._longest_until_s = began_s + TURN_KEPT_S
+            self._longest_expires_at = began_at + TURN_KEPT_S
 
     def _dispatch(self, events: list[tuple[selectors.SelectorKey, int]]) -> None:
         """Handle the events of all members, and of as many clients as the slice has time for."""
-        now_s = time.monotonic()
-        ends_s = now_s + SLICE_S
+        checked_at = time.monotonic()
+        ends_at = checked_at + SLICE_S
         share_s = SLICE_S if len(events) == 1 else SHARE_S
         for key, mask in events:
             who: Watched = key.data
             # Time is up, so clients must wait. Only the connection of a member has an `on_payload`.
-            if now_s > ends_s and isinstance(who, Connection) and who.on_payload is None:
+            if checked_at > ends_at and isinstance(who, Connection) and who.on_payload is None:
                 # The unread event is not lost either way: the selector reports it again in the next turn.
                 self._deferred.setdefault(who, partial(who.on_events, mask))
                 continue
-            self._slice_ends_s = now_s + share_s
+            self._slice_ends_at = checked_at + share_s
             try:
                 who.on_events(mask)
             except Exception as error:
                 self._failed(who, error)
-            now_s = time.monotonic()
+            checked_at = time.monotonic()
 
-    def _gather(self, until_s: float) -> None:
+    def _gather(self, stop_at: float) -> None:
         """Handle the input that has arrived during this turn, so that its writes join the same batch and share its
         fsync. Never blocks."""
         # The selector reports events that are skipped here again in the next turn.
-        while (events := self._selector.select(0)) and now() < until_s:
+        while (events := self._selector.select(0)) and now() < stop_at:
             self._dispatch(events)
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
@@ -287,21 +287,21 @@ class Loop:
     @property
     def slice_is_over(self) -> bool:
         """Whether the current client has used up its time in this turn."""
-        return time.monotonic() > self._slice_ends_s
+        return time.monotonic() > self._slice_ends_at
 
     def _run_deferred(self) -> None:
         """Do deferred work, oldest first, for one more time slice."""
-        now_s = time.monotonic()
-        ends_s = now_s + SLICE_S
+        checked_at = time.monotonic()
+        ends_at = checked_at + SLICE_S
         share_s = SLICE_S if len(self._deferred) == 1 else SHARE_S
         for connection in list(self._deferred):
-            self._slice_ends_s = now_s + share_s
+            self._slice_ends_at = checked_at + share_s
             try:
                 self._deferred.pop(connection)()
             except Exception as error:
                 self._failed(connection, error)
-            now_s = time.monotonic()
-            if now_s > ends_s:
+            checked_at = time.monotonic()
+            if checked_at > ends_at:
                 return
 
     def flush(self) -> None:
@@ -309,9 +309,9 @@ class Loop:
         streams wait for the next flush. Replies and messages to members never wait."""
         connections = self.dirty
         self.dirty = []
-        slice_ends_s = time.monotonic() + SLICE_S
+        slice_ends_at = time.monotonic() + SLICE_S
         for connection in connections:
-            if connection.stream is not None and time.monotonic() > slice_ends_s:
+            if connection.stream is not None and time.monotonic() > slice_ends_at:
                 self.dirty.append(connection)
                 continue
             try:

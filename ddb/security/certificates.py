@@ -148,7 +148,7 @@ _CURVE: Final = _id("2a8648ce3d030107")  # prime256v1
 _PUBLIC_KEY: Final = _sequence(_id("2a8648ce3d0201"), _CURVE)  # id-ecPublicKey
 _SIGNATURE: Final = _sequence(_id("2a8648ce3d040302"))  # ecdsa-with-SHA256
 # The validity period of every certificate: from 1970 to 9999, so that a machine with a wrong clock accepts it, too.
-_ALWAYS: Final = _sequence(_der(0x17, b"700101000000Z"), _der(0x18, b"99991231235959Z"))
+_VALIDITY: Final = _sequence(_der(0x17, b"700101000000Z"), _der(0x18, b"99991231235959Z"))
 
 
 # --- certificates -------------------------------------------------------------------------------------------------
@@ -248,7 +248,7 @@ def _issue(key: Key, issuer: bytes, subject: bytes, public: bytes, extensions: I
         _integer(1 + secrets.randbits(126)),
         _SIGNATURE,
         issuer,
-        _ALWAYS,
+        _VALIDITY,
         subject,
         _sequence(_PUBLIC_KEY, _bits(public)),
         _der(0xA3, _sequence(*extensions, *key_ids)),

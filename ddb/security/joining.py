@@ -50,7 +50,7 @@ FINGERPRINT_BYTES: Final = 15
 SECRET_BYTES: Final = 10
 VALID_S: Final = 3600
 HOSTS_MAX: Final = 50
-ANSWER_S: Final = 3.0
+REPLY_TIMEOUT_S: Final = 3.0
 PATIENCE_S: Final = 10.0  # how long a joining node keeps trying to reach the registry, which may still be starting
 REGISTRY: Final = "registry"  # the machine name in the registry's certificate
 AUTHORITY: Final = "authority.pem"
@@ -137,9 +137,9 @@ class Issuer:
 
     def invite(self, uses: int = 1) -> str:
         """Make a join code that can be exchanged for `uses` certificates."""
-        secret, now_s = secrets.token_bytes(SECRET_BYTES), self._now()
-        codes = {hash: code for hash, code in self._codes.items() if "key" in code or now_s < code["until"]}
-        self._keep({**codes, sha256(secret).hexdigest(): {"until": now_s + VALID_S, "uses": uses}})
+        secret, issued_at = secrets.token_bytes(SECRET_BYTES), self._now()
+        codes = {hash: code for hash, code in self._codes.items() if "key" in code or issued_at < code["until"]}
+        self._keep({**codes, sha256(secret).hexdigest(): {"until": issued_at + VALID_S, "uses": uses}})
         letters = b32encode(fingerprint(self.authority.certificate)[:FINGERPRINT_BYTES] + secret).decode()
         return "-".join(letters[at : at + 4] for at in range(0, len(letters), 4))
 
@@ -274,19 +274,21 @@ def own_certificate(
     return Certificate(path)
 
 
-def check_certificate(directory: Path, told: str, others: Iterable[str]) -> list[str]:
+def check_certificate(directory: Path, advertised: str, others: Iterable[str]) -> list[str]:
     """Raise StartupError unless the certificate in `directory` covers the host that the node has `advertised` to
     clients. Returns a list with one warning if it does not cover some of the node's other names, `others`."""
     path = directory / CERTIFICATE
     issued = _issued(path)
     remedy = "Start the node with --join and a new code from `ddb invite`. It keeps its identity and its data."
-    if not is_for(issued, told):
+    if not is_for(issued, advertised):
         raise StartupError(
-            f"The certificate in {path} is for another address than {told}, so clients would refuse it. {remedy}"
+            f"The certificate in {path} is for another address than {advertised}, so clients would refuse it. {remedy}"
         )
     log.info("the certificate has the SHA-256 fingerprint %s", fingerprint(issued).hex())
     if lacking := ", ".join(host for host in others if not is_for(issued, host)):
-        return [f"The certificate of {told} is not for {lacking}, so clients that use this name refuse it. {remedy}"]
+        return [
+            f"The certificate of {advertised} is not for {lacking}, so clients that use this name refuse it. {remedy}"
+        ]
     return []
 
 
@@ -334,7 +336,7 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
     `prefix`. The second verifies the registry against that authority, and sends `request` with its secret.
     """
     where = wire.format_address(*registry)
-    deadline_s = time.monotonic() + PATIENCE_S
+    give_up_at = time.monotonic() + PATIENCE_S
     logged = ""
     while True:
         try:
@@ -352,7 +354,7 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
             return str(ask(registry, context, request, REGISTRY)["certificate"]), authority
         except (OSError, ValueError, LookupError) as error:
             cause = reason_of(error) if isinstance(error, ssl.SSLError) else why(error)
-            if isinstance(error, ssl.SSLError | ConnectionAbortedError) or time.monotonic() > deadline_s:
+            if isinstance(error, ssl.SSLError | ConnectionAbortedError) or time.monotonic() > give_up_at:
                 raise StartupError(f"The registry at {where} can't be asked for a certificate: {cause}.") from None
             if cause != logged:
                 log.warning("waiting for the registry at %s: %s", where, cause)
@@ -378,7 +380,7 @@ def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[
             raise ConnectionAbortedError(f"{found} answers there, not the {machine}")
         return encrypted
 
-    with dial(address, ANSWER_S, None, None if context is None else encrypt) as connection:
+    with dial(address, REPLY_TIMEOUT_S, None, None if context is None else encrypt) as connection:
         connection.sendall(wire.frame(wire.encode(request)))
         parser = wire.FrameBuffer(1 << 20)
         while not (payloads := parser.feed(connection.recv(1 << 16) or b"?")) and parser.error is None:

@@ -62,7 +62,7 @@ class TlsSocket(socket.socket):
         self._tls: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, is_server)
         self._received = b""  # the start of a record whose end has not arrived yet
         self._encrypted = b""  # encrypted bytes that the kernel has not taken yet
-        self._under_way = 0  # how many bytes of the caller's data are encrypted, but not yet reported as sent
+        self._unsent_bytes = 0  # how many bytes of the caller's data are encrypted, but not yet reported as sent
         self._empty_records = 0
 
     def shake_hands(self, timeout_s: float) -> None:
@@ -141,13 +141,13 @@ class TlsSocket(socket.socket):
         size = len(data)
         sent = 0
         while sent < size:
-            end = sent + self._under_way
+            end = sent + self._unsent_bytes
             while end < size and not self._encrypted and end - sent < SEND_BYTES:
                 end += self._tls.write(data[end : end + RECORD_BYTES])
             if not self._flush():
-                self._under_way = end - sent
+                self._unsent_bytes = end - sent
                 break
-            self._under_way = 0
+            self._unsent_bytes = 0
             sent = end
         if not sent:
             raise BlockingIOError

@@ -52,7 +52,7 @@ class Administration:
         # Requests to remove the leader that got no reply from it: the leader's id, the client, and the timeout error to
         # report if the log doesn't show the removal either.
         self._unanswered: list[tuple[str, Responder, DdbError]] = []
-        self._postponed: list[Callable[[], None]] = []  # retries of changes that found no majority (see `patient`)
+        self._postponed: list[Callable[[], None]] = []  # retries of changes that found no majority
 
     # --- members ------------------------------------------------------------------------------------------------
 
@@ -80,26 +80,26 @@ class Administration:
             )
         self._change(config, responder)
 
-    def patient(self, change: Callable[[Request, Responder], None]) -> Begin:
+    def waiting_for_majority(self, change: Callable[[Request, Responder], None]) -> Begin:
         """Wrap the handler `change`, so that it is retried for a moment if too few voters seem to be alive.
 
         After a short pause of a machine, a healthy voter looks dead until its next reply arrives.
         """
 
-        def attempt(request: Request, responder: Responder, until: float) -> None:
+        def attempt(request: Request, responder: Responder, give_up_at: float) -> None:
             try:
                 if not self._replica.state.is_leader:
                     raise NoLeader("The leader has just changed; try again.")
                 change(request, responder)
             except DdbError as error:
-                if isinstance(error, _NoMajority) and self._now() < until:
-                    self._postponed.append(lambda: attempt(request, responder, until))
+                if isinstance(error, _NoMajority) and self._now() < give_up_at:
+                    self._postponed.append(lambda: attempt(request, responder, give_up_at))
                 else:
                     responder.fail(error)
 
         def handle(request: Request, responder: Responder) -> None:
-            patience_s = min(self._autopilot.timeouts.unsure_after_s, (responder.deadline - self._now()) / 2)
-            attempt(request, responder, self._now() + patience_s)
+            wait_s = min(self._autopilot.timeouts.unsure_after_s, (responder.deadline - self._now()) / 2)
+            attempt(request, responder, self._now() + wait_s)
 
         return handle
 
@@ -190,7 +190,8 @@ class Administration:
             raise BadRequest(NOT_SECURED.format(identity.name))
         if not any(user.rights.is_admin for user in self._replica.machine.users.by_id.values()):
             raise BadRequest("The cluster would have no administrator; first run `ddb user add NAME --admin`.")
-        certified = {id for id, said in self._peers.introductions().items() if said.get("certified") is True}
+        introductions = self._peers.introductions()
+        certified = {id for id, introduction in introductions.items() if introduction.get("certified") is True}
         lacking = sorted(member.name for member in config.members if member.id not in {identity.id, *certified})
         if lacking:
             raise BadRequest(

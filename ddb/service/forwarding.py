@@ -16,7 +16,7 @@ from ddb.protocol.messages import Member
 from ddb.protocol.operations import Retry, properties
 from ddb.replica.replica_state import ReplicaState
 
-PASSED_ON: Final = frozenset(
+FORWARDED_FIELDS: Final = frozenset(
     {"op", "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to", "lease", "name"}
 )
 """The fields of a request that are forwarded to the leader. Any others that the client sent are dropped."""
@@ -32,7 +32,7 @@ class Forwarding:
         self._calls = calls
         self._now = now
         # Forwarded requests that are safe to retry, each with the id of the leader that it was sent to.
-        self._harmless: list[tuple[str, Responder]] = []
+        self._retryable: list[tuple[str, Responder]] = []
 
     def check(self, request: Request) -> None:
         """Raise NotLeader or NoLeader if `request` forbids forwarding, and this member does not lead."""
@@ -56,20 +56,20 @@ class Forwarding:
 
     def ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Forward `request` to the leader, whose reply goes to `responder`. Raises NoLeader."""
-        known = {name: value for name, value in request.items() if name in PASSED_ON}
+        known = {name: value for name, value in request.items() if name in FORWARDED_FIELDS}
         leader = self._leader().id
         self._calls.ask(leader, known, self._state.leaders_ms(responder.deadline), responder, user)
         if properties(request["op"]).retry is Retry.HARMLESS:
-            self._harmless.append((leader, responder))
+            self._retryable.append((leader, responder))
 
     def tick(self) -> None:
         """Fail the retryable requests that were sent to a leader that has since been replaced, so that their clients
         retry. A frozen leader keeps its connections open, so a lease keep-alive would otherwise wait until its
         deadline."""
-        for asked, responder in self._harmless:
+        for asked, responder in self._retryable:
             if self._state.raft.leader not in (None, asked):
                 responder.fail(NoLeader("The leader has just changed; try again."))
-        self._harmless = [(asked, responder) for asked, responder in self._harmless if not responder.done]
+        self._retryable = [(asked, responder) for asked, responder in self._retryable if not responder.done]
 
     def _leader(self) -> Member:
         leader = self._state.leader

@@ -33,7 +33,7 @@ from ddb.service.administration import Administration
 from ddb.service.authentication import Authentication
 from ddb.service.deadlines import DeadlineClock
 from ddb.service.forwarding import Forwarding
-from ddb.service.live_page import Lessons
+from ddb.service.live_page import LivePage
 from ddb.service.metrics import Metrics
 from ddb.service.reading import Reading
 from ddb.service.status import Status
@@ -100,9 +100,9 @@ class NodeService:
         writing = Writing(state.raft, replica.writes, replica.reads, self._forwarding, check_rights, loop)
         reading = Reading(replica, engine.checkpoints, engine.lease_expiry, self._forwarding, loop.now)
         metrics = Metrics(identity, engine, self.status, self.watchers, self._answered, server, loop)
-        lessons = Lessons(state, self.health, Faults(cluster.peers, loop), self._calls)
+        page = LivePage(state, self.health, Faults(cluster.peers, loop), self._calls)
         at_leader = self._forwarding.at_leader
-        patient = self._administration.patient
+        waiting_for_majority = self._administration.waiting_for_majority
 
         handlers: dict[str, Begin] = {
             **{op: writing.write for op, operation in OPERATIONS.items() if operation.action is Action.WRITE},
@@ -126,14 +126,16 @@ class NodeService:
             "backup": engine.backup.answer,
             "peer": cluster.admission.admit,
             "members": self._members,
-            "member_remove": self._administration.confirming(at_leader(patient(self._administration.remove))),
-            "member_promote": at_leader(patient(self._administration.promote)),
+            "member_remove": self._administration.confirming(
+                at_leader(waiting_for_majority(self._administration.remove))
+            ),
+            "member_promote": at_leader(waiting_for_majority(self._administration.promote)),
             "transfer": at_leader(self._administration.transfer),
             "secure": at_leader(self._administration.secure),
             "upgrade": at_leader(self._administration.upgrade),
             "trace": self._traces.trace,
-            "health": lessons.health,
-            "fault": lessons.fault,
+            "health": page.health,
+            "fault": page.fault,
         }
         self._ops = {op: (operation, handlers[op]) for op, operation in OPERATIONS.items()}
 

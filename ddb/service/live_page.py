@@ -18,7 +18,7 @@ from ddb.tracing.health import Health
 Request = dict[str, Any]
 
 
-class Lessons:
+class LivePage:
     """Handles `health` and `fault`. `health` and `faults` serve this member itself, and `calls` reaches the others."""
 
     def __init__(self, state: ReplicaState, health: Health, faults: Faults, calls: Calls) -> None:

@@ -93,14 +93,14 @@ class Metrics:
 
     def _of_node(self) -> Iterator[Metric]:
         backup = self._engine.backup.last
-        backup_s = backup["at"] / 1000 if backup else None
+        backup_at = backup["at"] / 1000 if backup else None
         longest_s = self._loop.longest_turn_s
         is_data_exposed = bool(os.stat(self._engine.path).st_mode & 0o077)
         has_certificate = self._identity.has_certificate
         is_port_exposed = self._status.is_port_exposed
         yield "ddb_warnings", "How many warnings `ddb status` has for this node.", len(self._status.warnings())
         yield "ddb_longest_turn_seconds", "The longest time that one piece of work has kept the node busy.", longest_s
-        yield "ddb_last_backup_timestamp_seconds", "When the last backup of this node was complete.", backup_s
+        yield "ddb_last_backup_timestamp_seconds", "When the last backup of this node was complete.", backup_at
         yield "ddb_data_exposed", "Whether other users of the host may look into the data directory.", is_data_exposed
         yield "ddb_has_certificate", "Whether this node has a certificate of its cluster.", has_certificate
         yield "ddb_port_exposed", "Whether everybody on the network may read and change everything.", is_port_exposed

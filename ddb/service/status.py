@@ -24,7 +24,7 @@ LOG_LIMIT: Final = 100
 LOG_LIMIT_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 4 << 20
 
-OF_ALL_DATA: Final = frozenset({"keys", "sessions", "leases", "watchers", "digest", "longest_turn", "warnings"})
+ADMIN_ONLY_FIELDS: Final = frozenset({"keys", "sessions", "leases", "watchers", "digest", "longest_turn", "warnings"})
 """The fields of `status` that only administrators see, because they reveal something about other users' data."""
 
 Answer = dict[str, Any]
@@ -58,7 +58,7 @@ class Status:
         all."""
         shown = self.status()
         if user and not self._engine.replica.machine.users.require(user).rights.is_admin:
-            return {name: value for name, value in shown.items() if name not in OF_ALL_DATA}
+            return {name: value for name, value in shown.items() if name not in ADMIN_ONLY_FIELDS}
         return shown
 
     def status(self) -> Answer:

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 # The time that one turn may spend on sending new changes. It is longer than the loop's usual time slice, because a
 # watcher that is skipped must catch up from the history, which costs more.
 DELIVERY_S: Final = 0.05
-READ_MAX: Final = 16  # how many reads of the history are cached, for other watchers at the same position
+CACHED_READS_MAX: Final = 16  # how many reads of the history are cached, for other watchers at the same position
 CHANGES_A_TURN: Final = 2000  # how many changes of the history a watcher that catches up may scan in one turn
 # The interval between progress events. Together with the delay from ROUND_TICKS, it stays below the 5 s that
 # docs/protocol.md promises.
@@ -125,7 +125,7 @@ class Watcher:
     user: int = 0  # the user who must keep the right to read these keys; 0 if no check is needed
     live: bool = False
     gone: bool = False
-    due_s: float = 0.0  # when the next progress event is due
+    due_at: float = 0.0  # when the next progress event is due
 
 
 class Watchers:
@@ -149,7 +149,7 @@ class Watchers:
         self._quick: deque[Watcher] = deque()  # likewise, for connections with heartbeats
         self._pages: list[Page] = []  # the changes of batches that were applied but not yet sent to watchers
         # Recent results of `_read_history`, by (name, is_prefix, revision seen, revision applied).
-        self._read: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
+        self._cached_reads: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
         self._leaving = False
 
     @property
@@ -191,7 +191,7 @@ class Watchers:
         responder.connection.on_close = lambda: self._forget(watcher)
         self._index.add(watcher, wanted.name, wanted.is_prefix)
         is_quick = responder.connection.has_heartbeats
-        watcher.due_s = self._now() + (QUICK_MIN_S if is_quick else PROGRESS_S)
+        watcher.due_at = self._now() + (QUICK_MIN_S if is_quick else PROGRESS_S)
         (self._quick if is_quick else self._usual).append(watcher)
         self._history.on_page = self._pages.append
         self._history.on_reset = self._on_reset
@@ -244,19 +244,19 @@ class Watchers:
         if self._pages:
             pages = self._pages[:]
             self._pages.clear()
-            ends_s = self._now() + DELIVERY_S
+            ends_at = self._now() + DELIVERY_S
             for page in pages:
-                if not self._deliver(page, ends_s):
+                if not self._deliver(page, ends_at):
                     self._stop_live(page.first - 1)
                     return
 
-    def _deliver(self, page: Page, ends_s: float) -> bool:
+    def _deliver(self, page: Page, ends_at: float) -> bool:
         """Send the changes in `page` to the live watchers of their keys. Returns False, without having sent anything,
         if `ends_at` passes before those watchers are found."""
         find = self._index.find
         found: dict[Watcher, list[Event]] = {}
         for rev, key, row, *_ in page.records:
-            if self._now() > ends_s:
+            if self._now() > ends_at:
                 return False
             watchers = find(key)
             if watchers:
@@ -265,24 +265,24 @@ class Watchers:
                     if watcher.seen < rev:
                         found.setdefault(watcher, []).append(one)
         for watcher, events in found.items():
-            if watcher.live and watcher.stream.is_writable and self._now() <= ends_s:
+            if watcher.live and watcher.stream.is_writable and self._now() <= ends_at:
                 watcher.stream.send(events)
             else:
                 self._fall_behind(watcher, page.first - 1)
         return True
 
-    def _fall_behind(self, watcher: Watcher, told: int) -> None:
+    def _fall_behind(self, watcher: Watcher, sent_rev: int) -> None:
         """Make a live `watcher` catch up from the history. It has been sent everything up to the revision
         `sent_rev`."""
         if watcher.live and not watcher.gone:
             watcher.live = False
-            watcher.seen = max(watcher.seen, told)
+            watcher.seen = max(watcher.seen, sent_rev)
             watcher.stream.wait_for_drain()
 
-    def _stop_live(self, told: int) -> None:
+    def _stop_live(self, sent_rev: int) -> None:
         """Make all live watchers catch up from the history. They have been sent everything up to `sent_rev`."""
         for watcher in self._all:
-            self._fall_behind(watcher, told)
+            self._fall_behind(watcher, sent_rev)
 
     def _catch_up(self, watcher: Watcher) -> None:
         """Send `watcher` the next few revisions from the history. Called when its connection has drained."""
@@ -291,20 +291,20 @@ class Watchers:
         wanted = watcher.wanted
         applied = self._applied
         history = self._history
-        place = (wanted.name, wanted.is_prefix, watcher.seen, applied)
+        cache_key = (wanted.name, wanted.is_prefix, watcher.seen, applied)
         try:
             if self._replica.state.corrupt:
                 raise ShuttingDown("This node's data is being replaced; go on watching at another.")
             if watcher.seen < history.floor:
                 raise history.compacted()
-            if place not in self._read:
-                if len(self._read) == READ_MAX:
-                    self._read.clear()
-                self._read[place] = self._read_history(wanted, watcher.seen)
+            if cache_key not in self._cached_reads:
+                if len(self._cached_reads) == CACHED_READS_MAX:
+                    self._cached_reads.clear()
+                self._cached_reads[cache_key] = self._read_history(wanted, watcher.seen)
         except DdbError as error:
             self._drop(watcher, error)
             return
-        events, watcher.seen = self._read[place]
+        events, watcher.seen = self._cached_reads[cache_key]
         watcher.live = watcher.seen >= applied
         if not watcher.live:
             watcher.stream.wait_for_drain()
@@ -315,8 +315,8 @@ class Watchers:
         are complete. It never stops in the middle of a revision."""
         events: list[Event] = []
         size = 0
-        for looked_at, (rev, key, row, *_) in enumerate(self._history.records(seen)):
-            if rev != seen and (looked_at >= CHANGES_A_TURN or size >= STREAM_BYTES_MAX):
+        for scanned, (rev, key, row, *_) in enumerate(self._history.records(seen)):
+            if rev != seen and (scanned >= CHANGES_A_TURN or size >= STREAM_BYTES_MAX):
                 return events, seen
             seen = rev
             if wanted.includes(key):
@@ -324,16 +324,16 @@ class Watchers:
                 size += len(events[-1].body)
         return events, max(seen, self._applied)
 
-    def _on_reset(self, told: int) -> None:
+    def _on_reset(self, sent_rev: int) -> None:
         """Prepare for a snapshot that replaces the history. The old history ends at `sent_rev`, and watchers continue
         from there in the new one. If that does not reach back so far, `_catch_up` ends them with an error."""
-        self._read.clear()
+        self._cached_reads.clear()
         self.turn()
-        self._stop_live(told)
+        self._stop_live(sent_rev)
 
     def tick(self, now: float) -> None:
         """Send the progress events that are due."""
-        self._read.clear()
+        self._cached_reads.clear()
         if not self._usual and not self._quick:
             return
         self.turn()  # send pending changes first, or a progress event would overtake them
@@ -346,12 +346,12 @@ class Watchers:
         to which the watcher has all changes."""
         events: dict[int, list[Event]] = {}  # by revision, so that each is encoded once
         for _ in range(count_max):
-            if not watchers or watchers[0].due_s > now:
+            if not watchers or watchers[0].due_at > now:
                 return
             watcher = watchers.popleft()
             if watcher.gone:
                 continue
-            watcher.due_s = now + interval_s
+            watcher.due_at = now + interval_s
             watchers.append(watcher)
             if watcher.stream.is_writable:
                 # A watcher that is catching up gets progress events, too. It may find no matching change for a long

@@ -63,14 +63,14 @@ class Health:
         the replies arrive."""
         latency_ms: dict[str, float] = {}
         raft = self._state.raft
-        began_s = self._loop.now()
+        began_at = self._loop.now()
         for member in raft.config.members:
             if member.id != raft.id and self._state.reaches(member.id):
 
                 def note(_: bytes, name: str = member.name) -> None:
-                    latency_ms[name] = round(1000 * (self._loop.now() - began_s), 3)
+                    latency_ms[name] = round(1000 * (self._loop.now() - began_at), 3)
 
-                self._calls.ask(member.id, {"op": "ping"}, 0, Continuation(began_s + EVERY_S / 2, note))
+                self._calls.ask(member.id, {"op": "ping"}, 0, Continuation(began_at + EVERY_S / 2, note))
         return latency_ms
 
     def _mean_ms(self, name: str, times: Histogram) -> float | None:

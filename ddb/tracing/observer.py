@@ -68,7 +68,11 @@ def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo
         ),
         hook(replica, "saved", before=lambda save_id, now: observer.saved(save_id)),
         hook(replica, "restored", after=lambda _, machine: observer.restored(machine)),
-        hook(replica.writes, "applied", before=lambda batch, told, now: observer.applied(replica.machine, batch, told)),
+        hook(
+            replica.writes,
+            "applied",
+            before=lambda batch, replies, now: observer.applied(replica.machine, batch, replies),
+        ),
     ]
 
     def undo() -> None:

@@ -12,7 +12,7 @@ from ddb.process.standard_error import dropped_lines
 from ddb.util.histogram import BOUNDS_S, Histogram
 from ddb.util.version import __version__
 
-STARTED_S: Final = time.time()
+STARTED_AT: Final = time.time()
 
 Metric = tuple[str, str, Any]
 """A metric's name, help text and value. The value is a number, a Histogram, a dict from labels to numbers, or None if
@@ -22,7 +22,7 @@ it is unknown."""
 def text(metrics: Iterable[Metric]) -> str:
     """Render `metrics` and the standard process metrics in the text format of Prometheus. Metrics whose value is None
     are left out."""
-    known = [metric for metric in (*metrics, *_of_process()) if metric[2] is not None]
+    known = [(name, help, value) for name, help, value in (*metrics, *_of_process()) if value is not None]
     return "".join(line + "\n" for metric in known for line in _lines(*metric))
 
 
@@ -39,7 +39,7 @@ def _of_process() -> Iterator[Metric]:
     yield "ddb_info", "The version of ddb.", {f'version="{__version__}"': 1}
     yield "ddb_time_seconds", "The time of day here, in seconds since 1970.", time.time()
     yield "ddb_stderr_dropped_lines_total", "Lines that were not logged, because nobody read them.", dropped_lines()
-    yield "process_start_time_seconds", "When the process started, in seconds since 1970.", STARTED_S
+    yield "process_start_time_seconds", "When the process started, in seconds since 1970.", STARTED_AT
     yield "process_cpu_seconds_total", "Time of processors that was used.", time.process_time()
     yield "process_resident_memory_bytes", "Memory in use.", memory_bytes()
 

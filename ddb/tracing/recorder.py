@@ -80,6 +80,14 @@ class Step(NamedTuple):
     log: dict[str, Any] | None
 
 
+class Save(NamedTuple):
+    """A write to the disk, of the log entries `first` to `last`, that has not finished yet."""
+
+    id: int
+    first: int
+    last: int
+
+
 class Recorder(Observer):
     """Records what one member does, until `close` is called."""
 
@@ -104,19 +112,20 @@ class Recorder(Observer):
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
         # For each peer, the counts of appends and entries sent to it, and of its answers.
         self._links = defaultdict[str, Counter[str]](Counter)
-        self._saving: deque[tuple[int, int, int]] = deque()  # saves in progress: (save id, first index, last index)
+        self._saving: deque[Save] = deque()
         self._saved_at = deque([float("-inf")], maxlen=RECENT_SAVES_MAX + 1)
-        self._dropped: tuple[int, int] | None = None  # first and last index that the current append has truncated
+        self._truncated: tuple[int, int] | None = None  # first and last index that the current append has truncated
         # The commit index when this member took its current role. Progress up to this index is not recorded as a step.
-        self._agreed = self._raft.known_commit
+        self._initial_commit = self._raft.known_commit
         # The last index that was seen, by (event, kind of message, peer). Only an index beyond it makes a new step.
-        self._told: dict[tuple[str, str, str], int] = {}
-        self._asks: dict[tuple[str, str, str], int] = {}  # the last pre-vote's number, by (event, message type, peer)
+        self._last_indexes: dict[tuple[str, str, str], int] = {}
+        # The number of the last pre-vote that was seen, by (event, message type, peer).
+        self._last_pre_votes: dict[tuple[str, str, str], int] = {}
         self._state: object = None
         self._config: object = self._raft.config
         # Member names by id. Removed members stay, because old steps may still mention them.
         self._names = {member.id: member.name for member in self._raft.config.members}
-        self._there = {member.id for member in self._raft.config.members if replica.state.reaches(member.id)}
+        self._connected = {member.id for member in self._raft.config.members if replica.state.reaches(member.id)}
         self._undo = [
             observe(replica, log_writer, self),
             hook(peers.events, "greeted", before=lambda peer: self._note_peer(peer, True)),
@@ -218,22 +227,22 @@ class Recorder(Observer):
     def received(self, message: Any, now: float) -> None:
         if type(message) is Append:
             log = self._tail.now()
-            self._replicated("received", message, message.src, None if self._dropped else log)
-            if self._dropped:
-                self._add("replaced", first=self._dropped[0], last=self._dropped[1], log=log)
-                self._dropped = None
+            self._replicated("received", message, message.src, None if self._truncated else log)
+            if self._truncated:
+                self._add("replaced", first=self._truncated[0], last=self._truncated[1], log=log)
+                self._truncated = None
 
     def _truncating(self, first: int) -> None:
-        self._dropped = first, self._raft.log.last_index
+        self._truncated = first, self._raft.log.last_index
 
     def _message(self, event: str, m: Any, peer: str, **more: Any) -> None:
         if type(m) is InstallSnapshot and (not m.data or 0 < m.offset < m.size - len(m.data)):
             return  # record only the first and the last chunk of a snapshot
         if isinstance(m, ElectionRequest | ElectionReply):
             place = event, type(m).__name__, peer
-            if self._asks.get(place) == m.ask:
+            if self._last_pre_votes.get(place) == m.ask:
                 return  # a pre-vote is resent until it is answered; record it only once
-            self._asks[place] = m.ask
+            self._last_pre_votes[place] = m.ask
         if type(m) is SnapshotReply and not m.installed:
             return
         name, shown = RARE[type(m)]
@@ -274,8 +283,8 @@ class Recorder(Observer):
 
     def _advance(self, event: str, message: str, peer: str, index: int, log: dict[str, Any] | None = None) -> None:
         place = event, message, peer
-        before = self._told.get(place, self._agreed)
-        self._told[place] = index
+        before = self._last_indexes.get(place, self._initial_commit)
+        self._last_indexes[place] = index
         if index > before:
             self._step(event, before + 1, index, message, peer, log=log)
 
@@ -304,20 +313,20 @@ class Recorder(Observer):
             if ready.committed:  # Raft may return a committed batch more than once, but `_advance` records it only once
                 self._advance("committed", "", "", ready.committed[-1].last, self._tail.now())
 
-    def _note_peer(self, peer: str, is_there: bool) -> None:
+    def _note_peer(self, peer: str, is_connected: bool) -> None:
         """Record that `peer` has connected or disconnected. Repeated failures to reach a dead peer are recorded
         once."""
-        if (peer in self._there) != is_there:
-            self._there ^= {peer}
-            self._add("connected" if is_there else "disconnected", peer=self._name(peer))
+        if (peer in self._connected) != is_connected:
+            self._connected ^= {peer}
+            self._add("connected" if is_connected else "disconnected", peer=self._name(peer))
 
     def _note_role(self, **more: Any) -> None:
         raft = self._raft
         state = raft.role, raft.term, raft.leader
         if state != self._state:
             self._state = state
-            self._agreed = raft.known_commit
-            self._told.clear()
+            self._initial_commit = raft.known_commit
+            self._last_indexes.clear()
             leader = self._name(raft.leader) if raft.leader else None
             self._add("role", role=raft.role_shown.value, term=raft.term, leader=leader, **more)
         if raft.config is not self._config:
@@ -327,10 +336,10 @@ class Recorder(Observer):
 
     def saving(self, save_id: int, batches: Sequence[Batch]) -> None:
         if batches:
-            self._saving.append((save_id, batches[0].first, batches[-1].last))
+            self._saving.append(Save(save_id, batches[0].first, batches[-1].last))
 
     def saved(self, save_id: int) -> None:
-        while self._saving and self._saving[0][0] <= save_id:
+        while self._saving and self._saving[0].id <= save_id:
             _, first, last = self._saving.popleft()
             self._saved_at.append(self._now())
             # Raft's own `durable` index is updated only after this hook, so put in the new value here.

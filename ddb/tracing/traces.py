@@ -25,8 +25,8 @@ from ddb.replica.replica_state import ReplicaState
 from ddb.tracing import faults
 from ddb.tracing.recorder import Recorder
 
-ASK_EVERY_S: Final = 0.25
-ANSWER_S: Final = 1.0  # a member that has not answered a poll for this long is shown as silent
+POLL_EVERY_S: Final = 0.25
+POLL_TIMEOUT_S: Final = 1.0  # a member that has not answered a poll for this long is shown as silent
 RECORD_S: Final = 10.0  # how long a member keeps recording after the last poll
 FOLLOW_S: Final = 1.0  # how long the steps of one write are collected, before the trace moves on to the latest write
 EVENTS_A_SECOND: Final = 200
@@ -63,11 +63,11 @@ class Traces:
         self._followed: dict[int, float] = {}  # the revisions whose steps are collected, and until when
         self._latest: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._wall_ahead_ms = 0.0  # add this to the monotonic clock to get the wall clock
-        self._ask_at = 0.0
+        self._poll_at = 0.0
         # Until this time, a new trace waits for the members' first answers before it reports their state.
         self._first_answers_until = 0.0
-        self._second = 0.0
-        self._told = 0  # how many events were sent in the current second
+        self._second_began_at = 0.0
+        self._sent_this_second = 0  # at most EVENTS_A_SECOND
 
     def trace(self, request: dict[str, Any], responder: Responder, user: int = 0) -> None:
         """Handle `trace`, which has three forms.
@@ -88,7 +88,7 @@ class Traces:
             if type(rev) is not int:
                 raise BadRequest("`rev` is the revision of a write.")
             self._follow(rev)
-            self._ask_at = 0.0
+            self._poll_at = 0.0
             responder.reply(b'{"ok":true}')
         elif responder.connection.sock is not None:  # a stream on a closed connection would never be removed
             responder.connection.await_reply(responder)  # from now on, the connection is only for the stream
@@ -98,7 +98,7 @@ class Traces:
             if not self._readers:
                 self._members.clear()
                 self._latest.clear()
-                self._first_answers_until = self._now() + ANSWER_S
+                self._first_answers_until = self._now() + POLL_TIMEOUT_S
                 self._wall_ahead_ms = self._wall_ms() - 1000 * self._now()
             self._readers.add(reader)
             for event in self._latest:
@@ -109,10 +109,10 @@ class Traces:
         if self._recorder is not None and now - self._recorder.asked_at > RECORD_S:
             self._recorder.close()
             self._recorder = None
-        if self._readers and now >= self._ask_at:
-            self._ask_at = now + ASK_EVERY_S
+        if self._readers and now >= self._poll_at:
+            self._poll_at = now + POLL_EVERY_S
             self._end_unallowed()
-            self._ask_all(now)
+            self._poll_all(now)
 
     def leave(self) -> None:
         """The node is leaving: end all streams."""
@@ -142,7 +142,7 @@ class Traces:
         if len(self._followed) > REVS_MAX:
             del self._followed[next(iter(self._followed))]
 
-    def _ask_all(self, now: float) -> None:
+    def _poll_all(self, now: float) -> None:
         raft = self._state.raft
         self._followed = {rev: until for rev, until in self._followed.items() if until > now}
         revs = list(self._followed)
@@ -157,7 +157,7 @@ class Traces:
                 member.begin(now)
                 request = {"op": "trace", "after": member.last, "revs": revs}
                 self._calls.ask(one.id, request, 0, member)
-            answers = now - member.answered_at < ANSWER_S and (one.id == raft.id or self._state.reaches(one.id))
+            answers = now - member.answered_at < POLL_TIMEOUT_S and (one.id == raft.id or self._state.reaches(one.id))
             are_awaited = are_awaited or not (answers or member.done)
             shown.append(
                 {
@@ -175,7 +175,9 @@ class Traces:
         if are_awaited and now < self._first_answers_until:
             return  # send no state yet, or members whose first answer is still on its way would look silent
         at = round(1000 * now + self._wall_ahead_ms)
-        self._tell({"event": "state", "node": raft.name, "at": at, "faults": faults.are_offered(), "members": shown})
+        self._broadcast(
+            {"event": "state", "node": raft.name, "at": at, "faults": faults.are_offered(), "members": shown}
+        )
 
     def _collected(self, member: _Member, reply: dict[str, Any], ahead_ms: float) -> None:
         """Send the new events in the `reply` of `member` to the readers, at most EVENTS_A_SECOND in all.
@@ -188,23 +190,23 @@ class Traces:
         if reply["status"]["role"] == "leader" and applied > member.applied and not self._followed:
             member.applied = applied
             self._follow(applied)
-        if now - self._second >= 1.0:
-            self._second = now
-            self._told = 0
+        if now - self._second_began_at >= 1.0:
+            self._second_began_at = now
+            self._sent_this_second = 0
         new = [event for event in reply["events"] if event["n"] not in member.seen]
-        allowed = EVENTS_A_SECOND - self._told
+        allowed = EVENTS_A_SECOND - self._sent_this_second
         if not member.seen:  # each member's first reply has a backlog of events, so share the limit among them
             allowed = min(allowed, EVENTS_A_SECOND // len(self._members))
         if missed := max(0, len(new) - allowed):
-            self._tell({"event": "gap", "count": missed})
+            self._broadcast({"event": "gap", "count": missed})
         for event in new[missed:]:
-            self._told += 1
-            self._tell({**event, "at": round(event["at"] - ahead_ms + self._wall_ahead_ms, 3)})
+            self._sent_this_second += 1
+            self._broadcast({**event, "at": round(event["at"] - ahead_ms + self._wall_ahead_ms, 3)})
         member.seen.update(dict.fromkeys(event["n"] for event in new))
         while len(member.seen) > EVENTS_KEPT:
             del member.seen[next(iter(member.seen))]
 
-    def _tell(self, event: dict[str, Any]) -> None:
+    def _broadcast(self, event: dict[str, Any]) -> None:
         encoded = Event(event["event"].encode(), wire.encode(event), None)
         if event["event"] != "state":
             self._latest.append(encoded)
@@ -253,7 +255,7 @@ class _Member:
         """Note that a poll is being sent now."""
         self.done = False
         self._asked_at = now
-        self.deadline = now + ANSWER_S
+        self.deadline = now + POLL_TIMEOUT_S
 
     def reply(self, body: bytes) -> None:
         """Handle the member's encoded reply to a poll."""

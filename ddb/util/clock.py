@@ -10,5 +10,5 @@ from typing import Final
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", None) or getattr(time, "CLOCK_MONOTONIC", None)
 
 now: Final[Callable[[], float]] = time.monotonic if _CLOCK is None else partial(time.clock_gettime, _CLOCK)
-"""Returns monotonic time in seconds. Setting the system time does not affect it. On Linux, it keeps counting while the
-machine is suspended, which `time.monotonic` does not."""
+"""Returns monotonic time in seconds. Setting the system time does not affect it. It keeps counting while the machine
+is suspended, which `time.monotonic` does not do on Linux."""

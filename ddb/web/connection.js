@@ -3,12 +3,12 @@
 import { $, element, say } from "./page.js";
 
 const SILENT_MS = 2500; // a trace sends four events a second, so this much silence means a frozen or lost node
-const PATIENCE_MS = 7000; // the timeout of a request; a live node answers within 5 s, at least with an error
+const TIMEOUT_MS = 7000; // the timeout of a request; a live node answers within 5 s, at least with an error
 const ALONE_MS = 10000; // while a node sees no majority, the page tries another member at most this often
 
-const home = location.host;
-export let servers = [home];
-export let server = home; // the node that gets the page's requests: the last one that sent a trace event
+const pageHost = location.host;
+export let servers = [pageHost];
+export let server = pageHost; // the node that gets the page's requests: the last one that sent a trace event
 export let serving = ""; // the name of the member that gets the requests
 export let names = []; // the names of all members
 export let cluster; // the cluster's id, to notice when another cluster takes over the same addresses
@@ -42,7 +42,7 @@ export const format = (value, space) => JSON.stringify(value, null, space).repla
 export async function ask(request, isRead = false, decode = parse, host = "") {
   for (let attempt = 0; ; attempt++) {
     let [response, reply] = [];
-    const signal = AbortSignal.timeout(PATIENCE_MS);
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
     const options = { method: "POST", headers: headers(), body: format(request), signal };
     try {
       response = await send(url(host || detour || server, "/rpc"), options);
@@ -68,11 +68,11 @@ async function signIn() {
   return (token = pasted.match(/"token": *"([^"]+)"/)?.[1] ?? pasted.replace(/[^!-~]/g, ""));
 }
 
-function know(members) {
-  servers = [...new Set([...members.map((member) => member.address), home])];
+function setMembers(members) {
+  servers = [...new Set([...members.map((member) => member.address), pageHost])];
   names = members.map((member) => member.name);
   cluster = members.find((member) => member.answers)?.status.cluster ?? cluster;
-  if (server === home && admitted !== String(servers)) admit();
+  if (server === pageHost && admitted !== String(servers)) admit();
 }
 
 /**
@@ -112,7 +112,7 @@ export async function follow(take, lost) {
         if (event.trace) ahead = event.at - Date.now();
         take({ ...event, at: event.at - ahead });
         if (event.event === "state") {
-          know(event.members);
+          setMembers(event.members);
           const isCutOff = event.members.some((member) => member.name === event.node && member.isolated);
           const other = isCutOff && event.members.find((member) => member.answers && !member.isolated);
           [serving, detour] = other ? [other.name, other.address] : [event.node, ""];
@@ -129,7 +129,7 @@ export async function follow(take, lost) {
       if ("asked" in error) failures = 0;
       if (error.refusal) {
         server = host;
-        know((await ask({ op: "members" }, true)).members ?? []);
+        setMembers((await ask({ op: "members" }, true)).members ?? []);
       } else if (server === host && !document.hidden) server = after(host); // the node is gone
     }
     clearTimeout(timer);

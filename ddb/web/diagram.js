@@ -44,12 +44,12 @@ function stack(labels, width) {
 function layOut(recording, number, x, column, width) {
   const { arrows = [], marks = [], quiet } = recording.rows[number] ?? {};
   const mine = (event) => (recording.owns(event) ? "mine" : "");
-  const said = marks.filter((mark) => x(mark.node) && label(mark)).map((mark) => {
+  const notes = marks.filter((mark) => x(mark.node) && label(mark)).map((mark) => {
     const kind = mark.event === "role" || mark.why ? "vote" : mark.event;
     return { words: label(mark), x: x(mark.node), kind: `${kind} ${mine(mark)}` };
   });
   if (quiet) {
-    said.push({ words: pause((quiet / 1000).toFixed(1), recording.membersAt(number)), x: width / 2, kind: "quiet" });
+    notes.push({ words: pause((quiet / 1000).toFixed(1), recording.membersAt(number)), x: width / 2, kind: "quiet" });
   }
   const messages = new Map(); // arrows with the same sender, direction and text share one label
   for (const arrow of arrows.filter(({ from, to }) => x(from) && x(to))) {
@@ -61,8 +61,8 @@ function layOut(recording, number, x, column, width) {
   }
   const sent = [...messages.values()];
   const lower = stack(sent, width);
-  const upper = stack(said, width) || (sent.some((one) => 2 * one.half > column - 2 * GAP) ? CLEAR : BARE);
-  return { number, said, sent, quiet, upper, lines: upper + lower };
+  const upper = stack(notes, width) || (sent.some((one) => 2 * one.half > column - 2 * GAP) ? CLEAR : BARE);
+  return { number, notes, sent, quiet, upper, lines: upper + lower };
 }
 
 function drawArrow(points, kind, isLost) {
@@ -113,7 +113,7 @@ export function draw(svg, recording, head, scene, idle) {
   };
   const absent = new Map(); // for each member that is dead or cut off, the y at which its absence began
   for (let at = first; at <= now; at++) {
-    const { said, sent, quiet, upper, top } = row(at);
+    const { notes, sent, quiet, upper, top } = row(at);
     const age = at < scene?.first ? "earlier" : "";
     for (const member of recording.membersAt(at).filter(({ name }) => x(name))) {
       if (!isThere(member)) absent.set(member.name, absent.get(member.name) ?? y(at));
@@ -123,7 +123,7 @@ export function draw(svg, recording, head, scene, idle) {
       }
     }
     if (quiet) across(0, width, y(at), y(at), "quiet");
-    said.forEach((one) => write(one, top + line * (one.line + 0.5), age));
+    notes.forEach((one) => write(one, top + line * (one.line + 0.5), age));
     for (const one of sent) {
       const middle = [one.x, top + line * (upper + one.line + 0.5)];
       for (const arrow of one.arrows) {

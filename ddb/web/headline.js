@@ -38,8 +38,8 @@ function judge(members, state) {
   const health = absent.some(Boolean) ? absent : ["all members answer", lag > 0 ? "" : "none is behind"];
   const behind = lag > 0 && `${last.name} has not applied ${count(lag, "revision")} yet`;
   const facts = [`Leader since ${clock(leader.since)}`, ...health, behind].filter(Boolean).join(", ");
-  const told = state?.members.find((member) => member.name === leader.name)?.status?.survives;
-  const survives = Math.min(margin(members), told ?? Infinity);
+  const reported = state?.members.find((member) => member.name === leader.name)?.status?.survives;
+  const survives = Math.min(margin(members), reported ?? Infinity);
   const more = survives && count(survives, "more failure");
   const safety = survives ? `The cluster survives ${more}` : "One more failure stops all writes";
   return { mood: survives ? "good" : "warn", headline: `${leader.name} leads. ${safety}.`, facts: `${facts}.` };

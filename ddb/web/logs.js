@@ -21,8 +21,8 @@ function cell(log, index) {
   const words = [term === "?" ? "unknown term" : `term ${term}`, KINDS[kind], saved, progress];
   if (was) words.push(`replaced an entry of term ${was}`);
   const title = words.filter(Boolean).join(", ");
-  const looks = `entry ${saved} ${progress} ${kind && kind !== "write" ? "internal" : ""}`;
-  const box = seen({ class: looks, title }, `${term}`, was && element("s", {}, `${was}`));
+  const classes = `entry ${saved} ${progress} ${kind && kind !== "write" ? "internal" : ""}`;
+  const box = seen({ class: classes, title }, `${term}`, was && element("s", {}, `${was}`));
   return element("td", {}, box, spoken(title));
 }
 

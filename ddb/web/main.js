@@ -3,7 +3,7 @@
 import { ask, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
 import { showHeadline, showTrouble, showWarnings } from "./headline.js";
-import { look as lookAtHealth } from "./health.js";
+import { showHealth } from "./health.js";
 import { find } from "./keys.js";
 import { showLogs } from "./logs.js";
 import { showMembers, tellMember } from "./members.js";
@@ -93,7 +93,7 @@ function turnTo() {
   document.querySelectorAll("main").forEach((one) => (one.hidden = `#${one.id}` !== name));
   document.querySelectorAll("nav a").forEach((one) => one.setAttribute("aria-current", one.hash === name && "page"));
   if (name === "#keys") find();
-  if (name === "#health") lookAtHealth();
+  if (name === "#health") showHealth();
 }
 
 addEventListener("hashchange", turnTo);

@@ -4,12 +4,12 @@ import { $, say } from "./page.js";
 import { clock } from "./words.js";
 
 const ROWS_A_SECOND = 3; // in slow motion at 1×, so that the eye can follow
-const calm = matchMedia("(prefers-reduced-motion: reduce)");
+const noMotion = matchMedia("(prefers-reduced-motion: reduce)");
 
 export class Player {
   head = -1; // the row that is shown; it has a fraction while it moves between two rows
   isPlaying = true;
-  looks = 0; // how often the visitor has paused at a row; the tour watches this
+  pauses = 0; // how often the visitor has paused at a row; the tour watches this
   scene = null; // the tour's rows { first, last }: the head goes through them slowly, and stays at the last one
   #recording;
   #isFile;
@@ -18,11 +18,12 @@ export class Player {
   /** `isFile` is true for a saved recording, to which no new rows are added. */
   constructor(recording, isFile) {
     [this.#recording, this.#isFile] = [recording, isFile];
-    if (isFile) this.look(recording.end);
-    $("#pause").addEventListener("click", () => (this.#isRunning ? this.look(Math.round(this.head)) : this.#resume()));
-    $("#back").addEventListener("click", () => this.look(Math.ceil(this.head) - 1));
-    $("#step").addEventListener("click", () => this.look(Math.floor(this.head) + 1));
-    $("#scrub").addEventListener("input", () => this.look(Number($("#scrub").value)));
+    if (isFile) this.pauseAt(recording.end);
+    const toggle = () => (this.#isRunning ? this.pauseAt(Math.round(this.head)) : this.#resume());
+    $("#pause").addEventListener("click", toggle);
+    $("#back").addEventListener("click", () => this.pauseAt(Math.ceil(this.head) - 1));
+    $("#step").addEventListener("click", () => this.pauseAt(Math.floor(this.head) + 1));
+    $("#scrub").addEventListener("input", () => this.pauseAt(Number($("#scrub").value)));
     $("#now").addEventListener("click", () => this.play(this.scene?.last ?? recording.end));
     addEventListener("keydown", pressButton);
   }
@@ -42,9 +43,9 @@ export class Player {
   }
 
   /** Pause at this row. */
-  look(row) {
+  pauseAt(row) {
     this.isPlaying = false;
-    this.looks += 1;
+    this.pauses += 1;
     this.#moveTo(row);
   }
 
@@ -75,13 +76,13 @@ export class Player {
     const isReplay = this.head < this.#replaysTo;
     const isSlow = isReplay || (this.head >= first - 1 && this.head < last);
     const speed = isSlow ? ROWS_A_SECOND * $("#speed").value : Math.max(8, 2 * (end - this.head));
-    const next = calm.matches && !isReplay ? end : this.head + speed * seconds;
+    const next = noMotion.matches && !isReplay ? end : this.head + speed * seconds;
     return this.#moveTo(Math.min(next, this.#stop, !isSlow && this.head < first - 1 ? first - 1 : end));
   }
 
   /** The head as it is drawn. If the visitor prefers reduced motion, it jumps from row to row. */
   get shown() {
-    return calm.matches ? Math.floor(this.head) : this.head;
+    return noMotion.matches ? Math.floor(this.head) : this.head;
   }
 
   /** Bring the controls up to date. */

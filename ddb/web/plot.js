@@ -6,7 +6,7 @@ import { shape } from "./page.js";
 import { clock } from "./words.js";
 
 const STEPS_MAX = 4; // the most intervals on each axis; more would leave no room for the labels on a phone
-// Each of these divides 15 minutes, so the ticks fall on round times in every time zone.
+// Each of these divides half an hour, so the ticks fall on round times even in a time zone with a half-hour offset.
 const TIME_STEPS_S = [15, 30, 60, 120, 300, 600, 900];
 const [COLORS, DASHES] = [6, 5]; // how many style.css defines; combined, they distinguish 30 lines
 

@@ -2,7 +2,7 @@
 
 import { $, element, say } from "./page.js";
 
-async function look() {
+async function poll() {
   const reply = await fetch("/nodes").then((response) => response.json()).catch(() => null);
   const nodes = reply?.nodes ?? [];
   $("#top").dataset.mood = nodes.length ? "good" : "bad";
@@ -12,7 +12,7 @@ async function look() {
   });
   const isNew = links.map((one) => one.textContent).join("") !== $("#nodes").textContent;
   if (reply && isNew) $("#nodes").replaceChildren(...links); // only on a change, or a link would lose the focus
-  setTimeout(look, 2000);
+  setTimeout(poll, 2000);
 }
 
-look();
+poll();

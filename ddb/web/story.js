@@ -8,13 +8,13 @@ import { clock, sentence } from "./words.js";
 
 const LINES = 40;
 
-let told = "";
+let shown = "";
 
 /** Show the events of `recording` up to the row `last`. */
 export function showStory(recording, last) {
   const key = `${last} ${recording.changes}`;
-  if (key === told) return;
-  told = key;
+  if (key === shown) return;
+  shown = key;
   const lines = [];
   let below = Infinity; // the earliest time in the lines so far
   for (let at = last; at >= recording.first && lines.length < LINES; at--) {

@@ -40,7 +40,7 @@ export class Tour {
   #at = -1; // the index of the current step; -1 if the tour is closed
   #since = 0; // the step's scene is searched from this row on
   #searched = -1; // the value of `recording.changes` at the last search for the scene
-  #looks = 0; // the value of `player.pauses` when the step began
+  #pauses = 0; // the value of `player.pauses` when the step began
   #isWaiting = false; // the step continues the previous scene, and waits for the visitor's click to do so
   #isDone = false;
   #busyUntil = 0;
@@ -67,7 +67,7 @@ export class Tour {
 
   #go(to) {
     const [step, player] = [steps[to], this.#player];
-    [this.#at, this.#looks, this.#searched, this.#busyUntil] = [to, player.looks, -1, 0];
+    [this.#at, this.#pauses, this.#searched, this.#busyUntil] = [to, player.pauses, -1, 0];
     [this.#isDone, this.#isWaiting, this.#failure] = [false, !step?.begins, ""];
     if (!step || step.begins) {
       [this.#since, player.scene] = [this.#recording.end + 1, null];
@@ -102,7 +102,7 @@ export class Tour {
   async #act() {
     if ($("#next").ariaDisabled === "true") return;
     const [{ action, names }, player, at] = [this.#offer(), this.#player, this.#at];
-    if (action === "back") return player.look(player.scene.last - 1);
+    if (action === "back") return player.pauseAt(player.scene.last - 1);
     player.play(this.#isWaiting ? player.scene.last : player.head);
     [this.#isWaiting, this.#busyUntil, this.#failure] = [false, Infinity, ""];
     this.#show(); // a second click must find the button disabled
@@ -132,7 +132,7 @@ export class Tour {
     if (!step) return;
     if (!this.#isDone && !this.#isWaiting && this.#searched !== this.#recording.changes) this.#search(step);
     const hasSeen = !this.#isWaiting && player.head >= player.scene?.last;
-    this.#isDone ||= step.ends ? hasSeen : player.looks > this.#looks;
+    this.#isDone ||= step.ends ? hasSeen : player.pauses > this.#pauses;
     this.#show();
   }
 
