@@ -46,7 +46,7 @@ class Node:
         self.hears_leader = False
         raft = SimpleNamespace(
             id=id, config=config, has_committed_in_term=True, hears_leader=lambda now: self.hears_leader,
-            log=SimpleNamespace(last_index=7), term=1, leader="b",
+            log=SimpleNamespace(last_index=7), term=1, leader="b", losses=SimpleNamespace(suspected=False),
         )  # fmt: skip
         self.state: Any = SimpleNamespace(raft=raft, is_leader=False, leaderless_s=lambda now: now)
         self.peers: Any = SimpleNamespace(

@@ -38,8 +38,8 @@ REPLICATION: list[Mutant] = [
         "follower acknowledges before its fsync",
         "the acknowledgement leaves beside the save, not behind it",
         RAFT + "ready",
-        "out.after_save.append(self._ack)",
-        "out.messages.append(self._ack)",
+        "out.after_save.append(self._pending_ack)",
+        "out.messages.append(self._pending_ack)",
         claim="test_raft_paper.py::test_an_acknowledgement_is_sent_when_the_entry_is_on_disk",
     ),
     mutant(
@@ -62,8 +62,8 @@ REPLICATION: list[Mutant] = [
         "truncates on any append",
         "a delayed append cuts off what came after it",
         RAFT + "_on_append",
-        "if log.term_at(batch.first) == batch.term:",
-        "if batch.last <= self.commit:",
+        "log.term_at(batch.first) == batch.term:",
+        "batch.last <= self.commit:",
         claim="test_raft_paper.py::test_a_repeated_append_changes_nothing",
     ),
     mutant(
@@ -110,7 +110,7 @@ REPLICATION: list[Mutant] = [
         "nextIndex never backs off",
         "a follower that refuses is sent the same append again, for ever",
         LEAD + "_back_up",
-        "self._probe(progress, following)",
+        "self._probe(progress, next_index)",
         "self._probe(progress, progress.next)",
         claim="test_raft_paper.py::test_a_lost_append_is_sent_again",
     ),
@@ -160,7 +160,7 @@ REPLICATION: list[Mutant] = [
         "acknowledges what was overtaken",
         "an acknowledgement of one leader's entries leaves in the next one's term",
         RAFT + "_enter_term",
-        "self._ack = None",
+        "self._pending_ack = None",
         "pass",
         claim="test_raft_paper.py::test_entries_that_were_overwritten_before_they_were_saved_are_not_acknowledged",
     ),
@@ -287,9 +287,9 @@ REPLICATION: list[Mutant] = [
         "what is durable here is applied here",
         RAFT + "ready",
         "if self.has_more:\n        out.committed = "
-        "self.log.after(self._applying, self.bounds.apply_bytes_max, self.commit)",
-        "if self.durable > self._applying:\n        out.committed = "
-        "self.log.after(self._applying, self.bounds.apply_bytes_max, self.durable)",
+        "self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.commit)",
+        "if self.durable > self._last_applied:\n        out.committed = "
+        "self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.durable)",
         claim="test_raft_paper.py::test_conflicting_entries_are_overwritten_with_the_leaders",
     ),
 ]
