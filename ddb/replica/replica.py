@@ -1,11 +1,14 @@
-"""One member: consensus, state machine and storage, in the one right order.
+"""One member: it connects Raft, the log on disk and the state machine, and makes them act in a safe order.
 
-Each turn of the loop ends in `flush`, which takes all that has come up through four steps:
+Messages of other members come in through `step`. Each turn of the event loop ends in `flush`, which takes the work that
+the turn has caused through four steps:
 
 1. **Send** the new entries to the followers.
-2. **Save** them, and whatever else must be on disk. Votes and acknowledgements are sent only after that.
-3. **Apply** what a majority has saved.
+2. **Save** them, and a new term or vote. Votes and acknowledgements are sent only once the save is durable (`saved`).
+3. **Apply** the entries that a majority has saved.
 4. **Answer** the clients (writes.py, reads.py).
+
+The later sections of `Replica` go beyond the paper: the commit index on disk, corrupt data, and full or stalled disks.
 
 Nothing here touches a socket or a file. Time comes in with each call, messages leave through `state.send`, and the
 log's writer calls `saved`. So the simulator runs the same code as a real node.
@@ -45,17 +48,18 @@ from ddb.storage.log_writer import STALLED_S, LogWriter
 
 log = logging.getLogger(__name__)
 
-TURN_S: Final = 0.01  # after so long in one turn, no further batch is applied
+TURN_S: Final = 0.01  # one turn of the event loop starts no further batch after applying for this long
 EXPIRE_EVERY_S: Final = 0.05
-NOTE_COMMIT_AFTER_S: Final = 0.05  # without a save that takes the commit index along, it gets one of its own
-MESSAGES_MAX: Final = 1000  # that wait for one save
-LAST_RESORT_TIMEOUTS: Final = 6  # after so many without a leader, even a member with corrupt data campaigns
-LARGE_SAVE_BYTES: Final = 1 << 20  # so much is not written on the loop's thread
+SAVE_COMMIT_AFTER_S: Final = 0.05  # after this long without a save, a new commit index gets a save of its own
+HELD_MESSAGES_MAX: Final = 1000  # at most this many messages wait for one save; older ones are dropped
+LAST_RESORT_TIMEOUTS: Final = 6  # a member with corrupt data campaigns after this many election timeouts
+LARGE_SAVE_BYTES: Final = 1 << 20  # a save of this size or more is never done on the event loop's thread
 
 
 @dataclass(slots=True)
 class _Saving:
-    """A save under way. Its `messages` may be sent when the log's writer reports `save_id`."""
+    """A save that is not durable yet. `index` and `term` are those of its last entry, or 0 if it has no entries. Its
+    `messages` are held back until the log's writer reports `save_id`."""
 
     save_id: int
     index: int
@@ -71,16 +75,16 @@ class Callbacks:
     look_up: LookUp = answer
 
     may_apply: Callable[[], bool] = lambda: True
-    """Whether there is memory for more changes."""
+    """Whether more entries may be applied. False while too many changed rows wait in memory for a checkpoint."""
 
     holds_writes: Callable[[float], bool] = lambda now: False
     """Whether a leader should propose nothing just now, so that the disk can keep up."""
 
     on_applied: Callable[[Batch], None] = lambda batch: None
-    """The state machine has applied a batch."""
+    """Called after the state machine has applied a batch."""
 
     on_ready: Callable[[Ready, float], None] = lambda ready, now: None
-    """The end of each `flush`. It handles the snapshots of the `Ready`."""
+    """Called at the end of each `flush`, to send and receive the snapshots that the `Ready` asks for."""
 
     push: Callable[[], None] = lambda: None
     """Writes the messages that were sent so far to their sockets now, and not at the end of the turn."""
@@ -89,9 +93,9 @@ class Callbacks:
 class Replica:
     """One member of the cluster, without its sockets, clocks and files.
 
-    `wall_ms` is the time that a leader stamps into entries. `clock` only says when a turn has taken too long; in the
-    simulator, no time passes in a turn. No earlier incarnation of this member should have used the numbers that follow
-    `first_request_id`.
+    `wall_ms` returns the time of day that a leader stamps into entries. `clock` only measures how long a turn has
+    taken; in the simulator, no time passes in a turn. Requests to the leader are numbered from `first_request_id` on.
+    These numbers must differ from those before a restart, because replies to old requests may still arrive.
     """
 
     def __init__(
@@ -116,13 +120,14 @@ class Replica:
         self._callbacks = callbacks
         self._clock = clock
         self._saving: deque[_Saving] = deque()
-        self._saved_at = 0.0  # when the disk here last finished a save
-        self._waited_s = 0.0  # for the next one
-        self._hard_state = HardState(raft.term, raft.vote)  # that was saved last
-        self._noted_commit = raft.known_commit  # as the disk knows it, or will
-        self._noticed: tuple[int, str | None, int] | None = None  # term, leader and configuration at the last flush
-        self._led_at = 0.0  # when this member last heard a leader, while its data is corrupt
-        self._ticked_at = 0.0
+        self._saved_at = 0.0  # when this member's disk last finished a save
+        self._save_wait_s = 0.0  # how long this member has waited for its disk to finish the next save
+        self._hard_state = HardState(raft.term, raft.vote)  # the term and vote that were last given to the log's writer
+        self._saved_commit = raft.known_commit  # the commit index that was last given to the log's writer
+        # The term, the leader and the index of the configuration at the last `flush`, to detect a change.
+        self._noticed: tuple[int, str | None, int] | None = None
+        self._heard_leader_at = 0.0  # when this member last heard a leader; kept only while its data is corrupt
+        self._disks_checked_at = 0.0
         self._expire_at = 0.0
 
     def __repr__(self) -> str:
@@ -135,26 +140,30 @@ class Replica:
 
     @property
     def idle(self) -> bool:
-        """Whether nobody waits for anything."""
+        """Whether no read and no write waits for its reply."""
         return self.writes.idle and self.reads.idle
 
-    # --- what happens to a member -------------------------------------------------------------------------------
+    # --- the ordinary path: receive, then send, save, apply, answer -----------------------------------------------
 
     def step(self, m: RaftMessage | Forward | ForwardReply | DiskFull, now: float) -> None:
-        """Take in a message of another member."""
+        """Take in a message of another member. Saving and applying wait for the next `flush`."""
         if type(m) is Append:
+            # Refuse entries that this version of ddb can't apply. In the log, they would stop it at every start.
             for batch in m.batches:
                 self.machine.check(batch)
-            asked = m.digest
-            self.raft.digest = None if asked is None or self.state.corrupt else self.digests.answer(asked)
+            question = m.digest  # the leader asks for the digest of this member's rows (digests.py)
+            self.raft.digest = None if question is None or self.state.corrupt else self.digests.answer(question)
             self.raft.step(m, now)
-            if asked is not None and not self.state.is_leader and self.digests.is_wrong(asked):
-                self.mark_corrupt(f"at revision {asked[0]} most members have the digest {asked[1]:016x}")
+            if question is not None and not self.state.is_leader and self.digests.is_wrong(question):
+                index, digest, _ = question
+                self.mark_corrupt(f"at revision {index} most members have the digest {digest:016x}")
         elif isinstance(m, RaftMessage):
             self.raft.step(m, now)
             if type(m) is AppendReply and m.digest is not None:
                 self.digests.answered(m.src, m.digest)
             elif type(m) is ReadReply and m.term == self.raft.term:
+                # The reply took some time to arrive, so this underestimates the leader's clock. That is the safe side:
+                # the deadline of a forwarded write comes a little early, and never late.
                 self.state.leader_ahead_s = m.steady_ms / 1000 - now
         elif isinstance(m, Forward):
             self.writes.on_forward(m)
@@ -163,129 +172,8 @@ class Replica:
         else:
             self.state.on_disk_report(m, now)
 
-    def tick(self, now: float) -> None:
-        """Let time pass."""
-        self.raft.tick(now)
-        if self.state.corrupt:
-            self._lead_as_last_resort(now)
-        self.reads.tick(now)
-        if self.state.is_leader and not self.state.corrupt:
-            if self.digests.is_outvoted(self.raft.config.voters, self.raft.id):
-                self.mark_corrupt("a majority of the members has another digest")
-            self.raft.digest = self.digests.ask(now, self.machine.applied, self.machine.table.digest)
-        if now >= self._expire_at:
-            self._expire_at = now + EXPIRE_EVERY_S
-            self.writes.expire(now)
-            self.reads.expire(now)
-            self._look_at_disks(now)
-            self._note_commit(now)
-
-    def connected(self, peer: str) -> None:
-        """There is a new connection to `peer`."""
-        self.state.connected(peer)
-        self.reads.connected()
-
-    def disconnected(self, peer: str, now: float) -> None:
-        """The connection to `peer` broke."""
-        self.state.disconnected(peer, now)
-        self.writes.disconnected(peer)
-
-    def saved(self, save_id: int, now: float) -> None:
-        """The log's writer reports that all saves up to `save_id` are durable."""
-        self._saved_at = now
-        self.raft.election.save_s = 0.0 if self.state.stalled else self._waited_s  # a stall is not the disk's pace
-        self._waited_s = 0.0
-        if self.state.stalled:
-            log.warning("%r: the disk here answers again", self)
-            self.state.set_stalled(False)
-        while self._saving and self._saving[0].save_id <= save_id:
-            saving = self._saving.popleft()
-            self.raft.saved(saving.index, saving.term, saving.hard_state, now)
-            for message in saving.messages:
-                self.state.send(message)
-
-    # --- corrupt data, and the snapshot that replaces it --------------------------------------------------------
-
-    def restored(self, machine: StateMachine) -> None:
-        """A snapshot has replaced the state."""
-        if machine is not self.machine:
-            self.machine.close()
-        self.machine = machine
-        self.state.set_corrupt(False)
-        self.digests.forget()
-        self.digests.applied(machine.applied, machine.table.digest)
-        self.reads.restored(machine)
-        self.writes.restored(machine)
-
-    def mark_corrupt(self, why: str) -> None:
-        """The state here is wrong, though the log is right. Answer nothing from it, and don't lead, until the leader's
-        snapshot has replaced it. Raises CorruptStore if there is no other member."""
-        if not self.state.corrupt:
-            log.error("%r: the data here can't be trusted (%s); the leader's snapshot is to replace it", self, why)
-            self._need_others(why)
-            self.state.set_corrupt(True)
-            self._led_at = 0.0
-            self.raft.resign()
-            self.writes.fail_proposed()
-
-    def _need_others(self, why: str) -> None:
-        if self.raft.config.voters in ((), (self.raft.id,)):
-            raise CorruptStore(f"The data of this only member can't be trusted ({why}); restore a backup.")
-
-    def _lead_as_last_resort(self, now: float) -> None:
-        """This member's data is corrupt, but perhaps only its log is complete. Then nobody else can win an election.
-        Passing the log on needs no data, so lead until the others have it, and then resign."""
-        raft = self.raft
-        if raft.hears_leader(now) or not self._led_at:
-            self._led_at = now
-        if raft.has_committed_in_term:
-            self._need_others("the others were removed")
-            raft.resign()
-        timeout_s = LAST_RESORT_TIMEOUTS * raft.timing.election_timeout_s
-        raft.may_campaign = self.state.can_save and now - self._led_at > timeout_s
-
-    # --- disks that are full, or have stalled -------------------------------------------------------------------
-
-    def _look_at_disks(self, now: float) -> None:
-        """Notice when the disk here stalls, tell the others how it is, and forget what they no longer say of theirs."""
-        if self._saving and not self.state.log_waits:
-            # A process that was stopped must not blame its disk.
-            self._waited_s += min(now - self._ticked_at, STALLED_S / 10)
-        else:
-            self._waited_s = 0.0
-        self._ticked_at = now
-        if self._waited_s >= STALLED_S:
-            self._stall()
-        elif self.state.stalled:  # the save has ended, and found the disk full
-            self.state.set_stalled(False)
-        elif self.state.read_only:
-            self.state.report_disk()
-        self.state.expire_disk_reports(now)
-
-    def loop_held_up(self) -> None:
-        """A save in place is slow, and heartbeats wait unread. The log writer's thread answers in the place of the
-        loop, and acknowledges nothing. Otherwise the leader would step down when a majority of disks turns slow."""
-        raft = self.raft
-        if raft.leader is not None and raft.term_is_durable:
-            self.state.send(AppendReply(raft.id, raft.leader, raft.term, True, 0, 0))
-            self._callbacks.push()
-
-    def loop_stalled(self) -> None:
-        """A save in place has stalled, in the middle of `flush`. The log writer's thread calls this in the place of
-        the loop, because nothing else leaves this member until the save ends."""
-        self._stall()
-        self._callbacks.push()
-
-    def _stall(self) -> None:
-        if not self.state.stalled:
-            log.error("%r: the disk here has not finished a save for %g s", self, STALLED_S)
-            self.state.set_stalled(True)
-        self.state.report_disk()
-
-    # --- send, save, apply, answer ------------------------------------------------------------------------------
-
     def flush(self, now: float) -> None:
-        """Do all the work that has come up since the last call."""
+        """Send, save, apply and answer: do all the work that has come up since the last call."""
         raft = self.raft
         leading = (raft.term, raft.leader, raft.config_index)
         if leading != self._noticed:
@@ -299,28 +187,21 @@ class Replica:
         if ready is not NOTHING:
             self._process(ready, now)
         if self._saving:
+            # The end of a save wakes the event loop only if something can go on because of it.
             self._log_writer.is_awaited = raft.awaits_save
         self.reads.answer()
         self._callbacks.on_ready(ready, now)
 
-    def _notice_leader(self, now: float) -> None:
-        if self.state.notice_leader(now):
-            self.reads.leader_changed(now)
-            self.writes.leader_changed(now)
-
-    @property
-    def _must_apply(self) -> bool:
-        """A leader applies its last batches even if the checkpoints don't keep up, because reads wait for them."""
-        if not self.state.is_leader:
-            return False
-        return self.raft.log.count_after(self.machine.applied) <= self.raft.bounds.batches_in_flight_max
-
     def _process(self, ready: Ready, now: float) -> None:
+        """Carry out what Raft asks for in `ready`."""
+        # These messages don't depend on the save, so they go first. A leader thus saves its entries in parallel with
+        # the followers (diss. §10.2.1). It counts its own copy only once that is durable.
         for message in ready.messages:
             self.state.send(message)
         if ready.batches and ready.messages:
-            # Before the log's thread wakes up and competes for the interpreter. The way to the followers' disks is the
-            # longer one, so a lone put takes a fifth less time.
+            # Write to the sockets before the log's thread wakes up and competes for Python's global lock. The
+            # followers' disks are further away than the leader's own, so this head start makes a single put a fifth
+            # faster.
             self._callbacks.push()
         self._save(ready, now)
         if ready.committed:
@@ -329,62 +210,69 @@ class Replica:
             self.reads.confirmed(request_id, index)
 
     def _save(self, ready: Ready, now: float) -> None:
+        """Start saving the new term, vote and entries of `ready`. Its `after_save` messages wait until they are
+        durable.
+
+        A member must save before it replies (Figure 2). Say B acknowledged an entry first, and lost it in a power cut.
+        Leader A would count B's copy and commit, and B and C could then elect a leader that lacks the entry. Likewise,
+        a member that forgot its vote could vote twice in one term, and so elect two leaders (§5.2).
+        """
         if ready.hard_state or ready.batches or ready.reset:
-            # A leader takes in requests while the log's thread writes. A follower has nothing better to do than to
-            # save, and to wake that thread takes longer than a good disk's fdatasync. But heartbeats may come while it
-            # writes a large batch.
+            # A leader leaves the save to the log's thread, and accepts more requests meanwhile. A follower saves *in
+            # place*, on the event loop's thread, because waking the other thread takes longer than a good disk's
+            # fdatasync. A large save is the exception: it would keep the follower from answering heartbeats.
             in_place = not self.state.is_leader and sum([len(batch.data) for batch in ready.batches]) < LARGE_SAVE_BYTES
-            hard_state = self._with_commit(ready.hard_state) if ready.hard_state or self._is_commit_new else None
+            hard_state = self._with_commit(ready.hard_state) if ready.hard_state or self._has_unsaved_commit else None
             save_id = self._log_writer.save(hard_state, ready.batches, ready.reset, in_place=in_place)
             index = ready.batches[-1].last if ready.batches else 0
             term = ready.batches[-1].term if ready.batches else 0
             self._saving.append(_Saving(save_id, index, term, ready.hard_state, ready.after_save))
-            if self._log_writer.saved >= save_id:
+            if self._log_writer.saved >= save_id:  # the save was done in place, and is durable already
                 self.saved(save_id, now)
-                self._callbacks.push()  # the leader waits for the acknowledgement, and nobody for what is applied next
+                self._callbacks.push()  # acknowledge before applying: the leader waits for this to commit
         elif self._saving:
+            # There is nothing new to save, but the messages may rely on a save that is still under way. Say A sends an
+            # entry again while B is saving it. B's second acknowledgement must wait for that save, just like the first.
             self._saving[-1].messages.extend(ready.after_save)
-            del self._saving[-1].messages[:-MESSAGES_MAX]  # on a full disk, this may go on for days
+            # On a full disk, a save may wait for days. Old messages may be dropped: Raft tolerates lost messages.
+            del self._saving[-1].messages[:-HELD_MESSAGES_MAX]
         else:
             for message in ready.after_save:
                 self.state.send(message)
 
-    @property
-    def _is_commit_new(self) -> bool:
-        """Whether more entries on the disk here are committed than the log says."""
-        return min(self.raft.commit, self.raft.durable) > self._noted_commit
-
-    def _with_commit(self, changed: HardState | None) -> HardState:
-        """The next record of term, vote and commit index. The index stays behind what is on disk, because a crash may
-        tear the save, and leave entries that were about to be replaced."""
-        raft = self.raft
-        self._noted_commit = max(self._noted_commit, min(raft.commit, raft.durable))
-        self._hard_state = changed or self._hard_state
-        return HardState(self._hard_state.term, self._hard_state.vote, self._noted_commit)
-
-    def _note_commit(self, now: float) -> None:
-        """Save the commit index if no write comes that takes it along."""
-        is_idle = not self._saving and now - self._saved_at >= NOTE_COMMIT_AFTER_S
-        if is_idle and self._is_commit_new and not self.state.read_only:
-            self._saving.append(_Saving(self._log_writer.save(self._with_commit(None)), 0, 0, None, []))
+    def saved(self, save_id: int, now: float) -> None:
+        """The log's writer reports that all saves up to `save_id` are durable. Send the messages that waited for
+        them."""
+        self._saved_at = now
+        # Votes must be saved, so elections wait longer on a slow disk. A stall says nothing about its usual speed.
+        self.raft.election.save_s = 0.0 if self.state.stalled else self._save_wait_s
+        self._save_wait_s = 0.0
+        if self.state.stalled:
+            log.warning("%r: the disk here answers again", self)
+            self.state.set_stalled(False)
+        # Later saves may still be under way, and their messages must go on waiting.
+        while self._saving and self._saving[0].save_id <= save_id:
+            saving = self._saving.popleft()
+            self.raft.saved(saving.index, saving.term, saving.hard_state, now)
+            for message in saving.messages:
+                self.state.send(message)
 
     def _apply_some(self, committed: Sequence[Batch], now: float) -> None:
-        """Apply as much of `committed` as one turn has time for."""
+        """Apply the `committed` batches in log order (§5.3), as many as one turn has time for. Raft hands out the rest
+        again in the next turn, so that a long backlog does not hold up heartbeats."""
         if self.state.corrupt:
             return
         began_at = self._clock()
-        if self.machine.table.cold:
+        if self.machine.table.cold:  # recent batches needed rows that were not in memory
             committed = [_decoded(batch) for batch in committed]
-            # Reading a key from the file takes 10 µs alone, and 3.5 µs together with some hundred others. This halves
-            # the time of a start.
-            commands = [*chain(*[batch.commands or () for batch in committed])]
             try:
-                self.machine.table.prefetch(written_keys(commands), overwritten_keys(commands))
+                self._prefetch(committed)
             except CorruptStore as error:
                 self.mark_corrupt(error.message)
                 return
         prepared_at = self._clock()
-        ends_at = prepared_at + max(TURN_S, prepared_at - began_at)  # what is put back has to be prepared again
+        # Batches that are put back must be decoded and prefetched again. So apply for at least as long as that took.
+        ends_at = prepared_at + max(TURN_S, prepared_at - began_at)
         for batch in committed:
             if self._clock() > ends_at:
                 self.raft.put_back(batch)
@@ -392,6 +280,7 @@ class Replica:
             self._apply(batch, now)
 
     def _apply(self, batch: Batch, now: float) -> None:
+        """Apply one committed batch to the state machine, and answer its writes."""
         if self.state.corrupt:
             return
         batch = _decoded(batch)
@@ -402,11 +291,178 @@ class Replica:
             return
         self.writes.applied(batch, replies, now)
         if batch.commands:
-            batch.commands.clear()  # the bytes remain, and a second copy of everything is not needed
+            batch.commands.clear()  # frees memory: the log still has the encoded batch
         self.digests.applied(batch.last, self.machine.table.digest)
         self._callbacks.on_applied(batch)
 
+    # --- time, connections and leader changes ---------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Do the work that depends on time: elections and heartbeats, digests, deadlines and checks of the disks."""
+        self.raft.tick(now)
+        if self.state.corrupt:
+            self._lead_as_last_resort(now)
+        self.reads.tick(now)
+        if self.state.is_leader and not self.state.corrupt:
+            if self.digests.is_outvoted(self.raft.config.voters, self.raft.id):
+                self.mark_corrupt("a majority of the members has another digest")
+            self.raft.digest = self.digests.ask(now, self.machine.applied, self.machine.table.digest)
+        if now >= self._expire_at:
+            self._expire_at = now + EXPIRE_EVERY_S
+            self.writes.expire(now)
+            self.reads.expire(now)
+            self._check_disks(now)
+            self._save_commit_if_idle(now)
+
+    def connected(self, peer: str) -> None:
+        """There is a new connection to `peer`."""
+        self.state.connected(peer)
+        self.reads.connected()
+
+    def disconnected(self, peer: str, now: float) -> None:
+        """The connection to `peer` broke."""
+        self.state.disconnected(peer, now)
+        self.writes.disconnected(peer)
+
+    def _notice_leader(self, now: float) -> None:
+        if self.state.notice_leader(now):
+            self.reads.leader_changed(now)
+            self.writes.leader_changed(now)
+
+    # --- applying when memory is short, or rows are not in memory -------------------------------------------------
+
+    @property
+    def _must_apply(self) -> bool:
+        """Whether to apply entries even though the checkpoints lag. A leader does so for its last few batches, because
+        reads wait for them. It limits its memory by pausing new writes instead (`holds_writes`)."""
+        if not self.state.is_leader:
+            return False
+        return self.raft.log.count_after(self.machine.applied) <= self.raft.bounds.batches_in_flight_max
+
+    def _prefetch(self, batches: Sequence[Batch]) -> None:
+        """Load the rows that `batches` will change from the snapshot file, all at once. Raises CorruptStore.
+
+        Reading one key alone takes 10 µs, but only 3.5 µs among some hundred others. This halves the time of a start.
+        """
+        commands = [*chain(*[batch.commands or () for batch in batches])]
+        self.machine.table.prefetch(written_keys(commands), overwritten_keys(commands))
+
+    # --- the commit index on disk ---------------------------------------------------------------------------------
+
+    @property
+    def _has_unsaved_commit(self) -> bool:
+        """Whether the commit index on disk is out of date: further entries are both committed and durable here."""
+        return min(self.raft.commit, self.raft.durable) > self._saved_commit
+
+    def _with_commit(self, changed: HardState | None) -> HardState:
+        """The record of term, vote and commit index for the next save. `changed` has the term and vote if they are new.
+
+        Raft itself needs no commit index on disk (diss. §3.8). ddb saves it so that a restarted member can notice if
+        the others have lost committed entries. The index covers only entries that are durable already. Say one save
+        replaces an old leader's entry 7, and also records 7 as committed. If a crash tore that save, the old entry
+        could look committed.
+        """
+        raft = self.raft
+        self._saved_commit = max(self._saved_commit, min(raft.commit, raft.durable))
+        self._hard_state = changed or self._hard_state
+        return HardState(self._hard_state.term, self._hard_state.vote, self._saved_commit)
+
+    def _save_commit_if_idle(self, now: float) -> None:
+        """Save the commit index by itself. Usually it is saved with the next entries, but an idle cluster has none."""
+        is_idle = not self._saving and now - self._saved_at >= SAVE_COMMIT_AFTER_S
+        if is_idle and self._has_unsaved_commit and not self.state.read_only:
+            self._saving.append(_Saving(self._log_writer.save(self._with_commit(None)), 0, 0, None, []))
+
+    # --- corrupt data, and the snapshot that replaces it ----------------------------------------------------------
+
+    def mark_corrupt(self, why: str) -> None:
+        """Note that this member's rows are wrong, though its log is intact. Until the leader's snapshot has replaced
+        them, the member answers nothing from them and does not lead. Raises CorruptStore if no other voter could send a
+        snapshot."""
+        if not self.state.corrupt:
+            log.error("%r: the data here can't be trusted (%s); the leader's snapshot is to replace it", self, why)
+            self._require_other_voters(why)
+            self.state.set_corrupt(True)
+            self._heard_leader_at = 0.0
+            self.raft.resign()
+            self.writes.fail_proposed()
+
+    def restored(self, machine: StateMachine) -> None:
+        """A snapshot was installed (§7), and `machine` is the new state machine."""
+        if machine is not self.machine:
+            self.machine.close()
+        self.machine = machine
+        self.state.set_corrupt(False)
+        self.digests.forget()
+        self.digests.applied(machine.applied, machine.table.digest)
+        self.reads.restored(machine)
+        self.writes.restored(machine)
+
+    def _require_other_voters(self, why: str) -> None:
+        if self.raft.config.voters in ((), (self.raft.id,)):
+            raise CorruptStore(f"The data of this only member can't be trusted ({why}); restore a backup.")
+
+    def _lead_as_last_resort(self, now: float) -> None:
+        """Let this member, whose rows are corrupt, campaign if the cluster has had no leader for a long time.
+
+        Say A and B have committed an entry that C lacks. Then A dies, and B finds its rows corrupt. C can't win an
+        election, because B must refuse a candidate with a shorter log (§5.4.1). But B needs no rows to replicate its
+        log. So B leads until it has committed an entry, which shows that C has caught up, and then resigns.
+        """
+        raft = self.raft
+        if raft.hears_leader(now) or not self._heard_leader_at:
+            self._heard_leader_at = now
+        if raft.has_committed_in_term:
+            self._require_other_voters("the others were removed")
+            raft.resign()
+        timeout_s = LAST_RESORT_TIMEOUTS * raft.timing.election_timeout_s
+        raft.may_campaign = self.state.can_save and now - self._heard_leader_at > timeout_s
+
+    # --- disks that are full, or have stalled ---------------------------------------------------------------------
+
+    def _check_disks(self, now: float) -> None:
+        """Detect a stall of this member's disk, report a full or stalled disk to the others, and expire their
+        reports."""
+        if self._saving and not self.state.log_waits:
+            # Each check adds only a bounded time. Otherwise a process that was paused would take the pause for a stall.
+            self._save_wait_s += min(now - self._disks_checked_at, STALLED_S / 10)
+        else:
+            self._save_wait_s = 0.0
+        self._disks_checked_at = now
+        if self._save_wait_s >= STALLED_S:
+            self._stall()
+        elif self.state.stalled:  # the stalled save has ended by finding the disk full
+            self.state.set_stalled(False)
+        elif self.state.read_only:
+            self.state.report_disk()
+        self.state.expire_disk_reports(now)
+
+    def loop_held_up(self) -> None:
+        """Tell the leader that this follower is alive, while a slow save blocks its event loop. The log writer's thread
+        calls this.
+
+        A leader that hears from no majority steps down (diss. §6.2). Without this reply, slow disks at B and C would
+        depose a healthy leader A. The reply acknowledges no entry.
+        """
+        raft = self.raft
+        if raft.leader is not None and raft.term_is_durable:
+            self.state.send(AppendReply(raft.id, raft.leader, raft.term, True, 0, 0))
+            self._callbacks.push()
+
+    def loop_stalled(self) -> None:
+        """Tell the others that a save has stalled on the event loop's own thread. The log writer's thread calls this,
+        because the blocked loop can send nothing until the save ends."""
+        self._stall()
+        self._callbacks.push()
+
+    def _stall(self) -> None:
+        if not self.state.stalled:
+            log.error("%r: the disk here has not finished a save for %g s", self, STALLED_S)
+            self.state.set_stalled(True)
+        self.state.report_disk()
+
 
 def _decoded(batch: Batch) -> Batch:
-    """`batch` with its commands. A batch from the disk has none, and neither has one that was applied already."""
+    """Return `batch` with its decoded commands. A batch that was read from disk, or applied before, has only its
+    bytes."""
     return batch if batch.commands or batch.config is not None else codec.decode_batch(batch.data)

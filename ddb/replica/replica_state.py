@@ -1,49 +1,57 @@
 """One member's view of its cluster: who leads, whom it reaches, and whose disks are full or have stalled.
 
-`Replica` (replica.py) keeps this up to date. Its reads and writes look at it, and so does `cluster/`. It knows no keys:
+`Replica` (replica.py) keeps this up to date. reads.py, writes.py and `cluster/` read it. It knows no keys:
 nothing here imports the state machine or the store.
 
 Every message of the replica leaves through `send`. Tracing and the simulator replace that attribute to watch the
-messages, so look it up for each call.
+messages, so always call `state.send(…)`, and never keep the function in a variable.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from ddb import wire
 from ddb.protocol.messages import DiskFull, FreeSpace, Member, Message, Role
 from ddb.raft import Raft
 
-DISK_REPORT_S: Final = 0.5  # a member that has not repeated for so long that its disk is full or stalled has recovered
+DISK_REPORT_S: Final = 0.5  # a report of a full or stalled disk expires unless it is repeated within this time
+
+
+class _FullDisk(NamedTuple):
+    """Another member's latest report that its disk is full."""
+
+    reported_at: float
+    space: FreeSpace  # the kinds of writes that the disk still has space for
 
 
 class ReplicaState:
-    """The knowledge of the member that runs `raft`, from `now` on."""
+    """What the member that runs `raft` knows about the leader, its connections and the disks. `now` is its start."""
 
     def __init__(self, raft: Raft, send: Callable[[Message], None], now: float) -> None:
         self.raft = raft
         self.send = send
-        self.corrupt = False  # the data here is known to be wrong, and nothing is answered from it
-        self.free_space = FreeSpace.EVERYTHING  # which writes the disk here still takes
-        self.log_waits = False  # for free space on the disk
+        self.corrupt = False  # this member's rows are known to be wrong, so it answers nothing from them
+        self.free_space = FreeSpace.EVERYTHING  # the kinds of writes that this member's disk has space for
+        self.log_waits = False  # the log can't be written until the disk has free space again
         self.stalled = False  # the disk here has not finished a save for a long time
         self.led_since = now  # when the leader last changed or was lost
-        self.leader_changes = 0  # since the start
-        self.leader_field = b""  # of replies
-        self.leader_ahead_s: float | None = None  # the leader's clock less this one, or a little less than that
-        self._term = raft.term  # as of the last `notice_leader`
-        self._leader_id = raft.leader  # the same
+        self.leader_changes = 0  # how many new leaders this member has seen since it started
+        self.leader_field = b""  # the JSON field `"leader":ADDRESS`, encoded once, to be added to replies
+        # How far the leader's monotonic clock is ahead of this member's. The estimate may be low, but is never high.
+        self.leader_ahead_s: float | None = None
+        self._term = raft.term  # the term at the last call of `notice_leader`
+        self._leader_id = raft.leader  # the leader at that call
         self._reachable: set[str] = set()
-        self._full: dict[str, tuple[float, FreeSpace]] = {}  # members whose disks are full: when they said so, and what
-        self._stalled: dict[str, float] = {}  # members whose disks have stalled: when they said so
+        self._full: dict[str, _FullDisk] = {}  # by member id
+        self._stalled: dict[str, float] = {}  # by member id: when the member last reported that its disk has stalled
 
     # --- the leader ---------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads, as far as it knows."""
+        """Whether this member believes that it leads. The others may have elected a new leader without its noticing."""
         return self.raft.role is Role.LEADER
 
     @property
@@ -53,16 +61,19 @@ class ReplicaState:
 
     @property
     def follows(self) -> bool:
-        """Whether this member knows a leader, and applies what that has committed."""
+        """Whether this member keeps up with the cluster: it knows a leader, and can save and apply that leader's
+        entries."""
         return self.raft.leader is not None and not self.corrupt and self.can_save and self.raft.may_apply
 
     @property
     def reply_timeout_s(self) -> float:
-        """How long a healthy leader may take for an answer that waits for no disk."""
+        """How long a healthy leader may take to answer a request that needs no disk write, such as one for a read
+        index."""
         return 3 * self.raft.timing.heartbeat_s
 
     def leaders_ms(self, deadline: float) -> int:
-        """`deadline` in milliseconds of the leader's clock, or a little less. 0 while that clock is not known."""
+        """Convert `deadline` from this member's clock to milliseconds on the leader's clock. The result may be a little
+        early, but never late. It is 0 while the leader's clock is unknown."""
         return 0 if self.leader_ahead_s is None else int(1000 * (deadline + self.leader_ahead_s))
 
     def leaderless_s(self, now: float) -> float:
@@ -70,13 +81,15 @@ class ReplicaState:
         return now - self.led_since if self.raft.leader is None else 0.0
 
     def notice_leader(self, now: float) -> bool:
-        """Catch up with Raft's term, leader and configuration. Returns whether the term or the leader has changed."""
+        """Update the fields that depend on Raft's term, leader and configuration. Returns whether the term or the
+        leader has changed since the last call."""
         raft = self.raft
         leader = self.leader
         self.leader_field = b'"leader":%b' % wire.encode_string(leader.address) if leader else b""
         if raft.term == self._term and raft.leader == self._leader_id:
             return False
-        if raft.leader is not None or self._leader_id is not None:  # else it was lost in an earlier term
+        # A failed election raises the term and brings no leader. It must not reset the time since the last leader.
+        if raft.leader is not None or self._leader_id is not None:
             self.led_since = now
         if leader is not None:
             self.leader_changes += 1
@@ -110,31 +123,33 @@ class ReplicaState:
 
     @property
     def can_save(self) -> bool:
-        """Whether the log here goes on. If not, this member can't even vote for itself."""
+        """Whether this member can append to its log. If not, it can't even vote for itself, because a vote must be on
+        disk (§5.2)."""
         return not self.log_waits and not self.stalled
 
     def set_log_waits(self, waits: bool) -> None:
-        """The log waits for free space on the disk, or no longer does."""
+        """Note that the log has begun, or has ceased, to wait for free space on the disk."""
         self.log_waits = waits
         self._update_may_campaign()
 
     def set_stalled(self, stalled: bool) -> None:
-        """The disk here has stalled, or answers again."""
+        """Note that this member's disk has stalled, or that it works again."""
         self.stalled = stalled
         self._update_may_campaign()
 
     def set_corrupt(self, corrupt: bool) -> None:
-        """The data here has proved wrong, or a snapshot has replaced it."""
+        """Note that this member's data has proved wrong, or that a snapshot has replaced the wrong data."""
         self.corrupt = corrupt
         self._update_may_campaign()
 
     def _update_may_campaign(self) -> None:
+        """Keep this member out of elections while it could not serve as leader. This goes beyond the paper."""
         self.raft.may_campaign = self.can_save and not self.corrupt
 
     def report_disk(self) -> None:
         """Tell the others that the disk here is full or has stalled."""
         space = FreeSpace.NOTHING if self.stalled else self.free_space
-        for peer in sorted(self._reachable):  # not only the leader: the next one should know, too
+        for peer in sorted(self._reachable):  # not only the leader, because any member may be the next leader
             self.send(DiskFull(self.raft.id, peer, space, self.stalled))
 
     # --- the disks of all members -------------------------------------------------------------------------------
@@ -144,12 +159,12 @@ class ReplicaState:
         if m.stalled:
             self._stalled[m.src] = now
         else:
-            self._full[m.src] = (now, FreeSpace(min(m.room, FreeSpace.REMOVALS)))
+            self._full[m.src] = _FullDisk(now, FreeSpace(min(m.room, FreeSpace.REMOVALS)))
 
     def expire_disk_reports(self, now: float) -> None:
-        """Forget what the others no longer say of their disks."""
-        self._full = {id: said for id, said in self._full.items() if now - said[0] < DISK_REPORT_S}
-        self._stalled = {id: said_at for id, said_at in self._stalled.items() if now - said_at < DISK_REPORT_S}
+        """Forget the reports of full or stalled disks that were not repeated in time. Those disks have recovered."""
+        self._full = {id: disk for id, disk in self._full.items() if now - disk.reported_at < DISK_REPORT_S}
+        self._stalled = {id: at for id, at in self._stalled.items() if now - at < DISK_REPORT_S}
 
     @property
     def stalled_members(self) -> list[str]:
@@ -163,12 +178,16 @@ class ReplicaState:
 
     @property
     def space_for_writes(self) -> FreeSpace:
-        """The writes that this leader and a majority with it have space for. Any other write would have to wait."""
+        """At the leader: the kinds of writes that both its own disk and a majority's disks have space for.
+
+        Say A leads. If only C's disk is full, A and B still commit everything. If B's is full too, an ordinary write
+        could not be committed, so it is better refused at once.
+        """
         if not self.read_only and not self._full:
             return FreeSpace.EVERYTHING
         voters = self.raft.config.voters
         reached = [voter for voter in voters if voter in self._reachable and voter != self.raft.id]
-        spaces = [self._full[voter][1] if voter in self._full else FreeSpace.EVERYTHING for voter in reached]
+        spaces = [self._full[voter].space if voter in self._full else FreeSpace.EVERYTHING for voter in reached]
         spaces.sort(reverse=True)
-        needed = len(voters) // 2  # besides the leader
+        needed = len(voters) // 2  # the followers that the leader needs for a majority
         return min(self.free_space, spaces[needed - 1]) if 0 < needed <= len(spaces) else self.free_space

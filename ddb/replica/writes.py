@@ -1,19 +1,22 @@
-"""A write's way: from the member that received it, over the leader's log, to the answer.
+"""The path of a write: from the member that received it, through the leader's log, to the reply.
 
-1. A queue holds the write until this member knows a leader.
-2. The leader proposes all writes that wait as one batch. While few batches are on their way, the next one grows, so
-   that many writes share one fsync (group commit). A follower forwards its writes to the leader.
-3. When the batch is committed and applied, each write is answered. The leader sends the replies to forwarded writes
-   back.
+1. The write waits in a queue until this member knows a leader (`add`, `send`).
+2. The leader proposes all waiting writes as one batch (`_propose`). Only a few batches may be uncommitted at a time.
+   Meanwhile new writes gather, and then share one fsync (group commit, diss. §10.2.2). A follower forwards its writes
+   to the leader instead (`_forward`, diss. §6.2).
+3. When the batch is committed and applied, each write gets its reply (`applied`). The reply to a forwarded write goes
+   back through the follower (`on_forward_reply`).
+
+The methods after these handle the exceptions: leader changes, snapshots, deadlines, a full queue and full disks.
 
 Invariants:
-- A write is answered with success only if its entry was committed in the term in which it was proposed. If another
-  leader's entry took its place, it was never done, and it is proposed again. If nobody can know, the answer is a
-  `Timeout`.
-- The writes of one member take effect in their order. After a change of the leader, nothing new is sent before the fate
-  of all earlier writes is known.
-- No write is proposed after the time by which it must begin, nor in another term than the one that it was forwarded
-  for. A forwarded write carries that time on the leader's own clock.
+- A write is answered with success only if its entry was committed with the index and term that it was proposed with
+  (§5.3). If another leader's entry took its place, the write had no effect, and is sent again. If this member can't
+  find out which of the two happened, the answer is a `Timeout`.
+- The writes that one member received take effect in the order of their arrival. After a leader change, the member sends
+  no new write until each earlier one is answered, or is back in the queue. This goes beyond the paper.
+- No write is proposed after its deadline, and a forwarded write only in the term that it was forwarded for. It carries
+  its deadline as a time on the leader's own clock. This goes beyond the paper, too.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ import logging
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
-from operator import itemgetter
+from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 
 from ddb import wire
@@ -37,25 +41,56 @@ from ddb.util.histogram import Histogram
 
 log = logging.getLogger(__name__)
 
-FORWARD_REPLY_BYTES_MAX: Final = 64 << 20  # of the replies to one Forward; a longer frame would end the connection
-FORWARDED_BYTES_MAX: Final = 16 << 20  # with the leader at a time; the others wait here, where there is a limit
-NOT_DONE: Final = b"null"  # in the place of a reply: the member that forwarded the write may send it again
-DECODED_BYTES: Final = 32  # half of what a JSON value takes in a command; see `_size`
-SMALL_BYTES: Final = 256  # the number of such writes is limit enough
-CONFIGURATION: Final[Command] = ["configuration"]  # in the place of a command, if the cluster's configuration changes
+FORWARD_REPLY_BYTES_MAX: Final = 64 << 20
+"""The limit for all replies to one Forward together. The follower would close the connection on a much longer frame."""
+FORWARDED_BYTES_MAX: Final = 16 << 20
+"""A follower stops forwarding while this many bytes are unanswered. Further writes wait in its own, bounded queue."""
+NOT_DONE: Final = b"null"
+"""The reply to a forwarded write that had no effect and never will. The follower may safely send that write again."""
+DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded JSON value
+SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
+CONFIGURATION: Final[Command] = ["configuration"]  # the `command` of a Write that changes the cluster's configuration
 
-Write = tuple[bytes, Command, Waiter, int, int, bool, float]
-"""The entry, the command that it encodes, who waits, the number that says in which order the writes came, about half of
-the memory that it takes, whether it is a plain put, and by when it must begin. Most writes are plain puts: puts without
-options, of any user or session."""
+
+@dataclass(slots=True)
+class Write:
+    """One write, from its arrival at this member until its reply."""
+
+    entry: bytes  # the write as JSON, the form in which the log stores it
+    command: Command  # the same write, decoded for the state machine
+    waiter: Waiter  # gets the reply
+    number: int  # writes are numbered in the order of their arrival at this member
+    size: int  # the bytes that it counts towards the queue's limit, about half of the memory that it takes
+    is_plain_put: bool  # a put without a condition or a lease: the most common write, which skips some steps
+    begin_by: float  # the client's deadline: the write must not be proposed after this moment
+
+
+@dataclass(slots=True)
+class _Proposal:
+    """A batch that this member has appended to the log as leader, and whose writes wait for their replies."""
+
+    first: int  # the log index of its first entry
+    term: int
+    proposed_at: float
+    writes: list[Write]
+
+
+@dataclass(slots=True)
+class _Forwarded:
+    """The writes that this member has sent to `leader` in one Forward, and that wait for the ForwardReply."""
+
+    leader: str
+    writes: list[Write]
+    entry_bytes: int
 
 
 class Writes:
-    """The writes of one member: those of its own clients, and at the leader also those that others forward.
+    """The writes of one member: those of its own clients, and at the leader also those that followers forward.
 
-    `holds_writes(now)` says whether a leader should propose nothing just now. `wall_ms` is the time that a leader
-    stamps into entries. No earlier incarnation of this member should have used `first_request_id`, because the leader
-    may still answer that one.
+    `holds_writes(now)` says whether a leader should pause, so that its checkpoints can keep up. `wall_ms` returns the
+    time of day that a leader stamps into entries. Forward messages are numbered from `first_request_id` on. These
+    numbers must differ from those before a restart, or a late reply to an old Forward would be taken for the reply to a
+    new one.
     """
 
     def __init__(
@@ -66,7 +101,7 @@ class Writes:
         wall_ms: Callable[[], int],
         first_request_id: int,
     ) -> None:
-        self.commit_times = Histogram()  # of the batches that this member proposed
+        self.commit_times = Histogram()  # how long this member's batches took from being proposed to being applied
         self._state = state
         self._raft = state.raft
         self._bounds = state.raft.bounds
@@ -74,30 +109,36 @@ class Writes:
         self._holds_writes = holds_writes
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
-        self._queue_bytes = 0  # the sizes of the writes in it
-        self._count = 0  # of the writes that ever came
-        self._shares: dict[int, float] | None = None  # of each user in the queue, at the last tick, if that matters
-        self._proposed: deque[tuple[int, int, float, list[Write]]] = deque()  # (first index, term, when, writes)
-        self._forwarded: dict[int, tuple[str, list[Write], int]] = {}  # by request id: to whom, what, and its size
+        self._queue_bytes = 0  # the sum of the sizes of the queued writes
+        self._last_number = 0  # the `number` of the newest write
+        # By user id: the fraction of the queue that the user's writes take. `_admits` computes it when needed, and
+        # `expire` discards it.
+        self._shares: dict[int, float] | None = None
+        self._proposed: deque[_Proposal] = deque()  # the oldest first
+        self._forwarded: dict[int, _Forwarded] = {}  # by request id
         self._request_id = first_request_id
-        self._settling = False  # the leader has changed, and the fate of earlier writes may not be known yet
+        # True from a leader change until no write from before the change is proposed or forwarded any more.
+        self._settling = False
 
     @property
     def idle(self) -> bool:
-        """Whether nobody waits for a write."""
+        """Whether no write is queued, proposed or forwarded."""
         return not (self._queue or self._proposed or self._forwarded)
 
-    # --- wait ---------------------------------------------------------------------------------------------------
+    # --- step 1: wait in the queue --------------------------------------------------------------------------------
 
     def add(self, entry: bytes, command: Command, waiter: Waiter, begin_by: float = math.inf) -> None:
-        """Have `entry`, which encodes `command`, committed, and `waiter` told the outcome. It is refused unless it can
-        be proposed before `begin_by`, and while the waiter still waits."""
+        """Queue a write. `entry` is `command`, encoded for the log, and `waiter` gets the reply.
+
+        The write fails without effect if it can't be proposed before both `begin_by` and the waiter's deadline.
+        """
         inner = command
-        while inner[0] in WRAPPERS:
+        while inner[0] in WRAPPERS:  # look inside the wrappers that name a user, a session or a level
             inner = inner[-1]
         is_plain_put = inner[0] == "put" and len(inner) == 3
         size = len(entry) if is_plain_put and type(inner[2]) is bytes else _size(entry)
         bounds = self._bounds
+        # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
         is_half_full = (
             2 * len(self._queue) >= bounds.writes_waiting_max
             or 2 * self._queue_bytes >= bounds.writes_waiting_bytes_max
@@ -105,176 +146,114 @@ class Writes:
         if is_half_full and not self._admits(command, size):
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
-        self._count += 1
-        self._queue.append((entry, command, waiter, self._count, size, is_plain_put, begin_by))
+        self._last_number += 1
+        self._queue.append(Write(entry, command, waiter, self._last_number, size, is_plain_put, begin_by))
         self._queue_bytes += size
 
-    def _admits(self, command: Command, size: int) -> bool:
-        """Whether the queue, which is half full, takes another write. One user may have half of it."""
-        bounds = self._bounds
-        if len(self._queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
-            return False
-        if command[0] != "as":
-            return True
-
-        def share(size: int) -> float:
-            return max(1 / bounds.writes_waiting_max, size / bounds.writes_waiting_bytes_max)
-
-        if self._shares is None:
-            self._shares = defaultdict(float)
-            for _, other, _, _, other_size, *_ in self._queue:
-                if other[0] == "as":
-                    self._shares[other[1]] += share(other_size)
-        self._shares[command[1]] += share(size)
-        return self._shares[command[1]] <= 0.5
-
-    def leader_changed(self, now: float) -> None:
-        """The members that forwarded writes to this one get them back."""
-        self._settling = True
-        self._queue_again(self._take_all())
-        for *_, writes in self._proposed:
-            for _, _, waiter, *_ in writes:
-                if (
-                    type(waiter) is _ForwardedPart
-                ):  # this member may never learn the outcome, and new writes wait for it
-                    waiter.deadline = min(waiter.deadline, now + self._raft.timing.election_timeout_s)
-
-    def _take_all(self) -> deque[Write]:
-        """Empty the queue, and return what was in it."""
-        waiting = self._queue
-        self._queue = deque()
-        self._queue_bytes = 0
-        return waiting
-
-    def _queue_again(self, writes: Iterable[Write]) -> None:
-        """`writes` were not done. Those of this member's clients go back to their places in the queue. The others go
-        back to the members that forwarded them, which know what came before and after. A change of the configuration is
-        not made again, because it may not fit the present one."""
-        own: list[Write] = []
-        for write in writes:
-            if type(write[2]) is _ForwardedPart:
-                write[2].reply(NOT_DONE)
-            elif write[1] is CONFIGURATION:
-                write[2].fail(NoLeader("The leader changed first, and the change was not made; try again."))
-            else:
-                own.append(write)
-                self._queue_bytes += write[4]
-        if own:
-            self._queue = deque(sorted([*own, *self._queue], key=itemgetter(3)))
-
-    # --- propose, or forward ------------------------------------------------------------------------------------
-
     def send(self, now: float) -> None:
-        """Propose the writes that wait, or forward them, as far as that is possible now."""
+        """Propose the queued writes if this member leads, or else forward them. Those that can't go yet stay queued."""
         if not self._queue:
             return
         if self._settling:
+            # Beyond the paper: new writes wait until the earlier ones are decided. Say B forwards x=1 to leader A, and
+            # then C is elected. If B forwarded x=2 to C now, A could still return x=1 as not done. B would send x=1
+            # again, and it would overwrite the later x=2.
             if self._proposed or self._forwarded:
-                return  # some of these may have to be sent again, before what came later
+                return
             self._settling = False
         state = self._state
         raft = self._raft
         if state.is_leader:
             if state.corrupt:
-                return  # it leads only for a moment
+                return  # it can't compute replies, and leads only to pass on its log (replica.py)
+            # During a leadership transfer, nothing is refused for lack of space: the next leader may have some.
             if raft.transfer_to is None and state.space_for_writes is not FreeSpace.EVERYTHING:
-                self._refuse(state.space_for_writes)
+                self._refuse_for_full_disks(state.space_for_writes)
             if self._holds_writes(now):
                 return
             while self._queue and raft.accepts_writes:
                 self._propose(now)
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
+            # A follower must know the leader's clock first, to convert deadlines. `Reads.tick` asks for it.
             self._forward(raft.leader, now)
 
-    def _refuse(self, space: FreeSpace) -> None:
-        """Refuse the writes that some disks are too full for. `space` says which writes they still take."""
-        members = [self._raft.config.member(id) for id in self._state.full_members]
-        names = ", ".join(sorted(member.name for member in members if member is not None))
-        way_out = "free some space there, or delete keys" if space is FreeSpace.REMOVALS else "free some space there"
-        refusal = ReadOnly(f"The disk of {names} is full: {way_out}. Reads still work.")
-        self._fail_waiting(lambda write: None if space is FreeSpace.REMOVALS and removes(write[1]) else refusal)
+    def _take_batch(self, now: float) -> list[Write]:
+        """Take as many writes from the front of the queue as fit in one batch, and fail those that are past their
+        deadline.
 
-    def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
-        """Fail the writes of the queue for which `why` gives a reason. They were surely not done."""
-        for write in self._take_all():
-            error = why(write)
-            if error is None:
-                self._queue.append(write)
-                self._queue_bytes += write[4]
-            else:
-                write[2].fail(error)
-
-    def _take(self, now: float) -> list[Write]:
-        """The next writes of the queue that fit in one batch: at least one, if any still has time."""
+        A batch is limited in bytes, and in the work of applying it, because a member sends no heartbeats while it
+        applies a batch. A single write that exceeds the limits is still taken.
+        """
         queue = self._queue
         bounds = self._bounds
         taken: list[Write] = []
         entry_bytes = 0
-        cost_of_all = 0
-        while queue and cost_of_all < bounds.batch_cost_max:
-            entry, command, waiter, _, size, is_plain_put, begin_by = queue[0]
-            entry_bytes += len(entry)
+        batch_cost = 0
+        while queue and batch_cost < bounds.batch_cost_max:
+            write = queue[0]
+            entry_bytes += len(write.entry)
             if entry_bytes > bounds.append_bytes_max and taken:
                 break
-            write = queue.popleft()
-            self._queue_bytes -= size
-            if begin_by > now and waiter.deadline > now:
+            queue.popleft()
+            self._queue_bytes -= write.size
+            # Beyond the paper: a write that is past its deadline must not be proposed. Say x=1 is held up at A, and
+            # its client gives up and writes x=2 through B. If x=1 were still proposed, it would overwrite x=2.
+            if write.begin_by > now and write.waiter.deadline > now:
                 taken.append(write)
-                cost_of_all += 1 if is_plain_put else self._cost(command)
+                batch_cost += 1 if write.is_plain_put else self._cost(write.command)
             else:
-                waiter.fail(self._why_not())
+                write.waiter.fail(self._too_late_error())
         return taken
 
-    def _cost(self, command: Command) -> int:
-        """`cost`, with the keys that go with a lease."""
-        while command[0] in ("once", "as"):
-            command = command[-1]
-        leases = self._machine.leases
-        return 1 + leases.key_count(command[1]) if command[0] == "lease_revoke" else cost(command)
+    # --- step 2: propose as the leader, or forward as a follower --------------------------------------------------
 
     def _propose(self, now: float) -> None:
-        writes = self._take(now)
+        """As the leader, append the next batch of writes to the log (§5.3). Their replies wait for `applied`."""
+        writes = self._take_batch(now)
         if writes:
             level = self._raft.config.level
-            entries = [write[0] for write in writes]
-            commands = [write[1] for write in writes]
+            entries = [write.entry for write in writes]
+            commands = [write.command for write in writes]
             for position, write in enumerate(writes):
-                if not write[5]:  # no level changes a plain put
-                    entries[position], commands[position] = at_level(level, write[0], write[1])
+                # The effect of some writes depends on the cluster's feature level (cluster/upgrades.py). Their entries
+                # record the level, so that a replay after an upgrade has the same effect. No plain put depends on it.
+                if not write.is_plain_put:
+                    entries[position], commands[position] = at_level(level, write.entry, write.command)
             batch = self._raft.propose(entries, commands, self._wall_ms())
-            self._proposed.append((batch.first, batch.term, now, writes))
-
-    def change(self, config: Configuration, waiter: Waiter, now: float) -> None:
-        """Make `config` the configuration, and tell `waiter` when it is committed. Raises what Raft.change raises."""
-        batch = self._raft.change(config, self._wall_ms())
-        self._proposed.append((batch.first, batch.term, now, [(b"", CONFIGURATION, waiter, 0, 0, False, math.inf)]))
+            self._proposed.append(_Proposal(batch.first, batch.term, now, writes))
 
     def _forward(self, leader: str, now: float) -> None:
+        """As a follower, send the queued writes to `leader`. Their replies wait for `on_forward_reply`."""
         state = self._state
         raft = self._raft
-        under_way = sum([size for *_, size in self._forwarded.values()])
-        while under_way < FORWARDED_BYTES_MAX and (writes := self._take(now)):
+        unanswered_bytes = sum([forwarded.entry_bytes for forwarded in self._forwarded.values()])
+        while unanswered_bytes < FORWARDED_BYTES_MAX and (writes := self._take_batch(now)):
             self._request_id += 1
-            entries = tuple([write[0] for write in writes])
+            entries = tuple([write.entry for write in writes])
             size = sum(map(len, entries))
-            self._forwarded[self._request_id] = (leader, writes, size)
-            under_way += size
+            self._forwarded[self._request_id] = _Forwarded(leader, writes, size)
+            unanswered_bytes += size
+            # The members' clocks are unrelated, so each deadline is converted to a time on the leader's clock.
             deadlines_ms = tuple([state.leaders_ms(_expires_at(write)) for write in writes])
             state.send(Forward(raft.id, leader, raft.term, self._request_id, deadlines_ms, entries))
 
     def on_forward(self, m: Forward) -> None:
-        """A follower forwards writes of its clients."""
+        """Queue the writes that a follower has forwarded, like those of this member's own clients."""
         raft = self._raft
         group = _ForwardedGroup(self._state, m)
-        is_meant = self._state.is_leader and m.term == raft.term
+        # Beyond the paper: accept writes only in the term that they were forwarded for. Say B forwards x=1 and then x=2
+        # to A. A has just lost the leadership, and returns x=1 as not done. If A were elected again and accepted x=2,
+        # then B's second attempt at x=1 would overwrite x=2.
+        leads_that_term = self._state.is_leader and m.term == raft.term
         commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
             part = _ForwardedPart(group, position)
-            if not is_meant:
+            if not leads_that_term:
                 part.reply(NOT_DONE)
             elif well_formed(entry, command):
                 self.add(entry, codec.with_text(command, entry), part, m.deadlines_ms[position] / 1000)
             else:
+                # A committed entry that can't be applied would stop every member, again at each restart.
                 log.error(
                     "%r applied=%d: %s forwards a write that can't be applied: %.200r",
                     raft,
@@ -284,114 +263,251 @@ class Writes:
                 )
                 part.fail(BadRequest("The leader does not know this kind of write; is it of another version?"))
 
-    # --- answer -------------------------------------------------------------------------------------------------
+    # --- step 3: answer -------------------------------------------------------------------------------------------
 
     def applied(self, batch: Batch, replies: list[bytes], now: float) -> None:
-        """`batch` was committed and applied."""
+        """Answer the writes of `batch`, which was committed and applied. `replies` has one reply for each entry."""
         proposed = self._proposed
-        while proposed and (proposed[0][0] <= batch.last or proposed[0][1] < batch.term):
-            first, term, proposed_at, writes = proposed.popleft()
-            if first == batch.first and term == batch.term:
-                self.commit_times.add(now - proposed_at)
-                for write, body in zip(writes, replies, strict=True):
-                    write[2].reply(body)
-            else:  # a later leader's entry is there, or before: these were never done, and never will be
-                self._queue_again(writes)
+        # `batch` decides every proposal that begins at or before its last index. It also decides every proposal of an
+        # older term: terms never decrease along a log, so such a proposal can't be committed after `batch`.
+        while proposed and (proposed[0].first <= batch.last or proposed[0].term < batch.term):
+            proposal = proposed.popleft()
+            # Index and term together identify an entry (§5.3), and the index alone does not. Say A proposes x=1 at
+            # index 7 in term 1, and is cut off. B is elected in term 2, and commits another entry at index 7 with C.
+            # When A applies that entry, it must not tell its client that x=1 succeeded.
+            if proposal.first == batch.first and proposal.term == batch.term:
+                self.commit_times.add(now - proposal.proposed_at)
+                for write, body in zip(proposal.writes, replies, strict=True):
+                    write.waiter.reply(body)
+            else:
+                self._queue_again(proposal.writes)  # another leader's entries won, so these writes never take effect
 
     def on_forward_reply(self, m: ForwardReply) -> None:
-        """The leader answers writes that were forwarded to it."""
-        leader, writes, _ = self._forwarded.get(m.ticket, (None, [], 0))
-        if leader != m.src:
-            return  # nobody waits for this any more
+        """Pass the leader's replies to forwarded writes on to this member's clients."""
+        forwarded = self._forwarded.get(m.ticket)
+        if forwarded is None or forwarded.leader != m.src:
+            return  # a late reply: these writes were already answered with a Timeout
+        writes = forwarded.writes
         if len(m.replies) != len(writes):
             raise BadRequest("a peer answered other writes than those that it was sent")
         del self._forwarded[m.ticket]
-        field = self._state.leader_field
-        again: list[Write] = []
+        field = self._state.leader_field  # tells the client where the leader is
+        not_done: list[Write] = []
         for write, body in zip(writes, m.replies, strict=True):
             if body == NOT_DONE:
-                again.append(write)
+                not_done.append(write)
             else:
-                write[2].reply(wire.splice(body, field) if field else body)
-        if again:
-            self._queue_again(again)
-            if self._raft.leader == leader and not self._settling:
-                self._raft.forget_leader()  # its successor has not spoken yet
+                write.waiter.reply(wire.splice(body, field) if field else body)
+        if not_done:
+            self._queue_again(not_done)
+            # The member that returned the writes no longer leads. Forget it, or the writes would bounce between the two
+            # members until the next leader speaks. Right after a leader change, though, the reply may be from an
+            # earlier term of the present leader.
+            if self._raft.leader == m.src and not self._settling:
+                self._raft.forget_leader()
 
-    # --- if nobody can know the outcome, or time runs out -------------------------------------------------------
+    # --- a change of the configuration ----------------------------------------------------------------------------
+
+    def change(self, config: Configuration, waiter: Waiter, now: float) -> None:
+        """Propose `config` as the new configuration (diss. §4.1), and reply to `waiter` when it is committed. The
+        change skips the queue. Raises the errors of `Raft.change`."""
+        batch = self._raft.change(config, self._wall_ms())
+        write = Write(b"", CONFIGURATION, waiter, number=0, size=0, is_plain_put=False, begin_by=math.inf)
+        self._proposed.append(_Proposal(batch.first, batch.term, now, [write]))
+
+    # --- the leader changes or is lost, or a snapshot replaces the state ------------------------------------------
+
+    def leader_changed(self, now: float) -> None:
+        """The term or the leader has changed. Queued writes that followers forwarded to this member go back to them."""
+        self._settling = True
+        self._queue_again(self._take_all())
+        for proposal in self._proposed:
+            for write in proposal.writes:
+                waiter = write.waiter
+                # The waiter of a forwarded write has no deadline, and this former leader may never learn the outcome.
+                # Without a deadline, that write would hold back all new writes of this member (see `send`).
+                if type(waiter) is _ForwardedPart:
+                    waiter.deadline = min(waiter.deadline, now + self._raft.timing.election_timeout_s)
+
+    def _queue_again(self, writes: Iterable[Write]) -> None:
+        """Arrange another attempt for `writes`, which are known to have had no effect."""
+        own: list[Write] = []
+        for write in writes:
+            if type(write.waiter) is _ForwardedPart:
+                # Return it to the follower, which alone knows its place among that follower's other writes.
+                write.waiter.reply(NOT_DONE)
+            elif write.command is CONFIGURATION:
+                # Don't retry: the change was derived from a configuration that the next leader may have replaced.
+                write.waiter.fail(NoLeader("The leader changed first, and the change was not made; try again."))
+            else:
+                own.append(write)
+                self._queue_bytes += write.size
+        if own:
+            # Writes can come back in any order. Sorting restores the order in which their clients sent them.
+            self._queue = deque(sorted([*own, *self._queue], key=attrgetter("number")))
 
     def disconnected(self, peer: str) -> None:
-        """The writes that were forwarded to `peer` may have been done, or not."""
-        for request_id in [id for id, (leader, *_) in self._forwarded.items() if leader == peer]:
-            for _, _, waiter, *_ in self._forwarded.pop(request_id)[1]:
-                waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))
+        """The connection to `peer` broke, so the replies to the writes that were forwarded to it are lost.
+
+        These writes must not be sent again. Say B forwards an increment to leader A, and A commits it with C and
+        crashes before it replies. If B forwarded it to the next leader, the counter would rise twice. Only the client
+        can retry safely, in a session (diss. §6.3).
+        """
+        for request_id in [id for id, forwarded in self._forwarded.items() if forwarded.leader == peer]:
+            writes = self._forwarded.pop(request_id).writes
+            _time_out(writes, "The leader was lost while it worked on the write; it may have been done or not.")
 
     def restored(self, machine: StateMachine) -> None:
-        """`machine` has replaced the state machine, with a snapshot."""
+        """A snapshot was installed, and `machine` is the new state machine."""
         self._machine = machine
         self.fail_proposed()
 
     def fail_proposed(self) -> None:
-        """A snapshot replaces the state, so nobody here will learn what came of the entries that it covers."""
-        for *_, writes in self._proposed:
-            for _, _, waiter, *_ in writes:
-                waiter.fail(Timeout("This node's data is being replaced; the write may have been done or not."))
+        """Give up on all proposed writes, because a snapshot replaces this member's state (§7).
+
+        A snapshot holds only the resulting data. It does not show whether a certain write was committed, nor its reply.
+        """
+        for proposal in self._proposed:
+            _time_out(proposal.writes, "This node's data is being replaced; the write may have been done or not.")
         self._proposed.clear()
 
+    # --- deadlines ------------------------------------------------------------------------------------------------
+
     def expire(self, now: float) -> None:
-        """Answer the writes whose time is up."""
+        """Fail the writes that are past their deadlines, whether they are queued, proposed or forwarded."""
         self._shares = None
         if any(_expires_at(write) <= now for write in self._queue):
-            self._fail_waiting(lambda write: self._why_not() if _expires_at(write) <= now else None)
-        self._proposed = deque([group for group in self._proposed if not self._expire_all(group[3], now)])
+            self._fail_waiting(lambda write: self._too_late_error() if _expires_at(write) <= now else None)
+        self._proposed = deque([proposal for proposal in self._proposed if not self._expire_all(proposal.writes, now)])
         self._expire_forwarded(now)
 
     def _expire_forwarded(self, now: float) -> None:
-        """A leader that hands over still answers soon. A leader that is frozen or cut off keeps its connection, and its
-        writes would wait until their deadlines, so they are given up once the next leader is settled. That may be the
-        same member, and its reply lost."""
+        """Fail the forwarded writes that are past their deadlines, or that a former leader has left unanswered."""
+        # Say B has forwarded writes to A, and then C is elected. If A handed over in good order, its replies come soon.
+        # If A is frozen or cut off, its connection stays open and no reply comes, and B's new writes would wait behind
+        # the old ones until their deadlines. So B gives up on the old ones once it has known the new leader for
+        # `reply_timeout_s`. The same holds if A itself is elected again, because its reply may have been lost.
         has_leader = self._raft.leader is not None and now - self._state.led_since > self._state.reply_timeout_s
-        for request_id, (_, writes, _) in list(self._forwarded.items()):
+        for request_id, forwarded in list(self._forwarded.items()):
+            writes = forwarded.writes
             if has_leader and self._settling:
-                for _, _, waiter, *_ in writes:
-                    waiter.fail(
-                        Timeout("The leader was replaced while it worked on the write; it may have been done or not.")
-                    )
+                _time_out(writes, "The leader was replaced while it worked on the write; it may have been done or not.")
             if self._expire_all(writes, now):
                 del self._forwarded[request_id]
 
     def _expire_all(self, writes: list[Write], now: float) -> bool:
-        """Answer those of `writes` whose time is up. Returns whether nobody waits any more."""
-        return not [write for write in writes if not self._expired(write[2], now)]
+        """Fail those of `writes` that are past their deadlines. Returns whether all of `writes` are answered."""
+        return not [write for write in writes if not self._expired(write.waiter, now)]
 
     def _expired(self, waiter: Waiter, now: float) -> bool:
+        """Fail the waiter of a proposed or forwarded write if its deadline has passed. Returns whether it is
+        answered."""
         if not waiter.done and waiter.deadline <= now:
+            # The error must leave the outcome open. Say leader A has sent the entry to B, and is then cut off. B can be
+            # elected and commit the entry long after A's client has given up (§5.4.2).
             waiter.fail(Timeout("No majority has answered in time; the write may have been done, or may still be."))
         return waiter.done
 
-    def _why_not(self) -> DdbError:
+    def _too_late_error(self) -> DdbError:
+        """The error for a write that reached its deadline in the queue. Such a write had no effect, and is safe to
+        retry."""
         if self._raft.leader is None:
             return NoLeader("No leader is known here now, so nothing was done; try again, or ask another node.")
-        fields = {"resend": True} if self._state.is_leader else {}  # no other node would be quicker
+        # At the leader, `resend` tells the client to try this node again, because no other node would be quicker.
+        fields = {"resend": True} if self._state.is_leader else {}
         return Overloaded("The write waited too long for its turn and was not done; try again later.", **fields)
+
+    # --- limits: a full queue, a costly batch, full disks ---------------------------------------------------------
+
+    def _admits(self, command: Command, size: int) -> bool:
+        """Whether the queue, which is at least half full, accepts `command`.
+
+        A full queue accepts nothing. One user may fill only half of the queue, so that a flood of writes from that user
+        leaves room for the others.
+        """
+        bounds = self._bounds
+        if len(self._queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
+            return False
+        user = _user_of(command)
+        if user is None:
+            return True
+
+        def share(size: int) -> float:
+            return max(1 / bounds.writes_waiting_max, size / bounds.writes_waiting_bytes_max)
+
+        if self._shares is None:
+            self._shares = defaultdict(float)
+            for write in self._queue:
+                if (owner := _user_of(write.command)) is not None:
+                    self._shares[owner] += share(write.size)
+        self._shares[user] += share(size)
+        return self._shares[user] <= 0.5
+
+    def _cost(self, command: Command) -> int:
+        """The work of applying `command`, counted in puts. Revoking a lease also deletes each of the lease's keys."""
+        while command[0] in ("once", "as"):
+            command = command[-1]
+        leases = self._machine.leases
+        return 1 + leases.key_count(command[1]) if command[0] == "lease_revoke" else cost(command)
+
+    def _refuse_for_full_disks(self, space: FreeSpace) -> None:
+        """Fail the queued writes that the leader, or a majority, has no disk space for. Otherwise they would wait until
+        their deadlines. If `space` allows removals, those stay queued, because deleting keys is how a user frees
+        space."""
+        members = [self._raft.config.member(id) for id in self._state.full_members]
+        names = ", ".join(sorted(member.name for member in members if member is not None))
+        way_out = "free some space there, or delete keys" if space is FreeSpace.REMOVALS else "free some space there"
+        refusal = ReadOnly(f"The disk of {names} is full: {way_out}. Reads still work.")
+        self._fail_waiting(lambda write: None if space is FreeSpace.REMOVALS and removes(write.command) else refusal)
+
+    def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
+        """Fail each queued write for which `why` returns an error, and keep the others in the queue."""
+        for write in self._take_all():
+            error = why(write)
+            if error is None:
+                self._queue.append(write)
+                self._queue_bytes += write.size
+            else:
+                write.waiter.fail(error)
+
+    def _take_all(self) -> deque[Write]:
+        """Empty the queue, and return what was in it."""
+        waiting = self._queue
+        self._queue = deque()
+        self._queue_bytes = 0
+        return waiting
 
 
 def _expires_at(write: Write) -> float:
-    """From when on `write` must not be proposed."""
-    _, _, waiter, _, _, _, begin_by = write
-    return min(waiter.deadline, begin_by)
+    """The moment from which `write` must not be proposed any more."""
+    return min(write.waiter.deadline, write.begin_by)
+
+
+def _time_out(writes: list[Write], message: str) -> None:
+    """Fail `writes` with a Timeout, which tells a client that its write may or may not have taken effect."""
+    for write in writes:
+        write.waiter.fail(Timeout(message))
+
+
+def _user_of(command: Command) -> int | None:
+    """The id of the user who sent `command`, or None. A user's command has the form `["as", user, command]`."""
+    return command[1] if command[0] == "as" else None
 
 
 def _size(entry: bytes) -> int:
-    """About half of the memory that a write with decoded values takes: its `entry`, and as much again for its command.
-    Many small operations or conditions take ten times more than their text."""
+    """The bytes that a write with decoded values counts towards the queue's limit: about half of its memory.
+
+    A write is held twice, as `entry` and as a decoded command, and usually both take about the same. But a command with
+    many small operations or conditions takes ten times as much as its JSON. The commas estimate the number of its
+    values.
+    """
     if len(entry) < SMALL_BYTES:
         return len(entry)
-    return len(entry) + DECODED_BYTES * min(entry.count(b","), wire.VALUES_MAX)
+    return len(entry) + DECODED_VALUE_BYTES * min(entry.count(b","), wire.VALUES_MAX)
 
 
 class _ForwardedGroup:
-    """The writes of one Forward at the leader. They are answered together."""
+    """At the leader: collects the replies to the writes of one Forward, and sends them in one ForwardReply."""
 
     __slots__ = ("bytes_left", "missing", "replies", "request", "state")
 
@@ -403,7 +519,9 @@ class _ForwardedGroup:
         self.bytes_left = FORWARD_REPLY_BYTES_MAX
 
     def take(self, position: int, body: bytes) -> None:
+        """Note `body` as the reply to the write at `position`. The last missing reply sends the ForwardReply."""
         self.bytes_left -= len(body)
+        # Once the limit is reached, a short error replaces each long reply, so that the message still fits in a frame.
         if self.bytes_left < 0 and len(body) > 1000:
             body = wire.failure(
                 Timeout("The replies to several writes are too long to pass on together; this one may have been done.")
@@ -416,8 +534,8 @@ class _ForwardedGroup:
 
 
 class _ForwardedPart:
-    """Waits for one write of a group, in the place of the client. The follower answers the client if that takes too
-    long."""
+    """At the leader: the `Waiter` of one forwarded write. It starts without a deadline, because the follower times out
+    its own client."""
 
     __slots__ = ("deadline", "done", "group", "position")
     is_writable = True

@@ -1,4 +1,4 @@
-"""A member's order of work: save, send, apply, answer. Whole replicas on virtual time
+"""A member's order of work: send, save, apply, answer. Whole replicas on virtual time
 (tests/support/replica_cluster.py)."""
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def followers(cluster: ReplicaCluster) -> list[str]:
 
 
 def a_follower(cluster: ReplicaCluster) -> str:
-    """One that forwards writes at once: it has heard the leader's time."""
+    """A follower that forwards writes at once, because a read has told it the leader's clock."""
     name = followers(cluster)[0]
     cluster.answer(cluster.read(name, "k"))
     return name
@@ -88,7 +88,7 @@ def test_a_leader_awaits_its_disk_as_soon_as_that_may_be_all_that_a_write_lacks(
 
 
 def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
-    """A follower that forwarded, died and forwards again must not take the late answer for the new question's."""
+    """A restarted follower must not take a late reply to an old Forward for the reply to a new one."""
     leader = cluster.leader()
     follower = a_follower(cluster)
     cluster.write(follower, "incr", key="n")
@@ -237,7 +237,7 @@ def test_new_terms_do_not_hide_how_long_there_was_no_leader(cluster: ReplicaClus
     member.disconnected(leader, cluster.now)
     cluster.until(lambda: member.raft.leader is None)
     lost_at = cluster.now
-    for term in (10, 20, 30):  # others stand, and get no majority
+    for term in (10, 20, 30):  # others campaign, and get no majority
         member.step(VoteRequest(leader, member.raft.id, term, 0, 0), cluster.now)
         cluster.until(lambda end=lost_at + term / 10: cluster.now > end)
     assert member.raft.term >= 30 and member.state.leaderless_s(cluster.now) > 2.9
@@ -353,7 +353,7 @@ def test_writes_that_come_back_in_any_order_are_sent_in_their_own() -> None:
 
 
 def test_new_writes_wait_until_earlier_ones_are_decided() -> None:
-    """The old leader may still have the first write. Nobody hears what it says of it."""
+    """The old leader may still have the first write, but is cut off, so the follower can't learn its outcome."""
     cluster = ReplicaCluster()
     leader, follower = cluster.leader(), a_follower(cluster)
     cluster.isolate(leader)
@@ -613,7 +613,7 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
 
 
 def test_a_follower_acknowledges_nothing_that_a_new_term_has_cut_off() -> None:
-    """It reads a leader's last entries, the order to stand, and the entries of another winner in one turn."""
+    """In one turn, the follower gets a leader's last entries, a TimeoutNow, and the entries of another new leader."""
 
     def entries(first: int, last: int, term: int) -> Batch:
         count = last - first + 1
