@@ -6,8 +6,9 @@ A node has three parts. This file builds and connects them, and none of them kno
 - The *cluster* (cluster/) decides who belongs: it finds the others, joins them, and leaves. It knows no keys.
 - The *service* (service/) answers clients, with the help of the other two.
 
-One thread, the loop's, owns all state; others write to the disk, and post what they have done. Each turn of the loop
-ends in `Node._flush`, so all requests of a turn share one batch, one fsync and one message to each follower.
+The thread of the event loop owns all state, so nothing needs a lock. Other threads write to the disk, and post their
+results to the loop. In each *turn*, the loop handles all sockets and timers that are ready, and then calls
+`Node._flush`. So all requests of a turn share one batch, one fsync and one message to each follower (diss. §10.2.2).
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ NOT_SECURED: Final = (
 
 
 class Node:
-    """One node, from `Node(settings)` over `run()` to `close()`."""
+    """One node. `Node(settings)` opens its files and its port, `run()` serves, and `close()` releases everything."""
 
     def __init__(self, settings: NodeSettings, system: OperatingSystem | None = None) -> None:
         self.system = system or OperatingSystem()
@@ -62,7 +63,9 @@ class Node:
             self.identity, self.server = _open_directory_and_port(settings, self.system, opened)
             first_call_id = self.system.rng.getrandbits(48)
             self.engine = self._open_engine(settings, opened)
-            opened.callback(self.server.close)  # before the engine, which may need long: clients should go elsewhere
+            # Parts close in reverse order. The port closes before the engine, which may take long, so that clients turn
+            # to another node at once.
+            opened.callback(self.server.close)
             self.cluster = self._build_cluster(settings, opened)
             self.service = NodeService(
                 self.identity, self.engine, self.cluster, self.server, self.system, first_call_id
@@ -114,10 +117,12 @@ class Node:
             log.warning("%s", warning)
 
     def report_readiness(self, expect: int) -> None:
-        """Tell the program that has started this node when the start is over."""
+        """Tell the program that started this node when the node is ready (cluster/readiness.py)."""
         Readiness(self.identity, self.engine.replica.state, self.cluster, expect, self._can_answer, self.loop)
 
     def _can_answer(self) -> bool:
+        """Whether this node can serve clients: it has caught up with a leader at least once, and if the cluster is
+        secured, its first administrator exists."""
         replica = self.engine.replica
         lacks_administrator = self.service.authentication.requires_tls() and not replica.machine.users.by_id
         return math.isfinite(replica.reads.lag_s(self.loop.now())) and not lacks_administrator
@@ -145,6 +150,7 @@ class Node:
         self.service.disconnected(peer)
 
     def _configured(self, before: Configuration | None, config: Configuration) -> None:
+        """Adapt the server and the engine to a new configuration of the cluster. `before` is None at the start."""
         if before is not None and config.secured and not before.secured and self.identity.has_certificate:
             self.server.end_plain()
         self.server.pages = web.origins(member.address for member in config.members)
@@ -165,21 +171,26 @@ class Node:
         """The end of each turn of the loop: send, save, apply and answer."""
         replica = self.engine.replica
         replica.flush(self.loop.now())
+        # Some requests waited for earlier ones on their connection, which the flush may have answered.
         if self.service.begin_waiting():
             replica.flush(self.loop.now())
         if replica.has_more:
-            self.loop.post(lambda: None)  # turn again at once
+            self.loop.post(lambda: None)  # makes the loop take another turn at once, instead of sleeping
         self.service.watchers.turn()
 
     def _tick(self) -> None:
-        """Let time pass for each part."""
+        """Let each part do its work that depends on time, such as heartbeats and timeouts."""
         now = self.loop.now()
+        # Beyond the paper: a node that may be running on an old copy of its data must not campaign or lead. Say A and B
+        # committed a write that C lacks, and B is then restored from a backup. B and C would be a majority without that
+        # write (cluster/incarnations.py).
         if not self.cluster.may_take_part(now):
             self.engine.expire_requests(now)
             if self.is_leaving:
                 self.loop.stop()
             return
-        for peer in self.cluster.peers.sending():  # a long message shows that its sender is alive
+        # A long message can hold up the heartbeats behind it. Its arriving parts show that the sender is alive.
+        for peer in self.cluster.peers.sending():
             self.engine.replica.raft.receiving(peer, now)
         self.engine.tick(now)
         self.service.tick(now)
@@ -211,14 +222,15 @@ class Node:
             self.cluster.leave()
 
     def close(self) -> None:
-        """End everything, the newest first. Saves under way are finished first. May be called twice."""
+        """Close all parts, the last one opened first. Saves that are under way are finished. May be called twice."""
         self._opened.close()
 
 
 def _open_directory_and_port(
     settings: NodeSettings, system: OperatingSystem, opened: ExitStack
 ) -> tuple[NodeIdentity, Server]:
-    """Lock the data directory, get the certificate, and listen. Clients wait until the server is given a service."""
+    """Lock the data directory, load the certificate, and listen. Clients that connect wait until `Server.serve` is
+    called."""
     started_at = system.loop.now()
     data = DataDirectory(settings.data_dir, system.disk, system.new_id, settings.ballast_bytes)
     opened.callback(data.close)
@@ -235,7 +247,8 @@ def _open_directory_and_port(
 
 
 def _set_aside_to_rejoin(settings: NodeSettings, node: Node | None, why: str, is_damaged: bool) -> NodeSettings:
-    """Close `node`, if it has started, and set its data aside. Returns the settings for the node that follows it."""
+    """Close `node`, if it has started, and move its outdated or damaged data aside. Returns the settings with which
+    this process starts a new, empty node."""
     system = OperatingSystem() if node is None else node.system
     if node is not None:
         node.close()
@@ -257,7 +270,7 @@ def main(arguments: list[str] | None = None) -> int:
 
     def leave(*_: object) -> None:
         nonlocal asked_to_leave
-        asked_to_leave = True  # for a start that takes long
+        asked_to_leave = True  # the signal may come before the node exists, because a start can take long
         if node is not None:
             node.loop.post(node.leave)
 
@@ -270,16 +283,16 @@ def main(arguments: list[str] | None = None) -> int:
         if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
             log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
         migrate(settings.data_dir)
-        while True:  # again after the data was set aside
+        while True:  # each further round starts an empty node, after the old data was set aside
             try:
                 node = Node(settings)
                 if asked_to_leave:
                     node.loop.post(node.leave)
-                node.service.health.begin()  # for the live page, which simulated nodes don't have
+                node.service.health.begin()  # samples for the live page, which simulated nodes don't have
                 if parent.exists():
                     node.report_readiness(settings.expect)
                 gc.collect()
-                gc.freeze()  # what the start has made stays until the end
+                gc.freeze()  # the objects of the start live as long as the node, so the collector may skip them
                 node.run()
                 return 0
             except Superseded as error:
@@ -291,7 +304,7 @@ def main(arguments: list[str] | None = None) -> int:
                 why = error.message
                 is_damaged = True
             settings = _set_aside_to_rejoin(settings, node, why, is_damaged)
-            gc.unfreeze()  # so that the next start frees the memory of this node
+            gc.unfreeze()  # lets the garbage collector free the old node
     except StartupError as error:
         log.error("%s", error.message)
     except Removed as error:

@@ -1,8 +1,11 @@
 """The registry: the one address that a node needs to find the others. `python -m ddb.registry`.
 
-Nodes register, again and again, and get a list of all registered nodes. A node that is silent for the ttl is forgotten
-here, and stays what it is in its cluster. The registry also says which node may found the cluster
-(discovery/founder_grant.py).
+Each node registers several times per *ttl* (time to live), and gets the list of all registered nodes in reply. The
+registry also decides which node may found the cluster (discovery/founder_grant.py).
+
+The registry is no part of Raft, and only says where nodes are. The replicated log says who is a member (diss. §4.1). So
+a node that is silent for the ttl drops off the list, but keeps its vote. If majorities were counted from this list, and
+the registry heard only A, then A could commit alone while B and C elected another leader.
 """
 
 from __future__ import annotations
@@ -42,9 +45,9 @@ NOT_SECURED: Final = (
 )
 NODES_MAX: Final = 1000
 NAME_CHARACTERS_MAX: Final = 128
-SURELY_GONE_TTLS: Final = 20  # the nodes of a cluster are gone when they have been silent for so many ttl
+GONE_AFTER_TTLS: Final = 20  # a node that has been silent for this many ttl counts as stopped, and not just paused
 FOUNDER_WARNING_EVERY_S: Final = 10.0
-SECOND_CLUSTER_WARNING_S: Final = 60.0  # for so long, nodes are told that one of another cluster has asked here
+SECOND_CLUSTER_WARNING_S: Final = 60.0  # how long replies carry a warning after a node of another cluster was refused
 
 Request = dict[str, Any]
 
@@ -62,18 +65,19 @@ class Registry:
     def __init__(self, file: GrantFile, ttl_s: float = 3.0, now: Callable[[], float] = time.monotonic) -> None:
         self.routes: Routes = {**registry_routes(), **web.routes("registry.html")}
         self.nodes: dict[str, RegisteredNode] = {}
-        self._has_met_members = False  # of its cluster, since the start
-        self._silent: dict[str, RegisteredNode] = {}  # that did not say that they leave, and may only pause
+        self._has_met_members = False  # whether a member of the cluster has registered since the registry started
+        # The nodes that dropped off the list without unregistering. They may only be paused.
+        self._silent: dict[str, RegisteredNode] = {}
         self._bootstrap = Bootstrap(file, now())
         self.security = SecuredRegistry(self._bootstrap, file.path.parent, now)
         self._file = file
         self._ttl_s = ttl_s
         self._now = now
-        self._began_s = now()
-        self._founder_warning_at_s = float("-inf")
-        self._second_cluster = ""  # the warning of a node of another cluster
-        self._warned_of: set[str] = set()  # nodes of other clusters that the log has a warning of
-        self._second_cluster_at_s = float("-inf")
+        self._started_at = now()
+        self._founder_warned_at = float("-inf")
+        self._second_cluster_warning = ""  # the latest warning about a node of another cluster
+        self._warned_of: set[str] = set()  # the nodes of other clusters about which a warning was logged
+        self._second_cluster_seen_at = float("-inf")
         self._operations: dict[str, Callable[[Request], Request]] = {
             "register": self._register,
             "unregister": self._unregister,
@@ -97,7 +101,7 @@ class Registry:
         return self._bootstrap.grant.cluster
 
     def request(self, request: Request, responder: Responder) -> None:
-        """Answer at once."""
+        """Answer a request. No operation of the registry waits for another server, so the reply is sent at once."""
         op = request.get("op")
         operation = self._operations.get(op) if type(op) is str else None
         if operation is None:
@@ -110,9 +114,9 @@ class Registry:
 
     def tick(self) -> None:
         """Forget the nodes that have been silent for the ttl."""
-        now_s = self._now()
-        self._silent = {n.id: n for n in self._silent.values() if now_s - n.at_s < SURELY_GONE_TTLS * self._ttl_s}
-        for node in [node for node in self.nodes.values() if now_s - node.at_s >= self._ttl_s]:
+        now = self._now()
+        self._silent = {n.id: n for n in self._silent.values() if now - n.at_s < GONE_AFTER_TTLS * self._ttl_s}
+        for node in [node for node in self.nodes.values() if now - node.at_s >= self._ttl_s]:
             self._silent[node.id] = self.nodes.pop(node.id)
             log.info("Forgot node %s (%s) at %s: silent for %g s", node.id, node.name, node.address, self._ttl_s)
 
@@ -122,14 +126,18 @@ class Registry:
         return {"text": prometheus.text([("ddb_registry_nodes", "Nodes that are registered.", len(self.nodes))])}
 
     def _register(self, request: Request) -> Request:
-        cluster = None if request.get("cluster") is None else _word(request, "cluster")
-        id = _word(request, "id")
-        name = _word(request, "name")
+        """Add a node to the list, or renew its place there, and reply with the list. Raises WrongCluster if the node
+        belongs to a cluster that this registry does not serve."""
+        cluster = None if request.get("cluster") is None else _short_string(request, "cluster")
+        id = _short_string(request, "id")
+        name = _short_string(request, "name")
         node = RegisteredNode(id, name, _address(request), self._now(), cluster)
         known = self.nodes.get(node.id)
         if known is None and len(self.nodes) >= NODES_MAX:
             raise Overloaded(f"{NODES_MAX} nodes are registered here, and no more are taken.")
         if cluster is not None:
+            # A cluster may replace the present one if it was made from a backup or from a node's data (its nodes then
+            # name a `former` cluster), or if the operator has agreed.
             replaces = self.cluster not in (None, cluster) and (
                 request.get("former") is not None or self.security.wants_cluster_of(id)
             )
@@ -140,7 +148,8 @@ class Registry:
             try:
                 self._bootstrap.has_registered(cluster, replaces)
             except WrongCluster as error:
-                if not error.fields:  # else its cluster is over, and the node ends
+                # The field `replaced` marks a node of a former cluster. That is no second cluster to warn of.
+                if not error.fields:
                     self._warn_of_second_cluster(node)
                 way_back = f"To serve {cluster}, run `{self.security.consent_command(id)}` on the registry's host."
                 raise WrongCluster(f"{error.message} {way_back}", **error.fields) from None
@@ -148,7 +157,7 @@ class Registry:
             self.security.has_registered(request)
         for id in [n.id for n in self.nodes.values() if n.address == node.address]:
             if self.security.may_replace(node.id, id):
-                del self.nodes[id]  # one address has one process, so the other one has ended
+                del self.nodes[id]  # only one process can listen at an address, so the earlier node has ended
         self.nodes[node.id] = node
         if known is None or known.address != node.address:
             log.info("Registered node %s at IP %s", node.id, node.address)
@@ -156,22 +165,27 @@ class Registry:
         return {"ttl": self._ttl_s, **self._list(request), **self._warning(), **removed}
 
     def _expect_end_of_cluster(self, successor: RegisteredNode) -> None:
-        """The node `successor` belongs to another cluster. Raise WrongCluster unless all nodes of the present one have
-        left, or have been silent for long: somebody may only try a backup."""
+        """Raise WrongCluster unless the present cluster has stopped, so that the cluster of `successor` may replace it.
+
+        Say A, B and C are running, and somebody tries out a backup on a node that uses the same registry. If the
+        registry switched at once, it would send clients and new nodes to the backup's old data. So all nodes of the
+        present cluster must have left, or have been silent for a long time.
+        """
         known = {**self._silent, **self.nodes}.values()
-        left = sorted(n.name for n in known if n.cluster == self.cluster and n.id != successor.id)
-        if left:
-            wait = f"{SURELY_GONE_TTLS * self._ttl_s:g} s"
+        running = sorted(n.name for n in known if n.cluster == self.cluster and n.id != successor.id)
+        if running:
+            wait = f"{GONE_AFTER_TTLS * self._ttl_s:g} s"
             raise WrongCluster(
                 f"Node {successor.name} belongs to a new cluster, but nodes of the old cluster {self.cluster} still "
-                f"run, or did so in the last {wait}: {', '.join(left)}. The registry switches to the new cluster once "
-                f"those old nodes have been stopped for {wait}. To keep both, give this node another registry."
+                f"run, or did so in the last {wait}: {', '.join(running)}. The registry switches to the new cluster "
+                f"once those old nodes have been stopped for {wait}. To keep both, give this node another registry."
             )
-        if self._now() - self._began_s < self._ttl_s * (1 if self._has_met_members else SURELY_GONE_TTLS):
+        # Just after a start, an empty list proves nothing: the present cluster's nodes may not have registered yet.
+        if self._now() - self._started_at < self._ttl_s * (1 if self._has_met_members else GONE_AFTER_TTLS):
             raise WrongCluster(f"This registry has just started, and still listens for the cluster {self.cluster}.")
 
     def _warn_of_second_cluster(self, node: RegisteredNode) -> None:
-        """`node` belongs to another cluster. Tell the people who run either cluster."""
+        """Warn that `node` belongs to another cluster: once in the log, and for a while in the replies to all nodes."""
         warning = (
             f"There is a second cluster: node {node.name} at {node.address} belongs to {node.cluster}, not to "
             f"{self.cluster}, and asked the registry of the latter. To have one cluster, start the nodes of the other "
@@ -180,54 +194,55 @@ class Registry:
         if node.id not in self._warned_of and len(self._warned_of) < NODES_MAX:
             self._warned_of.add(node.id)
             log.warning("%s", warning)
-        self._second_cluster = warning
-        self._second_cluster_at_s = self._now()
+        self._second_cluster_warning = warning
+        self._second_cluster_seen_at = self._now()
 
     def _warning(self) -> Request:
-        is_recent = self._now() - self._second_cluster_at_s < SECOND_CLUSTER_WARNING_S
-        return {"warning": self._second_cluster} if is_recent else {}
+        is_recent = self._now() - self._second_cluster_seen_at < SECOND_CLUSTER_WARNING_S
+        return {"warning": self._second_cluster_warning} if is_recent else {}
 
     def _unregister(self, request: Request) -> Request:
-        self._silent.pop(_word(request, "id"), None)
+        self._silent.pop(_short_string(request, "id"), None)
         node = self.nodes.pop(request["id"], None)
         if node is not None:
             log.info("Forgot node %s (%s) at %s: it left", node.id, node.name, node.address)
         return {}
 
     def _list(self, request: Request) -> Request:
-        return {"nodes": self._shown(self.nodes.values()), "cluster": self.cluster}
+        return {"nodes": self._describe(self.nodes.values()), "cluster": self.cluster}
 
-    def _shown(self, nodes: Iterable[RegisteredNode]) -> list[Request]:
-        now_s = self._now()
+    def _describe(self, nodes: Iterable[RegisteredNode]) -> list[Request]:
+        now = self._now()
         return [
-            {"id": n.id, "name": n.name, "address": n.address, "age": round(max(0.0, now_s - n.at_s), 3)}
+            {"id": n.id, "name": n.name, "address": n.address, "age": round(max(0.0, now - n.at_s), 3)}
             for n in sorted(nodes, key=lambda n: n.id)
         ]
 
     def _may_found(self, request: Request) -> Request:
-        id = _word(request, "id")
-        proposed = _word(request, "cluster")
+        """The operation `bootstrap`: tell a node without a cluster whether it may found one."""
+        id = _short_string(request, "id")
+        proposed = _short_string(request, "cluster")
         expect = wire.optional(request, "expect", 1)
         if type(expect) is not int or not 1 <= expect <= NODES_MAX:
             raise BadRequest(f"`expect` must be a whole number from 1 to {NODES_MAX}.")
         waiting = {node.id: node for node in self.nodes.values() if node.cluster is None}
-        now_s = self._now()
-        granted = not self.security.is_lost and self._bootstrap.may_found(id, proposed, expect, waiting, now_s)
+        now = self._now()
+        granted = not self.security.is_lost and self._bootstrap.may_found(id, proposed, expect, waiting, now)
         reply: Request = {"granted": granted, "cluster": self.cluster, "waiting": len(waiting)}
         if granted:
             log.info("Node %s may found the cluster %s", id, self.cluster)
             if self._bootstrap.grant.admin is not None:
                 reply["admin"] = self._bootstrap.grant.admin
             if expect > 1:
-                reply["nodes"] = self._shown(waiting.values())
-        elif self._bootstrap.waits_for_founder(self.nodes) and now_s - self._began_s >= self._ttl_s:
+                reply["nodes"] = self._describe(waiting.values())
+        elif self._bootstrap.waits_for_founder(self.nodes) and now - self._started_at >= self._ttl_s:
             reply["warning"] = (
                 f"Only node {self._bootstrap.grant.founder} may found the cluster {self.cluster}, and it is not here. "
                 f"If its data is surely lost, stop the registry, empty {self._file.path.parent}, and start it again: "
                 "another node may found a cluster then. A secured node needs a new join code for that."
             )
-            if now_s - self._founder_warning_at_s >= FOUNDER_WARNING_EVERY_S:
-                self._founder_warning_at_s = now_s
+            if now - self._founder_warned_at >= FOUNDER_WARNING_EVERY_S:
+                self._founder_warned_at = now
                 log.warning("%s", reply["warning"])
         return reply
 
@@ -237,18 +252,18 @@ class Registry:
             "cluster": self.cluster,
             "nodes": len(self.nodes),
             "ttl": self._ttl_s,
-            "uptime": round(self._now() - self._began_s, 3),
+            "uptime": round(self._now() - self._started_at, 3),
             "version": __version__,
             **self._warning(),
         }
 
 
-def _shown(host: str, port: int) -> str:
-    """The address that others are told."""
+def _advertised_address(host: str, port: int) -> str:
+    """The registry's address for nodes and clients. The host's name stands in for a wildcard such as 0.0.0.0."""
     return wire.format_address(socket.gethostname() if host in ALL_ADDRESSES else host, port)
 
 
-def _word(request: Request, field: str) -> str:
+def _short_string(request: Request, field: str) -> str:
     value = request.get(field)
     if type(value) is not str or not 1 <= len(value) <= NAME_CHARACTERS_MAX or not value.isprintable():
         raise BadRequest(f"`{field}` must be a string of 1 to {NAME_CHARACTERS_MAX} printable characters.")
@@ -283,7 +298,7 @@ def main(arguments: list[str] | None = None) -> int:
             limits = Limits(frame_bytes_max=settings.frame_bytes_max, allow_hosts=settings.allow_hosts)
             server = Server(loop, settings.host, settings.port, limits, settings.data_dir / SOCKET)
             stack.callback(server.close)
-            registry.security.address = _shown(settings.host, server.address[1])
+            registry.security.address = _advertised_address(settings.host, server.address[1])
             is_secured = settings.secure or (settings.data_dir / AUTHORITY).exists()
             if not is_secured and not settings.insecure and is_exposed(settings.host):
                 if registry.cluster is not None:

@@ -47,7 +47,7 @@ def test_a_node_without_a_name_is_called_after_its_host_and_port(tmp_path: Path)
 
 
 def test_no_part_holds_the_node(tmp_path: Path) -> None:
-    """They get some of its methods, and nothing else of it."""
+    """The parts get some bound methods of the node, but never the node itself."""
     node = Node(NodeSettings(tmp_path, port=0))
     holders = {type(holder) for holder in gc.get_referrers(node)}
     node.close()

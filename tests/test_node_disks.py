@@ -86,7 +86,7 @@ def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
 
 
 class Unchecked(Observer):
-    """In the place of invariants."""
+    """Replaces the simulator's invariant checks, and checks nothing."""
 
     def watch(self, node: object) -> None:
         pass

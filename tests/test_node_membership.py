@@ -25,7 +25,7 @@ from tests.support.proving import few
 from tests.support.simulated import Simulated
 
 SPARSE = Timing(tick_s=0.1, heartbeat_s=0.2)
-"""For tests that wait for tens of seconds: ticks and heartbeats are nearly all the work."""
+"""Fewer ticks and heartbeats, for tests that simulate tens of seconds and would spend their time on those."""
 
 
 def test_a_lost_reply_of_the_registry_delays_the_first_cluster_and_no_more() -> None:
@@ -149,7 +149,7 @@ def test_a_leader_that_leaves_hands_over_to_a_member_that_has_applied_the_log() 
     sim.cluster.kill(busy, power=False, restart_s=0.5)
     sim.wait(lambda: sim.cluster.node(busy) is None)
     sim.wait(lambda: sim.cluster.node(busy))
-    sim.node(busy).engine.replica.digests.answer = lambda question: None  # it has not come that far
+    sim.node(busy).engine.replica.digests.answer = lambda question: None  # as if it still applied the log
     sim.run(2.0)
     progress = sim.node(leader).engine.replica.raft.progress[sim.node(successor).identity.id]
     answer, sim.node(successor).engine.replica.digests.answer = (

@@ -1,10 +1,13 @@
 """Admission: whether to listen to a node that introduces itself (the operation `peer`).
 
-The node must mean this one, hold the certificate of the machine that it claims to be, belong to this cluster or to
-none, not be removed, have a version that fits (upgrades.py), and have its member's latest data (incarnations.py).
+The other node is admitted only if it:
+- holds the certificate of the machine that it claims to be,
+- wanted to reach this node, and not one that had this address before,
+- belongs to this cluster or to none, and was not removed,
+- runs a compatible version (upgrades.py), and has its member's latest data (incarnations.py).
 
-Invariant: nothing that a node says is heard before all these checks. A node speaks only on connections that it dialled,
-and there it introduces itself first (net/peers.py).
+Invariant: no message of a node is processed before it has passed all these checks. A node sends messages only on
+connections that it opened itself, and each of those begins with its introduction (net/peers.py).
 """
 
 from __future__ import annotations
@@ -32,7 +35,8 @@ Introduction = dict[str, Any]
 
 
 class Admission:
-    """The checks of one node. `disconnect` ends all dealings with a peer."""
+    """Checks the introductions that one node receives. `disconnect(peer)` tells the rest of the node that a peer is
+    gone."""
 
     def __init__(
         self,
@@ -56,7 +60,8 @@ class Admission:
         self._removed_by_voter: dict[str, Sequence[str]] = {}  # the removals that each voter knows of
 
     def admit(self, introduction: Introduction, responder: Responder) -> None:
-        """The operation. If the other node is admitted, the connection is its own from now on."""
+        """Handle the operation `peer`. If the other node is admitted, its connection carries its messages from now
+        on."""
         if type(responder) is not Responder:
             raise BadRequest("Nodes speak to one another in frames.")
         _check_fields(introduction)
@@ -82,7 +87,7 @@ class Admission:
         self._peers.accept(connection.hand_over(), contact, introduction)
 
     def _check_cluster(self, introduction: Introduction) -> None:
-        """Raise an error unless the other node means this one, and has no other cluster."""
+        """Raise an error if the other node wanted to reach a different node, or belongs to a different cluster."""
         identity = self._identity
         if introduction["to"] != identity.id:
             raise BadRequest(f"This is node {identity.name!r} with the id {identity.id}, not the one you look for.")
@@ -92,7 +97,7 @@ class Admission:
             raise WrongCluster(f"Node {identity.name!r} belongs to cluster {ours}, not {theirs}.")
 
     def _check_not_removed(self, introduction: Introduction) -> None:
-        """Raise an error if the other node was removed, or if this one can't tell yet."""
+        """Raise an error if the other node was removed, or if this node can't tell yet whether it was."""
         id = introduction["id"]
         name = self._identity.name
         if self._removals.is_removed(id):
@@ -100,7 +105,8 @@ class Admission:
         removed = introduction.get("removed", ())
         if type(removed) not in (list, tuple) or not all(type(one) is str for one in removed):
             raise BadRequest("A node introduces itself with the list of those that were `removed`.")
-        if id in self._raft.config.voters:  # others have no say, and anybody could fill the memory
+        # Keep only the lists of voters. No others are counted, and strangers could fill the memory with theirs.
+        if id in self._raft.config.voters:
             self._removed_by_voter[id] = removed
         if not self._identity.has_certificate:
             return
@@ -113,17 +119,18 @@ class Admission:
             raise ShuttingDown(f"Node {name!r} takes nobody until the registry serves its new cluster.")
 
     def _is_vouched_for(self, id: str) -> bool:
-        """Whether the registry, or a majority of the voters, knows nothing of a removal of the node `id`.
+        """Whether the registry, or else a majority of the voters, confirms that the node `id` was not removed.
 
-        This node may have been away then. A majority knows of each removal, so without another voter, a removed machine
-        can't pose as the leader here.
+        This node's own log is not enough, because the node may have been down during the removal. The removed machine
+        still has its certificate, and could pose as the leader here. Every majority includes a voter that has the
+        removal in its log.
         """
         names = {id, machine_of(id)}
         registry = self._contacts.discovery
         is_suspect = registry is not None and not names.isdisjoint(registry.removed)
         if registry is not None and not is_suspect and (registry.registered or self._contacts.awaits_registry):
             return registry.registered
-        removed_by = {peer: said.get("removed", ()) for peer, said in self._peers.introductions().items()}
+        removed_by = {peer: theirs.get("removed", ()) for peer, theirs in self._peers.introductions().items()}
         removed_by |= self._removed_by_voter
         removed_by[self._identity.id] = ()
         voters = self._raft.config.voters
@@ -138,7 +145,7 @@ class Admission:
         name = introduction["name"]
         if upgrades.is_without_levels(introduction):
             why = upgrades.mixed_cluster(f"{name[:100]!r} at {introduction['address'][:300]}")
-            # A node of version 4.0.0 does not refuse this one in turn, so this one must stop speaking to it.
+            # A node of version 4.0.0 would still accept this node's messages, so this node must stop sending them.
             if self._contacts.block_too_old(id, why):
                 log.error("%s", why)
                 self._disconnect(id)

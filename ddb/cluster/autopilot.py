@@ -1,7 +1,7 @@
 """The autopilot: the leader watches the health of the members, and keeps the configuration as it should be.
 
-voters.py decides which change comes next. This file gathers what that needs, proposes the change, and chooses a
-successor when the leader has to go.
+voters.py decides which change comes next. This file gathers the facts for that decision and proposes the change. It
+also chooses a successor when the leader has to hand over.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ from ddb.replication import Sending
 
 log = logging.getLogger("ddb.node")
 
-CAUGHT_UP_ENTRIES: Final = 1000  # a learner this close to the leader's log is promoted
-STOP_TOGETHER_S: Final = 0.2  # voters that leave keep their votes if the leader is told to stop within this time, too
+CAUGHT_UP_ENTRIES: Final = 1000  # a member that lacks at most this many of the leader's entries counts as caught up
+# The leader waits this long before it takes the vote of a leaving member. If the whole cluster is being stopped, the
+# leader gets its own signal meanwhile, and the voters stay as they are.
+STOP_TOGETHER_S: Final = 0.2
 
 
 def timeouts_for(settings: NodeSettings) -> Timeouts:
@@ -34,7 +36,8 @@ def timeouts_for(settings: NodeSettings) -> Timeouts:
 
 
 class Autopilot:
-    """Every member listens, because any of them may be the next leader. Only the leader acts."""
+    """Every member tracks who is connected and who is leaving, because it may be the next leader. Only the leader
+    acts."""
 
     def __init__(
         self,
@@ -99,7 +102,7 @@ class Autopilot:
         }
 
     def has_majority_without(self, id: str) -> bool:
-        """Whether this node leads a majority of which the member `id` is no part."""
+        """Whether this node leads, and has a healthy majority even without the member `id`."""
         raft = self._state.raft
         if not self._state.is_leader or not raft.has_committed_in_term:
             return False
@@ -109,12 +112,12 @@ class Autopilot:
     # --- the configuration --------------------------------------------------------------------------------------
 
     def reconfigure(self, present: Mapping[str, Contact]) -> None:
-        """As the leader, bring the configuration one step closer to what it should be. The nodes that are `present`
-        may be members."""
+        """As the leader, propose the next change of the configuration, if one is due. `present` are the reachable nodes
+        that are allowed to be members."""
         raft = self._state.raft
         if not raft.has_committed_in_term or raft.config_index > raft.commit or raft.transfer_to is not None:
             return
-        if self._state.stalled:  # each change counts on the leader's disk
+        if self._state.stalled:  # each change is planned on the assumption that the leader's own disk works
             return
         health = self.health()
         change = next_change(raft.config, raft.id, present, health, self.timeouts)
@@ -127,7 +130,8 @@ class Autopilot:
             log.warning("%r: the members can't be changed now: %s", raft, error)
 
     def release(self, ids: Iterable[str]) -> None:
-        """Tell the leaving members `ids` that the others can do without them, or won't be there."""
+        """Tell the leaving members `ids` that they may stop: their votes are not needed, or the whole cluster is
+        stopping."""
         for id in ids:
             if self._state.reaches(id):
                 self._send(Leaving(self._state.raft.id, id, may_go=True))
@@ -135,8 +139,12 @@ class Autopilot:
     # --- the next leader ----------------------------------------------------------------------------------------
 
     def best_successor(self, silent_s: float | None = None, but: Collection[str] = ()) -> Member | None:
-        """Of the voters that have answered within `silent_s`, `but` for these ids, the one whose log is closest to the
-        leader's. One that still has to apply much of it is the last choice."""
+        """The voter that should lead next, or None. It must have answered within `silent_s`, and not be listed in
+        `but`.
+
+        Voters that have applied their log come first, because they can answer clients at once. Among them, the longest
+        log wins.
+        """
         raft = self._state.raft
         if silent_s is None:
             silent_s = self.timeouts.unsure_after_s
@@ -154,7 +162,8 @@ class Autopilot:
         return max(voters, key=rank, default=None)
 
     def transfer_leadership(self) -> bool:
-        """Have a member lead whose disk takes writes. Returns whether there is one."""
+        """Hand the leadership to a voter whose disk is neither full nor stalled. Returns whether there is such a
+        voter."""
         successor = self.best_successor(but=self._state.full_members)
         if successor is not None:
             self._state.raft.transfer(successor.id, self._now())

@@ -11,7 +11,8 @@
 | founding.py | Should this node found a cluster? |
 | departure.py | How does it leave? |
 
-They know `Raft` and `ReplicaState`, and reach the rest of the node through `Application`. None of these has keys.
+These files use `Raft` and `ReplicaState`, and reach the rest of the node only through `Application`. None of them knows
+about keys.
 """
 
 from __future__ import annotations
@@ -56,19 +57,20 @@ class Application:
     disconnected: Callable[[str], None]
     """A connection with this peer has closed."""
     configured: Callable[[Configuration | None, Configuration], None]
-    """The second configuration has replaced the first, which is None at the start."""
+    """Called as `configured(before, config)` when the configuration changes. `before` is None at the start."""
     stop_serving: Callable[[], None]
     """Refuses the requests of clients from now on."""
     is_idle: Callable[[], bool]
     """Whether all requests have their replies."""
     ensure_administrator: Callable[[str, float], bool]
-    """Whether a user has the token with this hash. If not, proposes to add one by this deadline."""
+    """Takes a token's hash and a deadline. Returns whether a user has that token, and if not, proposes to add one."""
     propose_config: Callable[[Configuration, float], None]
-    """Proposes this configuration, behind the writes that wait, by this deadline."""
+    """Takes a configuration and a deadline, and proposes the configuration."""
 
 
 class Cluster:
-    """Build it, `start` it, and `tick` it until `close`. Connections to peers come from `bind_host`."""
+    """One node's part in its cluster. Call `start` once, then `tick` regularly, and `close` at the end. `bind_host` is
+    the local address from which connections to peers are opened."""
 
     def __init__(
         self,
@@ -84,7 +86,7 @@ class Cluster:
         self._state = state
         self._application = application
         self._now = loop.now
-        self._config: Configuration | None = None  # that was last acted on
+        self._config: Configuration | None = None  # the configuration that `_on_config` last acted on
         self._membership_at = 0.0
         self.peers = Peers(loop, self, identity.id, bind_host)
         self.removals = Removals(identity, state, self.peers, loop)
@@ -125,7 +127,8 @@ class Cluster:
         )
 
     def start(self) -> None:
-        """Look for the other members, or found a cluster. The application must be ready for its calls."""
+        """Look for the other members, or found a cluster. From here on, the functions of `Application` may be
+        called."""
         self._incarnations.start()
         self.contacts.start()
         self._founder.start()
@@ -144,7 +147,8 @@ class Cluster:
     # --- time passes --------------------------------------------------------------------------------------------
 
     def may_take_part(self, now: float) -> bool:
-        """Whether this node may act as its member. A copy or an old backup may not. Raises Fatal and Removed."""
+        """Whether this node may vote and serve. It may not if it runs on a copy or an old backup of a member's data.
+        Raises Fatal or Removed if the node has to end."""
         return self._incarnations.may_take_part(now)
 
     def tick(self, now: float) -> None:
@@ -178,7 +182,8 @@ class Cluster:
         return present
 
     def _on_config(self, config: Configuration) -> None:
-        """The log has a new configuration. Raises BadRequest if this version is too old for it."""
+        """Act on a new configuration in the log. Raises BadRequest if this version of ddb does not know its feature
+        level."""
         upgrades.check(self._identity.name, upgrades.LEVELS, config)
         before = self._config
         self._config = config
@@ -188,7 +193,8 @@ class Cluster:
         self._application.configured(before, config)
         for member in before.members if before else ():
             if config.member(member.id) is None and member.id not in config.removed:
-                # A stopped process does not end its connection, but it has to introduce itself again.
+                # The member was dropped for its silence. If it was only paused, its connection is still open. Close it,
+                # so that the node introduces itself again when it resumes.
                 why = "The cluster goes on without this node, which was silent for long. It may join again."
                 self.peers.refuse(member.id, Timeout(why))
         self.contacts.connect()

@@ -22,9 +22,9 @@ from ddb.protocol.messages import Contact, Newcomer
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.joining import REGISTRY
 
-NEWCOMER_S: Final = 1.0  # a follower repeats ten times a second that a newcomer is there
+NEWCOMER_S: Final = 1.0  # a report of a newcomer expires after this time; followers repeat it ten times a second
 TOO_OLD_S: Final = 2.0  # a node of version 4.0.0 counts as gone when it has not introduced itself for so long
-TOO_OLD_MAX: Final = 100  # such nodes that are remembered
+TOO_OLD_MAX: Final = 100  # at most this many nodes of version 4.0.0 are remembered
 
 
 class Contacts:
@@ -44,9 +44,9 @@ class Contacts:
         self._peers = peers
         self._removals = removals
         self._now = loop.now
-        self._listed: dict[str, Contact] = {}  # by the registry
+        self._listed: dict[str, Contact] = {}  # by id: the nodes in the registry's latest list
         self._listed_cluster: str | None = None
-        self._newcomers: dict[str, Contact] = {}  # that followers told this leader of
+        self._newcomers: dict[str, Contact] = {}  # by id: the newcomers that followers have reported to this leader
         self._too_old: dict[str, tuple[str, float]] = {}  # by id: why a node of 4.0.0 was last refused, and when
         self.discovery: Discovery | None = None
         if registry is not None:
@@ -66,18 +66,19 @@ class Contacts:
             self.discovery.close()
 
     def connect(self) -> None:
-        """Hold connections to the members, and to the nodes that this one should meet."""
+        """Keep connections open to the members, and to other nodes that may join or may let this node join."""
         if self.awaits_registry:
             return
         raft = self._state.raft
         wanted = {member.id for member in raft.config.members} | self.candidates().keys()
         is_led = raft.config.member(raft.id) is not None and raft.hears_leader(self._now())
         if self._listed_cluster is not None and not is_led:
-            # The leader takes in a node that introduces itself. A node may need that though it has a cluster already:
-            # the leader that was about to add it has died, or all the members that it knew were replaced while it was
-            # away.
+            # Introduce this node to everybody that the registry lists, so that the leader hears of it and adds it. Even
+            # a node that has a cluster may need this: the leader that was about to add it may have died, or all the
+            # members that it knew may have been replaced while it was away.
             wanted |= self._listed.keys()
-        if not raft.config.members:  # this node has set its old data aside, and these can take it in again
+        # A node that has set its data aside knows no members. Those that it saw before can let it join again.
+        if not raft.config.members:
             wanted |= self._identity.data.identity.seen.keys()
         self._peers.keep(wanted - self._recently_too_old().keys())
 
@@ -93,20 +94,21 @@ class Contacts:
     def describe(self) -> dict[str, Any]:
         """The fields with which this node introduces itself, to the registry and to other nodes."""
         identity = self._identity
-        said: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "id": identity.id,
             "name": identity.name,
             "address": identity.address,
             "cluster": identity.cluster_id,
         }
-        former = (identity.data.identity.founding or {}).get("former")  # the cluster whose data this one goes on with
+        # After `ddb restore` or `ddb recover`, `former` is the id of the cluster that the data came from.
+        former = (identity.data.identity.founding or {}).get("former")
         if former is not None:
-            said["former"] = former
+            fields["former"] = former
         if identity.has_certificate and self._removals.ids:
-            said["removed"] = self._removals.ids
+            fields["removed"] = self._removals.ids
         if identity.requires_tls(self._state.raft.config) and identity.cluster_id:
-            said["secured"] = True
-        return said
+            fields["secured"] = True
+        return fields
 
     @property
     def awaits_registry(self) -> bool:
@@ -115,14 +117,16 @@ class Contacts:
 
     @property
     def may_have_peers(self) -> bool:
-        """Whether there may be other members: known ones, or some that the registry lists or has yet to list."""
+        """Whether other members may exist. With a registry, they may until it has listed this node alone. Without a
+        registry, they may if this node has ever seen one."""
         if self.discovery is None:
             return bool(self._identity.data.identity.seen)
         return self._listed.keys() != {self._identity.id}
 
     @property
     def registered_founders(self) -> int:
-        """How many nodes wait at the registry to found a cluster. 0 if it has one, or has not answered."""
+        """How many nodes wait at the registry to found a cluster. 0 if the registry has a cluster, or has not
+        answered."""
         return len(self._listed) if self._listed_cluster is None else 0
 
     def _on_listed(self, contacts: dict[str, Contact], cluster: str | None) -> None:
@@ -134,8 +138,11 @@ class Contacts:
         self.connect()
 
     def _end_replaced(self, why: str) -> NoReturn:
-        """End if the registry says at the start that the cluster of this node is over. Two clusters would both take
-        writes. A node that was taken by the registry goes on: somebody may only have tried a backup."""
+        """End this node, because the registry says at its start that a new cluster has replaced this node's cluster.
+
+        Otherwise the old and the new cluster would both accept writes. A node that has already registered is never
+        ended like this, because the new cluster may only be somebody's trial of a backup.
+        """
         raise Removed(
             f"{why} To let this node join that one, start it with an empty data directory. Its old data stays in "
             f"{self._identity.data.path}."
@@ -148,7 +155,7 @@ class Contacts:
         return {**self._newcomers, **self._peers.introduced()}
 
     def tell_leader_of_newcomers(self) -> None:
-        """As a follower, name the nodes that have introduced themselves and are no members."""
+        """As a follower, tell the leader about each node that has introduced itself here and is no member."""
         raft = self._state.raft
         if raft.leader is None:
             return
@@ -157,7 +164,7 @@ class Contacts:
                 self._peers.send(Newcomer(raft.id, raft.leader, id, contact.name, contact.address))
 
     def on_newcomer(self, message: Newcomer) -> None:
-        """A follower has met a newcomer. Raises BadRequest if its address is none."""
+        """A follower reports a newcomer, so connect to it. Raises BadRequest if the newcomer's address is malformed."""
         wire.parse_address(message.address)
         contact = Contact(message.id, message.name, message.address, self._now())
         self._newcomers[contact.id] = contact
@@ -165,13 +172,14 @@ class Contacts:
         self.connect()
 
     def expire_newcomers(self, now: float) -> None:
-        """Forget the newcomers that no follower names any more."""
+        """Forget the newcomers that no follower has reported lately."""
         self._newcomers = {id: contact for id, contact in self._newcomers.items() if now - contact.at_s < NEWCOMER_S}
 
     # --- nodes of version 4.0.0 ---------------------------------------------------------------------------------
 
     def block_too_old(self, id: str, why: str) -> bool:
-        """Don't connect to the node `id` while it tries to connect here. Returns whether that is new."""
+        """Stop connecting to the node `id`, which runs version 4.0.0, for as long as it keeps introducing itself.
+        Returns whether this call has begun the block."""
         known = self._recently_too_old()
         is_new = id not in known
         if id in self._peers.introduced() or (is_new and len(known) >= TOO_OLD_MAX):

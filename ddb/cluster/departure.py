@@ -2,7 +2,7 @@
 
 1. It tells all members that it is leaving.
 2. If it leads, it transfers the leadership to a member that has applied the log.
-3. It stays until the leader has taken its vote if need be, and releases it (autopilot.py).
+3. It stays until the leader says that it may go. The leader may first give its vote to another node (autopilot.py).
 4. It takes no more requests, answers those that it has, and stops its loop.
 
 Each step has a timeout, so a node always ends.
@@ -18,14 +18,15 @@ from ddb.net.loop import Loop
 from ddb.protocol.messages import Leaving, Message
 from ddb.replica.replica_state import ReplicaState
 
-APPLY_S: Final = 5.0  # at most, a leader that leaves waits until another member has applied the log
-STAY_S: Final = 2.0  # at most, until the others can do without this node
-DRAIN_S: Final = 2.0  # at most, until all requests have their replies
-LINGER_S: Final = 0.2  # so that the others notice
+APPLY_S: Final = 5.0  # the longest that a leaving leader waits for a successor to apply the log
+STAY_S: Final = 2.0  # the longest that a node waits until the others can do without it
+DRAIN_S: Final = 2.0  # the longest that a node waits until its open requests are answered
+LINGER_S: Final = 0.2  # a last pause, in which the other nodes can notice that this one is leaving
 
 
 class Departure:
-    """The departure of one node. `stop_serving` refuses new requests, and `is_idle` says whether none is open."""
+    """The departure of one node. `stop_serving()` makes the node refuse new requests, and `is_idle()` says whether all
+    earlier requests are answered."""
 
     def __init__(
         self,
@@ -43,7 +44,7 @@ class Departure:
         self._send = send
         self._stop_serving = stop_serving
         self._is_idle = is_idle
-        self._steps: Iterator[None] | None = None  # what is left to do
+        self._steps: Iterator[None] | None = None  # the running generator `_leave`; each tick resumes it
         self._is_released = False
 
     @property
@@ -58,13 +59,13 @@ class Departure:
         self.tick()
 
     def announce(self) -> None:
-        """Tell all members, because any of them may be the next leader."""
+        """Tell all members that this node is leaving, because any of them may be the next leader."""
         for id in self._reached_members():
             self._send(Leaving(self._state.raft.id, id, may_go=False))
 
     def on_released(self) -> None:
         """The leader says that the others can do without this node."""
-        if self.has_begun:  # else it means this node before its last start
+        if self.has_begun:  # otherwise this is a late reply to a departure before the last restart
             self._is_released = True
 
     def tick(self) -> None:
@@ -88,13 +89,14 @@ class Departure:
             yield
 
     def _lacks_successor(self) -> bool:
-        """Whether this node leads, and the others still apply what they missed. They could answer nobody yet."""
+        """Whether this node leads, and even its best successor is still applying the log, and so could not serve
+        clients yet."""
         successor = self._autopilot.best_successor(but=self._autopilot.leaving)
         return successor is not None and not self._state.raft.progress[successor.id].has_applied
 
     def _is_needed(self, since_s: float) -> bool:
-        """Whether this node, which began to leave `since_s` ago, should stay a moment: until another one leads, and
-        that one has taken its vote if need be."""
+        """Whether this node should stay a little longer, because it still leads, or the leader has not released it yet.
+        If it leads, this also starts the transfer of the leadership. The node has waited in this step for `since_s`."""
         raft = self._state.raft
         autopilot = self._autopilot
         others = set(self._reached_members()).intersection(raft.config.voters)
@@ -104,7 +106,8 @@ class Departure:
             if others.issubset(autopilot.leaving):  # the whole cluster stops, and keeps its voters
                 autopilot.release(others)
                 return False
-            # Only a member that answers now is sure to be there. One that has applied the log may do so a bit later.
+            # Choose only among members that have answered since this step began, because the others may be frozen. For
+            # half of STAY_S, hold out for one that has also applied the log.
             successor = autopilot.best_successor(since_s, but=autopilot.leaving)
             if successor is not None and (raft.progress[successor.id].has_applied or since_s > STAY_S / 2):
                 raft.transfer(successor.id, self._now())

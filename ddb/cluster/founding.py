@@ -3,8 +3,8 @@
 A node without a cluster asks the registry whether it may found one. Without a registry, it founds one at once. A
 restored node founds a new cluster on the data of the old one.
 
-`founding` in identity.json says what is being founded. It is written first, and removed when all is done, so a node
-that crashes in between founds the same cluster again.
+The field `founding` in identity.json holds the first configuration of the new cluster. It is written first, and removed
+when all is done, so a node that crashes in between founds the same cluster again.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ddb.raft import Raft
 log = logging.getLogger(__name__)
 
 ASK_EVERY_S: Final = 0.1
-FINISH_TIMEOUT_S: Final = 5.0  # for each of the last steps
+FINISH_TIMEOUT_S: Final = 5.0  # the timeout of each proposal that `_finish` makes
 
 
 class Founder:
@@ -61,13 +61,15 @@ class Founder:
         self._has_warned = False
 
     def start(self) -> None:
-        """Found the cluster now, if no registry has to agree."""
+        """Found a cluster now if that needs no permission: the node has no registry, was restored, or had begun to
+        found one before a crash."""
         raft = self._raft
         founding = self._data.identity.founding
-        if founding is not None and "former" in founding:  # `ddb restore` and `ddb recover`
+        if founding is not None and "former" in founding:  # the data comes from `ddb restore` or `ddb recover`
             if raft.config.cluster != self._identity.cluster_id:
                 config = Configuration.from_json(founding).with_member(self._identity.as_voter())
-                is_secured = config.secured or self._identity.has_certificate  # the old cluster may have been open
+                # A node with a certificate founds a secured cluster, even if the old cluster was not secured.
+                is_secured = config.secured or self._identity.has_certificate
                 raft.bootstrap(replace(config, secured=is_secured), founding["at"], founding["last"])
         elif founding is not None and raft.log.last_index == 0:
             raft.bootstrap(Configuration.from_json(founding), founding["at"])
@@ -115,8 +117,8 @@ class Founder:
             cluster, self._election, tuple(members), secured=identity.has_certificate, level=upgrades.LEVELS[-1]
         )
         log.info("%r: founds cluster %s of %d", self._raft, cluster, len(members))
-        # After a crash between these two steps, the node founds the same cluster again, with the same first entry to
-        # the byte. Others may hold that entry, though it is not in this node's log.
+        # Save the configuration and its timestamp before appending the first entry. Other members may get that entry
+        # before this node's log has it. So after a crash, the node must create exactly the same entry again.
         at_ms = self._wall_ms()
         self._data.change(cluster=cluster, founding={**config.to_json(), "at": at_ms, "admin": admin})
         self._raft.bootstrap(config, at_ms)
@@ -125,7 +127,8 @@ class Founder:
 
     @property
     def _is_established(self) -> bool:
-        """Whether the committed log has the new cluster. If that replaces another, the registry must have it, too."""
+        """Whether the new cluster's configuration is committed. A cluster that replaces another one must also have been
+        accepted by the registry."""
         replaces = "former" in (self._data.identity.founding or ())
         if replaces and self._discovery is not None and not self._discovery.registered:
             return False
@@ -133,7 +136,8 @@ class Founder:
         return bool(config.members) and config.cluster == self._identity.cluster_id
 
     def _finish(self, admin: str | None, now: float) -> None:
-        """Add the administrator whose token has the hash `admin`, and repeat old removals. Then forget `founding`."""
+        """Do the next of the last steps: add the administrator whose token has the hash `admin`, repeat the removals
+        that a restored backup lacks, and clear `founding` in identity.json."""
         deadline = now + FINISH_TIMEOUT_S
         self._finish_at = deadline
         if admin is not None and not self._ensure_administrator(admin, deadline):
@@ -141,7 +145,7 @@ class Founder:
         elif removed := self._missing_removals():
             if self._raft.role is Role.LEADER:
                 config = self._raft.config
-                with contextlib.suppress(DdbError):  # another change is under way
+                with contextlib.suppress(DdbError):  # if another change is under way, a later tick retries
                     self._propose_config(replace(config, removed=(*config.removed, *removed)), deadline)
                 self._finish_at = now + ASK_EVERY_S
         else:

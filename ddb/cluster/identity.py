@@ -21,12 +21,12 @@ log = logging.getLogger("ddb.node")
 
 @dataclass(frozen=True)
 class NodeIdentity:
-    """`data` is the directory whose identity.json keeps what must survive a restart."""
+    """Who this node is. The facts that must survive a restart are in identity.json, in the data directory `data`."""
 
     data: DataDirectory
     name: str
-    address: str  # at which the others reach this node
-    started_at: float  # by the loop's clock
+    address: str  # the HOST:PORT at which other nodes reach this one
+    started_at: float  # on the event loop's monotonic clock
     certificate: Certificate | None = None
     certificate_warnings: Sequence[str] = ()
 
@@ -50,7 +50,7 @@ class NodeIdentity:
         return self.has_certificate and (config.secured or not config.members)
 
     def as_voter(self) -> Member:
-        """This node's place in the first configuration of a cluster."""
+        """This node as a voting `Member`, for the first configuration of a cluster that it founds."""
         return Member(self.id, self.name, self.address, voter=True)
 
 
@@ -59,7 +59,8 @@ def load_certificate(settings: NodeSettings, data: DataDirectory, disk: Disk) ->
     StartupError."""
     if not settings.join and not disk.exists(data.path / CERTIFICATE):
         return None, []
-    addresses = addresses_at(settings.host, settings.port)  # if that fails, the join code remains unused
+    # Resolve the host first, so that a mistake in it does not use up the join code.
+    addresses = addresses_at(settings.host, settings.port)
     if settings.advertise is not None:
         advertised, _ = wire.parse_address(settings.advertise)
     elif settings.host in ALL_ADDRESSES:
@@ -78,7 +79,8 @@ def default_name(id: str, port: int) -> str:
 
 
 def default_address(host: str, port: int) -> str:
-    """The address of a node without --advertise. One that stands for all addresses is of no use to the others."""
+    """The address of a node without --advertise. Others can't connect to a wildcard such as 0.0.0.0, so the host's name
+    stands in for it."""
     if host in ALL_ADDRESSES:
         host = socket.gethostname()
         log.warning("listening on all addresses; the others are told %s (--advertise says otherwise)", host)

@@ -1,25 +1,27 @@
 """Incarnations: a node may speak for a member only if it still has the data that this member acknowledged.
 
-People copy data directories and restore backups. The member that runs on an older copy has forgotten votes that it gave
-and entries that it acknowledged. A majority that counts it could lose data without a word.
+People copy data directories and restore backups. A member that runs on an older copy has forgotten votes that it gave
+and entries that it acknowledged. A majority that includes it could silently lose data.
 
 Each start of a node is an *incarnation* with an id of its own. The data directory lists the latest of them, as
 `starts`. Every member remembers, on its disk, which incarnation of each other member it saw last. A member that
-introduces itself shows its list. If the last one that was seen is not on it, its data is outdated, and it is refused.
+introduces itself shows its list. Say A last saw B's fifth start, and B comes back from a backup made after its third.
+The fifth start is missing from B's list, so A knows that B's data is *outdated*, and refuses B.
 
 Invariants:
-- A member whose data is outdated neither votes nor serves. It gives up its data only when a leader says that a majority
-  does without it.
-- A node that has data believes that it is outdated only until it has heard a leader or led a majority itself. So copies
-  of a whole cluster can't stop a running one. It believes an unknown node only after it has looked for the members that
-  it knows in vain: all of them may have been replaced since its backup.
-- A copy that was refused beside its running original stays refused when the original restarts.
-- An outdated member may find a majority that has not seen its later incarnation. It is too late to refuse it then, so
-  the member that knows better gives in. If that one has committed entries that the others lack, it sets them aside and
-  warns (raft.py).
+- A member whose data is outdated neither votes nor serves. It gives up its data only when a leader says that it has a
+  majority without that member.
+- Once a node has heard a leader or led a majority, it no longer believes a claim that its data is outdated. So copies
+  of a whole cluster can't stop a running one.
+- A node believes such a claim from a non-member only after it has had time to find the members that it knows. It must
+  believe it in the end, because all of them may have been replaced since its backup was made.
+- A copy that was refused while its original ran stays refused when the original restarts.
+- An outdated member may form a majority with members that never saw its later incarnation. It is too late to refuse it
+  then, so a member that did see that incarnation accepts it, too. If this member has committed entries that the others
+  lack, it sets its data aside and warns (`WritesLost`).
 
-A copy that was made while its original ran, and that is the first to start afterwards, has a list like the original's.
-The leader notices such a member if that has less than it acknowledged (raft.py).
+One case escapes these checks: a copy that was made while its original ran has the same list as the original. If the
+copy is the first to start afterwards, only Raft can notice it, because its log is shorter than what it acknowledged.
 """
 
 from __future__ import annotations
@@ -39,11 +41,11 @@ from ddb.storage.data_directory import is_start, lacks
 
 log = logging.getLogger(__name__)
 
-ALONE_S: Final = 1.0  # for so long, the only voter of a cluster waits at its start for others that know better
-GIVE_IN_S: Final = 3.0  # for so long, a node looks for a leader of its own before it follows that of an outdated one
+ALONE_S: Final = 1.0  # how long a sole voter waits at its start, in case others report that its data is outdated
+GIVE_IN_S: Final = 3.0  # after this long without a leader, a node accepts an outdated member that has one
 OUTDATED_S: Final = 1.0  # an outdated node counts as gone when it has not introduced itself for so long
-COPY_REMEMBERED_S: Final = 300.0  # for so long, a copy stays refused that wanted the place of a running member
-COPIES_MAX: Final = 100  # such copies that are remembered
+COPY_REMEMBERED_S: Final = 300.0  # how long a copy of a running member's data stays refused
+COPIES_MAX: Final = 100  # at most this many refused copies are remembered
 
 
 class _Copy(NamedTuple):
@@ -54,9 +56,9 @@ class _Copy(NamedTuple):
 
 
 class Incarnations:
-    """One node's checks of the others' data, and what it makes of their checks of its own.
+    """Checks whether other nodes have their latest data, and acts when others say that this node's data is outdated.
 
-    `accept_outdated` is the flag of that name. `stop_serving` refuses the requests of clients.
+    `accept_outdated` is the option --accept-outdated. `stop_serving()` makes the node refuse the requests of clients.
     """
 
     def __init__(
@@ -84,8 +86,8 @@ class Incarnations:
         self._began_at = now()
         self._has_data = state.raft.log.last_index > 0
         self._is_outdated = False
-        self._has_taken_part = False  # in this incarnation
-        self._refusal = ""  # the last sentence that refused this node for good
+        self._has_taken_part = False  # whether this node has heard a leader, or led a majority, since it started
+        self._refusal = ""  # why this node was last refused; the error says so if the node gives up
         self._give_up_at: float | None = None
         self._copies: dict[str, _Copy] = {}  # by incarnation
         self._outdated_members: dict[str, tuple[str, float]] = {}  # by id: the name, and when it was last refused
@@ -93,10 +95,11 @@ class Incarnations:
     def start(self) -> None:
         """Keep out of the cluster if an earlier incarnation learnt that the data here is outdated."""
         if self._data.identity.missing is not None:
-            self._outdated(self._data.identity.missing, dispensable=False)
+            self._on_outdated(self._data.identity.missing, dispensable=False)
 
     def introduction(self, to: str) -> dict[str, Any]:
-        """The fields of the introduction to the member `to` that describe this node's data, and the other's."""
+        """The fields of an introduction to the member `to` that concern incarnations: this node's own starts, and the
+        last start of `to` that this node has seen."""
         saved = self._data.identity
         seen, _ = saved.seen.get(to, (None, None))
         return {
@@ -108,7 +111,8 @@ class Incarnations:
         }
 
     def _led_by(self) -> list[Any] | None:
-        """The term and the leader of the majority to which this node belongs now, or None."""
+        """`[term, leader]` if this node hears a leader now, or is a leader that has committed an entry. Otherwise
+        None."""
         raft = self._state.raft
         is_led = raft.has_committed_in_term if self._state.is_leader else raft.hears_leader(self._now())
         return [raft.term, raft.leader] if is_led else None
@@ -128,8 +132,10 @@ class Incarnations:
             is_duplicate = other is not None and other.address != introduction["address"]
             self._check_not_outdated(introduction, starts, is_duplicate)
             self._check_not_copied(introduction, starts, is_duplicate)
-        # Only now, so that a node that has seen both says so each time, and others hear of it.
-        if introduction.get("double") is True:  # this node may have restarted, and not have met the other one yet
+        # `double` says that some member has refused the other node as a duplicate. This node can't always see that for
+        # itself: it may have restarted, and not have met the twin yet. The check comes after those above, so that a
+        # node that does see both twins always answers IdentityInUse, from which `double` is derived.
+        if introduction.get("double") is True:
             raise BadRequest("Another member says that two nodes run with this identity.")
         seen = introduction.get("seen")
         if is_start(seen) and lacks(self._data.identity.starts, seen):
@@ -137,7 +143,7 @@ class Incarnations:
                 raise BadRequest(
                     f"This node knows nothing of its start {seen}, and does not believe that its data is outdated."
                 )
-            self._outdated(seen, dispensable=False)
+            self._on_outdated(seen, dispensable=False)
             self._check_may_listen()
 
     def _check_may_listen(self) -> None:
@@ -148,7 +154,8 @@ class Incarnations:
             raise ShuttingDown("Another node runs with the identity of this one, so it listens to nobody.")
 
     def _check_not_outdated(self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool) -> None:
-        """Raise Outdated if a known member lacks its latest data. `is_duplicate`: it is connected from elsewhere."""
+        """Raise Outdated if a known member lacks its latest data. `is_duplicate` says that a node with the same id is
+        already connected from another address."""
         id = introduction["id"]
         name = introduction["name"]
         latest, known_address = self._data.identity.seen[id]
@@ -156,7 +163,7 @@ class Incarnations:
             return
         if introduction.get("led_by") and self._has_data:
             self._state.raft.losses.suspected = True
-        if not is_duplicate and self._gives_in(introduction, known_address):
+        if not is_duplicate and self._must_accept_outdated(introduction, known_address):
             log.warning("Node %s has come back with older data, and a majority has gone on with it.", name)
             self._outdated_members.pop(id, None)
             return
@@ -169,19 +176,22 @@ class Incarnations:
                 dispensable=dispensable,
             )
 
-    def _gives_in(self, introduction: dict[str, Any], known_address: str) -> bool:
-        """Whether to take an outdated member all the same, because it belongs to the only majority that there is."""
+    def _must_accept_outdated(self, introduction: dict[str, Any], known_address: str) -> bool:
+        """Whether to accept an outdated member after all, because the only working majority includes it. That is so if
+        both nodes have the same leader, or if the member has a leader and this node has long had none."""
         led_by = introduction.get("led_by")
         if not led_by or not introduction.get("starts") or introduction.get("missing") is not None:
             return False
         if self._led_by() is not None:
             return bool(led_by == self._led_by())
-        # At another address, this may be a copy of the whole cluster, beside originals that are slow to answer.
+        # Wait longer if the member comes from a new address. It may belong to a copy of the whole cluster, while the
+        # originals still run and are only slow to answer.
         timeout_s = GIVE_IN_S if introduction["address"] == known_address else REFUSED_TIMEOUT_S
         return self._state.leaderless_s(self._now()) >= timeout_s
 
     def _check_not_copied(self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool) -> None:
-        """Raise IdentityInUse if a known member is connected from elsewhere, or was when this data was last shown."""
+        """Raise IdentityInUse if the node is a copy of a known member: that member is connected from another address,
+        or was when this copy was refused before."""
         id = introduction["id"]
         address = introduction["address"]
         _, known_address = self._data.identity.seen[id]
@@ -191,7 +201,8 @@ class Incarnations:
         if not is_duplicate and not earlier:
             return
         if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
-            self._copies[starts[-1]] = _Copy(id, now if is_duplicate else min(earlier))  # a restart is no new attempt
+            # A restarted copy keeps the time of its first refusal, so that restarts don't prolong the ban.
+            self._copies[starts[-1]] = _Copy(id, now if is_duplicate else min(earlier))
             log.warning("The node at %s is refused: it has a copy of the data of %s.", address, known_address)
         raise IdentityInUse(
             f"Node {introduction['name']!r} at {address} has a copy of the data of the node at {known_address}, which "
@@ -199,13 +210,13 @@ class Incarnations:
         )
 
     def vanished(self, id: str) -> None:
-        """The connection from the member `id` broke unnoticed. An incarnation that was refused meanwhile may be the
-        member itself, which has moved."""
+        """The connection from the member `id` broke without being closed, so it may have been dead for a while. A node
+        that was refused as its copy meanwhile may be the member itself at a new address, so forget those refusals."""
         self._copies = {incarnation: copy for incarnation, copy in self._copies.items() if copy.member != id}
 
     def remember_members(self) -> None:
-        """Save the latest incarnation of each member that has introduced itself, before anything that it says is
-        heard."""
+        """Save the latest incarnation of each member that has introduced itself. This must happen before any message of
+        that incarnation counts, or a later return of older data would go unnoticed."""
         members = {member.id for member in self._state.raft.config.members}
         if not members:
             return
@@ -231,30 +242,32 @@ class Incarnations:
         code = reply.get("error")
         missing = reply.get("start")
         if code == Outdated.code and is_start(missing) and self._believes(id):
-            self._outdated(missing, dispensable=reply.get("dispensable") is True)
+            self._on_outdated(missing, dispensable=reply.get("dispensable") is True)
         elif code == IdentityInUse.code and not self._has_taken_part:
             self._refusal = str(reply.get("message"))
             self._give_up_at = self._give_up_at or self._now() + REFUSED_TIMEOUT_S
 
     def _believes(self, id: str) -> bool:
-        """Whether to believe the node `id` that the data here is outdated."""
+        """Whether to believe the claim of the node `id` that this node's data is outdated."""
         config = self._state.raft.config
         if not config.members:
-            return True  # the backup is from before this node joined, and has no data that a non-member could condemn
+            return True  # the data is from before this node joined, so a false claim could not cost any writes
         now = self._now()
         if config.member(id) is None and not self._may_be_alone(now) and now - self._began_at < REFUSED_TIMEOUT_S:
-            return self._is_outdated  # a non-member, unless all members but this one have joined after its backup
+            return self._is_outdated  # a non-member is believed only after the known members had time to answer
         return self._is_outdated or self._accept_outdated or not self._has_taken_part
 
     def _is_duplicate(self, but: str | None = None) -> bool:
-        """Whether a member (`but` for this one) says now that another node runs with this one's identity."""
+        """Whether some member, other than `but`, currently refuses this node because another node runs with the same
+        id."""
         if self._give_up_at is None:
             return False
         refusals = self._peers.refusals()
         return any(reply.get("error") == IdentityInUse.code for id, reply in refusals.items() if id != but)
 
-    def _outdated(self, missing: str, dispensable: bool) -> None:
-        """The data here knows nothing of the incarnation `missing`. `dispensable`: a leader does without it."""
+    def _on_outdated(self, missing: str, dispensable: bool) -> None:
+        """Act on the news that this node's data is from before its incarnation `missing`. If the node is `dispensable`,
+        a leader has a majority without it. This then raises Superseded, so that the data is set aside."""
         why = f"The data in {self._data.path} is a copy or a backup: it knows nothing of this node's start {missing}."
         if self._accept_outdated:
             log.warning("%s The node takes part all the same, as --accept-outdated says.", why)
@@ -299,7 +312,8 @@ class Incarnations:
             )
 
     def _may_be_alone(self, now: float) -> bool:
-        """Whether this node's data says that it is the only voter, and others may still tell that it is outdated."""
+        """Whether this node has just started as the only voter, and should wait a moment before it leads. Its data may
+        be a backup from before other members joined, and those need time to say so."""
         if not self._has_data or now - self._began_at >= ALONE_S:
             return False
         return self._state.raft.config.voters == (self._state.raft.id,) and self._contacts.may_have_peers

@@ -21,7 +21,7 @@ log = logging.getLogger("ddb.node")
 
 CHECK_EVERY_S: Final = 0.01
 SEARCH_S: Final = 1.0  # a member that was not reached in this time counts as down
-PROMOTION_S: Final = 2.0  # at most, a node that serves waits for learners to become voters
+PROMOTION_S: Final = 2.0  # the longest that a serving node delays its report until learners have become voters
 
 
 class Readiness:
@@ -63,7 +63,8 @@ class Readiness:
             return False
         if self._serves_since is None:
             self._serves_since = self._now()
-        # The third node joins as a learner. Until all three vote, the cluster would not survive its first node.
+        # Wait until the largest odd number of members vote. For example, a third node joins as a learner, and until all
+        # three vote, the cluster would not survive the loss of its first node.
         has_all_voters = len(config.voters) >= (len(config.members) - 1) // 2 * 2 + 1
         return has_all_voters or self._now() - self._serves_since >= PROMOTION_S
 
@@ -73,10 +74,12 @@ class Readiness:
         return self._identity.cluster_id is None and 0 < registered < self._expect
 
     def _lacks_majority(self) -> bool:
-        """Whether too many voters are down. A node that is refused, or has outdated data, has a problem of its own."""
+        """Whether this node waits because too many voters are down. False if the node is refused or has outdated data,
+        because starting more nodes is then not the whole remedy."""
         if self._cluster.peers.refusals() or self._identity.data.identity.missing is not None:
             return False
         voters = self._state.raft.config.voters
-        running = {self._identity.id, *self._cluster.peers.introduced()}  # a frozen node accepts connections, too
+        # Count introductions and not open connections, because the kernel accepts connections even for a frozen node.
+        running = {self._identity.id, *self._cluster.peers.introduced()}
         reached = running.intersection(voters)
         return bool(voters) and 2 * len(reached) <= len(voters) and self._now() - self._began_at >= SEARCH_S

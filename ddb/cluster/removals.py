@@ -1,7 +1,7 @@
 """Members that an administrator has removed: this node refuses them, and ends if it is one of them.
 
-The configuration lists them, by the id of a node or of a whole machine. The leader that removed a member speaks to it
-no more, and may be gone. So every member tells a removed one, by refusing its connection.
+The configuration lists them, by the id of a node or of a whole machine. A removed member may never get that
+configuration, because the leader stops sending to it. So every member tells it, by refusing its connections.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import machine_of
 
 REMOVED: Final = "The node was removed from the cluster."
-END_AFTER_S: Final = 1.0  # a removed node first answers the client that asked for the removal
+END_AFTER_S: Final = 1.0  # a removed node waits this long before it ends, to answer the client that removed it
 REFUSED_TIMEOUT_S: Final = PEER_TIMEOUT_S + 5.0
 """How long a refused node keeps trying. The connections of a machine that vanished stay open for PEER_TIMEOUT_S."""
 
@@ -50,7 +50,8 @@ class Removals:
         return not {id, machine_of(id)}.isdisjoint(self.ids)
 
     def expel(self) -> None:
-        """Act on removals that were committed since the last call."""
+        """Act on the removals that were committed since the last call: disconnect the removed peers, and end this node
+        if it was removed itself."""
         raft = self._state.raft
         committed = raft.config_at(raft.commit).removed
         if committed is self._expelled:
@@ -65,8 +66,8 @@ class Removals:
     def end_if_removed(self) -> None:
         """Raise Removed if the others say that this node was removed.
 
-        A single one may lie, so it takes a majority. But all voters that this node knows may have been replaced, and
-        then it has had no leader for long.
+        A single node may be wrong or lie, so a majority of the other voters must say so. One node is enough if this
+        node has long had no leader, because all the voters that it knows may have been replaced.
         """
         agreeing = {id for id, reply in self._peers.refusals().items() if reply.get("error") == Forbidden.code}
         if not agreeing:

@@ -21,11 +21,11 @@ TIMEOUT_S: Final = 10.0
 
 
 def set_data_aside(data_dir: Path, why: str, system: OperatingSystem, id: str | None = None) -> None:
-    """Move the data of a node that does not run into a folder beside it. Nothing is deleted. At its next start the node
-    joins its cluster as a new member, or as the member `id`."""
+    """Move the data of a stopped node into a `set-aside-…` folder in its data directory. Nothing is deleted. At its
+    next start, the node joins its cluster as the member `id`, or as a new member if `id` is None."""
     data = DataDirectory(data_dir, disk=system.disk, new_id=system.new_id)
     try:
-        if id is None:  # a certificate names the machine, which stays the same
+        if id is None:  # a new id; in a secured cluster it keeps the part before `+`, which the certificate names
             id = system.new_id()
             if system.disk.exists(data.path / CERTIFICATE):
                 id = f"{data.identity.id.partition('+')[0]}+{id[:8]}"
@@ -40,11 +40,11 @@ def set_data_aside(data_dir: Path, why: str, system: OperatingSystem, id: str | 
 def member_after_repair(
     data_dir: Path, registry: tuple[str, int] | None, damage: str, system: OperatingSystem
 ) -> str | None:
-    """As which member a node with damaged data may join its cluster without them. None: as a new one.
+    """Decide how a node rejoins after giving up its damaged data: under the returned id, or as a new member if None.
 
-    A new member needs a cluster that has a majority without this node. Two voters have none if one of them is damaged.
-    But the other one has all that was ever acknowledged, and nobody can be elected without its vote. So this node may
-    take part with nothing, as the member that it was. Raises StartupError if the damaged data may be the only copy.
+    A new member can only be added by a cluster that has a majority without this node. A cluster of two voters has none.
+    But there the other voter has every acknowledged write, and nobody can be elected without its vote. So this node may
+    safely keep its old id with an empty log. Raises StartupError if the damaged data may be the only copy.
     """
     data = DataDirectory(data_dir, disk=system.disk, new_id=system.new_id)
     id = data.identity.id
@@ -52,14 +52,15 @@ def member_after_repair(
     seen = data.identity.seen
     known = [address for _, address in seen.values()]
     data.close()
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline_s:
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
         listed = ask(data_dir, registry, "nodes").get("nodes", []) if registry is not None else []
         for address in sorted({*known, *(node["address"] for node in listed)}):
             status = ask(data_dir, wire.parse_address(address), "status")
             if status.get("cluster") != cluster:
                 continue
-            if ask(data_dir, wire.parse_address(address), "ready"):  # a majority without this node confirms a read
+            # `ready` succeeds only if a majority without this node confirms the leader, so a new member can be added.
+            if ask(data_dir, wire.parse_address(address), "ready"):
                 return None
             voters = {member["id"] for member in status["members"] if member["role"] == "voter"}
             if seen.keys() == {status["id"]} and voters == {id, status["id"]} and status["leader"] is None:
@@ -75,7 +76,8 @@ def member_after_repair(
 
 
 def ask(data_dir: Path, address: tuple[str, int], op: str) -> dict[str, Any]:
-    """Ask the server at `address` for `op`, as the node with the data in `data_dir`. Empty if it does not answer."""
+    """Send the request `op` to the server at `address`, with the certificate in `data_dir` if there is one. Returns the
+    reply, or an empty dict if the request fails."""
     path = data_dir / CERTIFICATE
     try:
         reply: dict[str, Any] = joining.ask(address, Certificate(path).client if path.exists() else None, {"op": op})

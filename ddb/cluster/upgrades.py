@@ -5,8 +5,8 @@ what members say to each other. The cluster's level is in the replicated configu
 belongs to it. So nodes can be upgraded one after the other, and can go back. `ddb upgrade` raises the level when every
 member knows the new one. From then on, older versions can't take part.
 
-If you add something that an older version would not understand, raise the last of LEVELS, and use it only from that
-`Configuration.level` on.
+If you add a feature that an older version would not understand, raise the second number of LEVELS, and use the feature
+only once `Configuration.level` has reached that number.
 
 Version 4.0.0 is from before the levels, and its nodes can't work with later ones. They are upgraded together.
 """
@@ -27,17 +27,17 @@ LEVELS: Final = (1, 3)
 Level 2 came with 5.1.0. Level 3 came with 5.2.0, for a session's write that is applied only after another one
 (state/commands.py)."""
 LEASE_TIME_LEVEL: Final = 2
-"""Since 5.1.0: the entry `lease_time` and its records (state/leases.py). The entry `level` (state/commands.py) also
-belongs to this level."""
+"""The level from which a leader may log the entry `lease_time` (state/leases.py). It came with 5.1.0, as did the entry
+`level` (state/commands.py)."""
 
 
 def is_without_levels(introduction: Mapping[str, Any]) -> bool:
-    """Whether a node of version 4.0.0 introduces itself."""
+    """Whether `introduction` comes from a node of version 4.0.0, which has no feature levels."""
     return "levels" not in introduction
 
 
 def mixed_cluster(old_node: str) -> str:
-    """The sentence that refuses a node of version 4.0.0."""
+    """The error message with which a node of version 4.0.0 is refused."""
     return (
         f"Node {old_node} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}: stop all nodes of 4.0.0, "
         "and start them with the new version."
@@ -45,7 +45,8 @@ def mixed_cluster(old_node: str) -> str:
 
 
 def levels_of(introduction: Mapping[str, Any]) -> tuple[int, int]:
-    """The first and the last level that another node knows. Raises BadRequest if it says something else."""
+    """The first and the last level that another node knows. Raises BadRequest if its `levels` are missing or
+    malformed."""
     match introduction.get("levels"):
         case [int(first), int(last)]:
             return first, last
@@ -63,7 +64,8 @@ def check(name: str, levels: tuple[int, int], config: Configuration) -> None:
 
 
 def upgraded(config: Configuration, introductions: Mapping[str, Mapping[str, Any]]) -> Configuration:
-    """`config` with the highest level that a member knows. Raises BadRequest unless all of them know it."""
+    """Return `config` raised to the highest level that any member knows. Raises BadRequest unless all members know
+    it."""
     last = {m.name: levels_of(introductions[m.id])[1] if m.id in introductions else 0 for m in config.members}
     level = max(last.values())
     if behind := sorted(name for name in last if last[name] < level):

@@ -5,9 +5,13 @@
    `--expect N`, one of the first N. Without a registry, a node founds a cluster of its own at once.
 3. All others only introduce themselves to the members, and the leader adds them (cluster/voters.py).
 
-A registry lets at most one cluster be founded, and its answer is on disk before it is sent. It may lose its data. Nodes
-of a cluster register five times a second until they succeed, so a registry without a file first listens for a moment,
-and learns of the cluster that there is.
+A Raft cluster begins with one server, whose log gets the first configuration (diss. §4.4). Somebody must choose it.
+If A and B both founded a cluster, each would be a majority of its own, and they would accept conflicting writes.
+
+Invariants:
+- A registry lets at most one cluster be founded. Its permission, the *grant*, is on disk before it is sent.
+- A registry that starts without its file grants nothing for LISTEN_S, because it may have lost the file while a cluster
+  runs. The nodes of that cluster try to register five times a second, so the registry hears of them in time.
 """
 
 from __future__ import annotations
@@ -32,21 +36,15 @@ LISTEN_S: Final = 0.75
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What the registry must never forget: its cluster, which node may found that, and whether a member has
-    registered.
+    """The facts that the registry keeps on disk, because it must not forget them in a restart."""
 
-    `admin` is the hash of the token that the first administrator of a secured cluster has. An `open` registry is
-    secured, but its cluster is not yet. The nodes and machines that were `removed` from a secured cluster are refused.
-    The clusters that were `replaced` by new ones with their data are over.
-    """
-
-    cluster: str | None = None
-    founder: str | None = None
-    seen: bool = False
-    admin: str | None = None
-    open: bool = False
-    removed: tuple[str, ...] = ()
-    replaced: tuple[str, ...] = ()
+    cluster: str | None = None  # the id of the cluster that this registry serves
+    founder: str | None = None  # the id of the node that was allowed to found that cluster
+    seen: bool = False  # a member has registered, so the cluster exists
+    admin: str | None = None  # in a secured cluster: the hash of the first administrator's token
+    open: bool = False  # the registry is secured, but still accepts plain connections until its cluster is, too
+    removed: tuple[str, ...] = ()  # the nodes and machines that were removed from a secured cluster, and are refused
+    replaced: tuple[str, ...] = ()  # former clusters that a new one has replaced, for example after `ddb restore`
 
 
 class GrantFile:
@@ -59,14 +57,15 @@ class GrantFile:
         self._lock: int | None = lock_directory(directory, self._disk, self.path.name)
 
     def load(self) -> Grant | None:
-        """What was saved, if anything was. Raises StartupError if the file is damaged."""
+        """Return the saved grant, or None if there is no file. Raises StartupError if the file is damaged."""
         try:
             saved = json.loads(read_file(self._disk, self.path))
             lists = {name: tuple(saved.get(name, ())) for name in ("removed", "replaced")}
             grant = Grant(**{**saved, **lists})
             if not isinstance(grant.cluster, (str, type(None))):
                 raise ValueError("no cluster id")
-            fsync_directory(self._disk, self.path.parent)  # the process before may have been killed before it did
+            # The previous process may have been killed after it renamed the file, but before the rename was durable.
+            fsync_directory(self._disk, self.path.parent)
             return grant
         except FileNotFoundError:
             return None
@@ -92,22 +91,22 @@ class GrantFile:
 
 
 class Bootstrap:
-    """Which node may found the registry's cluster. The registry's decisions are saved in `file` first; if that
-    fails, nothing changes."""
+    """Decides which node may found the registry's cluster. Each decision is saved in `file` before it takes effect. If
+    the save fails, nothing changes."""
 
-    def __init__(self, file: GrantFile, now_s: float) -> None:
+    def __init__(self, file: GrantFile, now: float) -> None:
         saved = file.load()
         self.grant = self._saved = saved or Grant()
         self._file = file
-        self._listens_until_s = now_s + LISTEN_S if saved is None else now_s
+        self._may_grant_at = now + LISTEN_S if saved is None else now
 
     def has_registered(self, cluster: str, replaces: bool = False) -> None:
-        """A member of `cluster` has registered, which `replaces` the one that there was. Raises WrongCluster or
-        ReadOnly."""
+        """Note that a member of `cluster` has registered. If `replaces` is true, `cluster` takes the place of the
+        cluster that the registry has served so far. Raises WrongCluster or ReadOnly."""
         grant = self.grant
         if grant.cluster is None or replaces:
-            over = tuple(one for one in (*grant.replaced, grant.cluster) if one not in (None, cluster))
-            self.change(cluster=cluster, founder=None, seen=True, replaced=over)
+            replaced = tuple(one for one in (*grant.replaced, grant.cluster) if one not in (None, cluster))
+            self.change(cluster=cluster, founder=None, seen=True, replaced=replaced)
         elif cluster in grant.replaced:
             raise WrongCluster(
                 f"The cluster {cluster} is over. The cluster {grant.cluster} has taken its place at the registry.",
@@ -121,29 +120,35 @@ class Bootstrap:
         elif not grant.seen:
             self.change(seen=True)
 
-    def may_found(self, id: str, proposed: str, expect: int, waiting: Collection[str], now_s: float) -> bool:
-        """Whether the node `id` may found the cluster, which is called `proposed` if it is the first to ask.
+    def may_found(self, id: str, proposed: str, expect: int, waiting: Collection[str], now: float) -> bool:
+        """Whether the node `id` may found the cluster. The first node that may do so gives the cluster the id
+        `proposed`.
 
-        `waiting` are the registered nodes that have no cluster. There must be `expect` of them if that is more than
-        one. The founder may ask again, because a reply may get lost, until a member has registered. A founder that asks
-        after that has lost its data, and joins like any other node.
+        `waiting` are the registered nodes that have no cluster. With `--expect N`, N of them must be there, because
+        they all become the first voters.
         """
         if self.grant.cluster is None:
-            if now_s < self._listens_until_s:
+            # Say the registry has lost its file while A and B run a cluster. If a new node C asked first and got the
+            # grant at once, it would found a second cluster. So give A and B time to register.
+            if now < self._may_grant_at:
                 return False
         elif self.grant.seen or self.grant.founder != id:
+            # Only the founder may ask again, because the reply to it may have been lost. Once a member has registered,
+            # even the founder is refused: it must have lost its data, and would found the same cluster a second time.
             return False
         if expect > 1 and (len(waiting) < expect or id not in waiting):
             return False
         if self.grant.cluster is None:
+            # Save before replying. A registry that granted A, restarted and forgot it would also grant B.
             self.change(cluster=proposed, founder=id)
         return True
 
     def waits_for_founder(self, registered: Collection[str]) -> bool:
-        """Whether a node may found the cluster, has not done so, and is not among the `registered` ones.
+        """Whether the chosen founder has not reported its cluster yet, and is missing from the `registered` nodes.
 
-        Nobody else may found it then: if the founder was only stopped, there would be two clusters once it goes on. So
-        a person has to decide, by removing the file.
+        The grant never passes to another node. Say A got it, founded the cluster, and was paused before it registered
+        again. If B got the grant now, there would be two clusters once A resumes. Only a person can know that A is gone
+        for good, and says so by removing the registry's file.
         """
         return self.grant.cluster is not None and not self.grant.seen and self.grant.founder not in registered
 
@@ -154,7 +159,8 @@ class Bootstrap:
         self.grant = self._saved = grant
 
     def learn(self, grant: Grant) -> None:
-        """Members have told this. It counts at once, and if it can't be saved now, the next call tries that again."""
+        """Adopt `grant`, which holds facts that members have reported, such as removals. Unlike a decision, it takes
+        effect even if it can't be saved. The next call then tries to save it again."""
         self.grant = grant
         if grant != self._saved:
             with contextlib.suppress(ReadOnly):

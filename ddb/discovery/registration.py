@@ -22,7 +22,7 @@ from ddb.protocol.messages import Contact
 log = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.2
-REPLY_S: Final = 2.0  # a registry that does not reply for so long is connected to again
+REPLY_TIMEOUT_S: Final = 2.0  # if the registry does not reply within this time, the node reconnects
 REGISTER_EVERY_S_MAX: Final = 60.0
 NOT_A_REGISTRY: Final = "it does not answer like one"
 
@@ -30,12 +30,9 @@ NOT_A_REGISTRY: Final = "it does not answer like one"
 class Discovery:
     """The connection of one node to the registry at `address`.
 
-    `introduce()` gives the fields of `register`. `on_nodes(contacts, cluster)` is called with each reply.
-    `on_replaced(why)` is called if the registry says at first that the cluster of this node is over.
-
-    `was_asked` says whether the registry has replied, or failed to, since the start. `registered` says whether it has
-    taken this node on the present connection, and `warning` what is wrong, if anything. `removed` are the nodes and
-    machines that were removed.
+    `introduce()` returns the fields of the `register` request. `on_nodes(contacts, cluster)` is called with each list
+    of nodes that the registry sends. `on_replaced(why)` is called if the registry says that a new cluster has replaced
+    this node's cluster, but only until the node has registered for the first time.
     """
 
     def __init__(
@@ -47,22 +44,22 @@ class Discovery:
         on_replaced: Callable[[str], None],
         encrypt: Encrypt | None = None,
     ) -> None:
-        self.was_asked = False
-        self.registered = False
-        self.warning: str | None = None
-        self.removed: tuple[str, ...] = ()
+        self.was_asked = False  # true once the first attempt to register has ended, with or without success
+        self.registered = False  # the registry has accepted this node on the present connection
+        self.warning: str | None = None  # the current problem with the registry, which `status` shows
+        self.removed: tuple[str, ...] = ()  # the nodes and machines that the registry lists as removed
         self._loop = loop
         self._address = address
         self._introduce = introduce
         self._on_nodes = on_nodes
-        self._on_replaced: Callable[[str], None] | None = on_replaced  # until the registry has taken this node
+        self._on_replaced: Callable[[str], None] | None = on_replaced  # `None` after the first registration
         self._encrypt = encrypt
-        self._waiting: list[Callable[[dict[str, Any]], None]] = []  # for replies, in the order of the requests
-        self._channel: Connection | None = None  # until it breaks
+        self._waiting: list[Callable[[dict[str, Any]], None]] = []  # the callbacks of unanswered requests, oldest first
+        self._channel: Connection | None = None  # `None` between a broken connection and the next attempt
         self._timer: Timer | None = None
         self._logged = ""  # what was logged last, so that it is not repeated
-        self._reasons: set[str] = set()  # of failed connections, that were logged since the node was last registered
-        self._was_refused = False  # on the present connection
+        self._logged_reasons: set[str] = set()  # why connections have failed since the node was last registered
+        self._was_refused = False  # the registry has refused this node on the present connection
         self._closed = False
 
     def start(self) -> None:
@@ -76,10 +73,10 @@ class Discovery:
             self._channel.send(wire.frame(wire.encode(request)))
 
     def register(self) -> None:
-        """Say where this node is. To be called again if that changes."""
+        """Send this node's address and cluster to the registry. Call it again when either changes."""
         if self._channel is not None:
             self.ask({"op": "register", **self._introduce()}, self._registered)
-            self._schedule(REPLY_S, partial(self._channel.end, f"no answer within {REPLY_S:g} s"))
+            self._schedule(REPLY_TIMEOUT_S, partial(self._channel.end, f"no answer within {REPLY_TIMEOUT_S:g} s"))
 
     def close(self) -> None:
         """Tell the registry that the node leaves, and close the connection. May be called twice."""
@@ -107,20 +104,20 @@ class Discovery:
         self._waiting.clear()
         if self._closed:
             return
-        if not was_refused:  # else the registry has said why
+        if not was_refused:  # after a refusal, keep the registry's own explanation as the warning
             where = wire.format_address(*self._address)
-            if self._reasons and channel.reason not in self._reasons:
+            if self._logged_reasons and channel.reason not in self._logged_reasons:
                 log.info("The registry at %s still can't be reached (%s).", where, channel.reason)
             self._warn(
                 f"The registry at {where} can't be reached ({channel.reason}). New nodes can't join until it is back; "
                 "if they are given another registry, they begin a second cluster.",
-                is_new=not self._reasons,
+                is_new=not self._logged_reasons,
             )
-            self._reasons.add(channel.reason)
+            self._logged_reasons.add(channel.reason)
         self._schedule(RETRY_S, self._connect)
 
     def _schedule(self, delay_s: float, fn: Callable[[], None]) -> None:
-        """Call `fn` later, instead of what was scheduled before."""
+        """Call `fn` after `delay_s`. There is only one timer, so this cancels the call that was scheduled before."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, fn)
@@ -138,8 +135,8 @@ class Discovery:
         if reply.get("error") == Unauthorized.code and self._encrypt is None and self._introduce()["cluster"] is None:
             raise Fatal("The registry is secured; start this node with --join and a code from `ddb invite`.")
         if reply.get("ok") is not True:
-            is_ours = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
-            self._refused(str(reply.get("message", NOT_A_REGISTRY)), is_ours)
+            is_our_registry = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
+            self._refused(str(reply.get("message", NOT_A_REGISTRY)), is_our_registry)
             if reply.get("replaced") is True and self._on_replaced is not None:
                 self._on_replaced(str(reply["message"]))
             return
@@ -161,7 +158,7 @@ class Discovery:
         self.was_asked = True
         self.registered = True
         self._was_refused = False
-        self._reasons.clear()
+        self._logged_reasons.clear()
         self._on_replaced = None
         self.removed = tuple(map(str, reply.get("removed", ())))
         if type(warning := reply.get("warning")) is str:
@@ -175,18 +172,19 @@ class Discovery:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)
 
-    def _refused(self, why: str, is_ours: bool = False) -> None:
-        """The registry does not take this node. Unless it `is_ours`, it has another cluster, or is no registry."""
+    def _refused(self, why: str, is_our_registry: bool = False) -> None:
+        """Warn that the registration was refused, and retry in a second. `is_our_registry` is false if the server at
+        that address serves another cluster, or is no registry at all."""
         self._was_refused = True
         where = wire.format_address(*self._address)
-        if is_ours:
+        if is_our_registry:
             self._warn(f"The registry at {where} refuses this node: {why}")
         else:
             self._warn(f"{where} is not this node's registry: {why}")
         self._schedule(1.0, self.register)
 
     def _warn(self, message: str, is_new: bool = True) -> None:
-        """Make `message` the warning. Log it if it `is_new`, unless the last one was the same."""
+        """Make `message` the current warning. Log it too if `is_new` is true and it was not the last message logged."""
         self.warning = message
         if is_new and self._logged != message:
             self._logged = message

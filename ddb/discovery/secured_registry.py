@@ -1,7 +1,7 @@
-"""The secured part of a registry. It is the authority of its cluster, and serves only machines that belong to it.
+"""The secured part of a registry. It is its cluster's certificate authority, and serves only the cluster's machines.
 
 Invariants:
-- A machine speaks only for its own node, and shows its certificate for that.
+- A machine may register or unregister only its own node, and proves who it is with its certificate.
 - A machine that was removed from the cluster is refused.
 - Only the operator of the registry can have it serve another cluster.
 """
@@ -30,38 +30,38 @@ from ddb.security.tls import TlsSocket, machine_of
 
 log = logging.getLogger("ddb.security.secured_registry")  # the registry prints this name
 
-CONSENT_S: Final = 600.0
-ID_CHARACTERS_MIN: Final = 36  # so that a name is not taken for an id
+CONSENT_S: Final = 600.0  # how long the operator's consent to serve another cluster is valid
+ID_CHARACTERS_MIN: Final = 36  # the length of a UUID; a shorter string is probably a node's name, given by mistake
 FOR_MACHINES: Final = frozenset({"register", "unregister", "bootstrap"})
 
 Request = dict[str, Any]
 
 
 class SecuredRegistry:
-    """The part of a registry that secures it. Until `begin` is called, everybody is served. `bootstrap` remembers the
-    cluster, in `directory`."""
+    """The part of a registry that secures it. Until `begin` is called, everybody is served. `bootstrap` holds the
+    registry's saved state, and `directory` is its data directory."""
 
     def __init__(self, bootstrap: Bootstrap, directory: Path, now: Callable[[], float]) -> None:
-        self.address = ""  # of the registry
+        self.address = ""  # the registry's own address, as it is shown to nodes and clients
         self._now = now
         self._bootstrap = bootstrap
         self._directory = directory
         self._issuer: Issuer | None = None
         self._successor = ""  # the node whose cluster the operator lets replace the present one
-        self._consent_ends_s = 0.0
+        self._consent_ends_at = 0.0
 
     def begin(self, hosts: list[str]) -> Issuer:
-        """Be the authority of the cluster. Its files are made at the first time. Clients reach this registry at these
-        `hosts`. Raises StartupError."""
+        """Start acting as the cluster's certificate authority. The first start creates the authority's files. `hosts`
+        are the names and addresses at which clients reach this registry. Raises StartupError."""
         directory = self._directory
         is_new = not (directory / AUTHORITY).exists()
         authority = Authority.new() if is_new else None
         if authority is not None:
-            if self._bootstrap.grant.cluster is not None:  # it runs, and has to be secured node by node
+            if self._bootstrap.grant.cluster is not None:  # a running cluster must be secured node by node
                 self._bootstrap.change(open=True)
             else:
                 token = new_token()
-                (directory / ADMIN).unlink(missing_ok=True)  # of an interrupted start
+                (directory / ADMIN).unlink(missing_ok=True)  # an interrupted start may have left this file
                 Credentials((f"registry={self.address}",), authority.certificate, token).save(directory / ADMIN)
                 self._bootstrap.change(admin=hash_token(token))
         self._issuer = issuer = Issuer(directory, hosts, authority)
@@ -77,8 +77,8 @@ class SecuredRegistry:
         return issuer
 
     def _check_credentials(self, path: Path) -> None:
-        """Tell if the registry has moved since it wrote the credentials in `path`."""
-        with contextlib.suppress(BadRequest):  # whoever uses them is told what is wrong
+        """Tell the operator if the credentials in `path` name another address than the registry's present one."""
+        with contextlib.suppress(BadRequest):  # a damaged file is reported when a client tries to use it
             servers = Credentials.load(path).servers
             if len(servers) == 1 and servers[0] != f"registry={self.address}":
                 say(f'They name "{servers[0]}". If that does not work, write "registry={self.address}" there.')
@@ -105,8 +105,8 @@ class SecuredRegistry:
         return not {id, machine_of(id)}.isdisjoint(self._bootstrap.grant.removed)
 
     def check(self, request: Request, connection: ClientConnection) -> None:
-        """Raise an error if `request` may not come from there: a node is spoken for by its own machine, if that was not
-        removed."""
+        """Raise an error if `connection` may not send `request`. A request about a node must come from that node's own
+        machine, and the machine must not have been removed."""
         op, id = request["op"], str(request.get("id"))
         if op == "invite" and not connection.is_local:
             raise Forbidden("Only the registry's own host may do that: run `ddb invite` there.")
@@ -127,24 +127,25 @@ class SecuredRegistry:
             )
 
     def may_replace(self, id: str, other: str) -> bool:
-        """Whether the node `id` may take the place of `other` because it says the same address."""
-        return self._issuer is None or machine_of(id) == machine_of(other)  # else anybody could drive a node away
+        """Whether the node `id` may push the node `other` off the list by registering with the same address."""
+        # In a secured cluster, both must be on one machine. Otherwise any machine could push any node off the list.
+        return self._issuer is None or machine_of(id) == machine_of(other)
 
     # --- the cluster --------------------------------------------------------------------------------------------
 
     @property
     def is_lost(self) -> bool:
-        """Whether this registry has only its authority back, and not its other data. Any machine with a certificate
-        could now pose as the cluster, also one that was removed."""
+        """Whether this registry has the files of its certificate authority, but has lost the record of its cluster. It
+        then can't tell who was removed, so any machine with a certificate could pose as the cluster."""
         grant = self._bootstrap.grant
         return self._issuer is not None and grant.cluster is None and grant.admin is None
 
     def wants_cluster_of(self, id: str) -> bool:
         """Whether the operator lets the cluster of the node `id` replace the present one."""
-        return id == self._successor and self._now() < self._consent_ends_s
+        return id == self._successor and self._now() < self._consent_ends_at
 
     def consent_command(self, id: str) -> str:
-        """The command by which the operator agrees to that."""
+        """The command with which the operator lets the cluster of the node `id` replace the present one."""
         return f"{self._invite_command} --cluster-of {id}"
 
     def expect_consent(self, node: Contact) -> None:
@@ -158,16 +159,17 @@ class SecuredRegistry:
             )
 
     def has_registered(self, request: Request) -> None:
-        """A member has registered. It says whether its cluster is secured, and who was removed."""
+        """Learn from a member's `register` request whether its cluster is secured, and who was removed from it."""
         grant = self._bootstrap.grant
         if request.get("secured") is True and grant.open:
             grant = replace(grant, open=False)
             log.info("The cluster is secured now. Plain connections are refused.")
         if request["id"] == self._successor:
-            self._successor = ""  # from now on, its removed machines are refused, too
+            self._successor = ""  # the consent is used up, so `check` no longer exempts this node
             own = request["id"], machine_of(request["id"])
             grant = replace(grant, removed=tuple(name for name in grant.removed if name not in own))
-        if self._issuer is not None and not grant.open:  # else anybody can say this
+        # Believe reports of removals only if all connections need a certificate. Otherwise anybody could send one.
+        if self._issuer is not None and not grant.open:
             ids = request.get("removed", [])
             if type(ids) is not list or not all(type(id) is str for id in ids):
                 raise BadRequest("`removed` must be a list of ids.")
@@ -182,9 +184,11 @@ class SecuredRegistry:
         return self._issuer
 
     def _show_code(self, why: str) -> None:
-        """Show the command for the next node, but no code in the system's journal, which others may read."""
+        """Print the command with which the next node can join. If standard error goes to systemd's journal, which
+        others may read, print only how to get a join code."""
         stderr = os.fstat(2)
-        journal = os.environ.get("JOURNAL_STREAM")  # systemd sets it for all its children
+        # Every descendant of a service inherits this variable, even if its standard error goes elsewhere.
+        journal = os.environ.get("JOURNAL_STREAM")
         if journal == f"{stderr.st_dev}:{stderr.st_ino}":
             say(f"{why.partition('To add')[0]}`{self._invite_command}` creates codes for new nodes.")
         else:
@@ -192,11 +196,11 @@ class SecuredRegistry:
             say(f"  {join_command(self.address, self._secured().invite())}")
 
     def authority(self, request: Request) -> Request:
-        """The certificate of the authority."""
+        """The operation `authority`: return the certificate of the cluster's certificate authority."""
         return {"authority": self._secured().authority.certificate}
 
     def join(self, request: Request) -> Request:
-        """The certificate for a node with a join code."""
+        """The operation `join`: issue a certificate to a node that presents a valid join code."""
         issuer = self._secured()
         had_joined = bool(issuer.keys_of(str(request.get("id"))))
         certificate, is_new = issuer.join(request)
@@ -207,11 +211,12 @@ class SecuredRegistry:
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:
-        """A new join code for so many `uses`. Or let the cluster of the node `cluster_of` replace the present one."""
+        """The operation `invite`: create a join code that works `uses` times. With the field `cluster_of`, it instead
+        records the operator's consent that the cluster of that node may replace the present one."""
         if (node := request.get("cluster_of")) is not None:
             if type(node) is not str or len(node) < ID_CHARACTERS_MIN:
                 raise BadRequest("The id of a node is wanted, as in the message that showed this command.")
-            self._successor, self._consent_ends_s = node, self._now() + CONSENT_S
+            self._successor, self._consent_ends_at = node, self._now() + CONSENT_S
             return {"cluster_of": node}
         uses = wire.optional(request, "uses", 1)
         if type(uses) is not int or not 1 <= uses <= USES_MAX:

@@ -1,6 +1,6 @@
-"""What a node takes from outside: clocks, chance, disk, network and threads.
+"""What a node takes from outside: clocks, randomness, disk, network and threads.
 
-A node uses `OperatingSystem` and nothing else of the outside. The simulator overrides all of its methods
+A node reaches the outside only through `OperatingSystem`. The simulator overrides all of its methods
 (tools/sim/host.py), and so runs the same code as production.
 """
 
@@ -36,14 +36,16 @@ class OperatingSystem:
 
     def wall_ms(self) -> int:
         """The time of day, in milliseconds since 1970."""
-        return max(time.time_ns() // 1_000_000, 0)  # the clock may say 1969, and what is written must be readable
+        # A wrong clock may be before 1970. A negative time in the log could not be read back.
+        return max(time.time_ns() // 1_000_000, 0)
 
     def new_id(self) -> str:
-        """An id that nobody else has."""
+        """A new, globally unique id."""
         return str(uuid.uuid4())
 
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
-        """A server at this address, and at this Unix socket. Raises StartupError."""
+        """Open a server on `host` and `port`, and also on the Unix socket `socket_path`, if given. Raises
+        StartupError."""
         return Server(self.loop, host, port, limits, socket_path)
 
     def writer(
@@ -53,18 +55,18 @@ class OperatingSystem:
         on_failure: Callable[[BaseException], None],
         on_space: Callable[[bool], None],
     ) -> LogWriter:
-        """The writer of `log`."""
+        """Create the writer that saves to `log` on a thread of its own. The callbacks run on the event loop."""
         writer = LogWriter(log, self.loop.post, on_saved, on_failure, on_space)
         writer.post_saved = partial(self.loop.post_lazily, lambda: writer.is_awaited)
         return writer
 
     def background(self) -> Worker:
-        """A new thread for long work."""
+        """Start a thread for slow work that must not block the event loop."""
         return Worker(self.loop.post)
 
 
 class Worker:
-    """A thread that does long work, one piece after the other, while the loop goes on."""
+    """A thread that runs slow jobs, one after the other, while the event loop goes on."""
 
     def __init__(self, post: Callable[..., None]) -> None:
         self._post = post
@@ -73,11 +75,11 @@ class Worker:
         self._thread.start()
 
     def run(self, work: Callable[[], Any], done: Done) -> None:
-        """Do `work`, then have `done(result, error)` called on the loop."""
+        """Run `work` on the thread, then have `done(result, error)` called on the event loop."""
         self._queue.put((work, done))
 
     def close(self) -> None:
-        """Finish the present piece, and take no more."""
+        """End the thread after the jobs that are already queued. Waits for it for at most 30 seconds."""
         self._queue.put(None)
         self._thread.join(timeout=30.0)
 

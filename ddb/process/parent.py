@@ -1,8 +1,8 @@
 """A server that a program has started (tools/local/child.py) ends with that program, and keeps its own log short.
 
-The program names itself in a variable, and holds the other end of the server's standard input. It has ended when the
-server has another parent, or when that input ends. Neither sign is enough alone: a program that replaces itself with
-`exec` keeps its process id, and the forks of a program keep the pipe open.
+The program puts its process id in an environment variable, and holds the other end of the server's standard input. The
+program counts as ended when the server's parent process changes, or when that input closes. Neither sign is enough
+alone: a program that replaces itself with `exec` keeps its process id, and the forks of a program keep the pipe open.
 
 Invariants:
 - Once the program has ended, the server leaves as on SIGTERM. After LEAVE_S, it kills itself.
@@ -20,9 +20,9 @@ import threading
 import time
 from typing import Final
 
-PID: Final = "DDB_PARENT"  # the variable that holds the program's process id
+PID: Final = "DDB_PARENT"  # the environment variable that holds the program's process id
 POLL_S: Final = 0.2
-LEAVE_S: Final = 10.0  # longer than all steps of cluster/departure.py
+LEAVE_S: Final = 10.0  # longer than a graceful shutdown can take (cluster/departure.py)
 LOG_BYTES_MAX: Final = 8 << 20
 LOG_BYTES_KEPT: Final = 1 << 20
 STDIN: Final = 0
@@ -30,26 +30,27 @@ STDERR: Final = 2
 
 
 def exists() -> bool:
-    """Whether a program has started this server."""
+    """Whether this server was started by a program through ddb, as with `ddb.start_node`, and must end with it."""
     return bool(os.environ.get(PID))
 
 
 def started_message(address: str, doing: str) -> str:
-    """The line with which a server says that its start is over. Two may have been given one log by mistake, so
-    the line names the process."""
+    """The log line with which a server tells its parent that it is ready. It names the process, because two servers may
+    have been given the same log file by mistake."""
     return f"process {os.getpid()} has started at {address} and {doing}"
 
 
 def started_address(pid: int, log: bytes) -> str | None:
-    """The address in the `started_message` of the process `pid`, if the log has that."""
+    """The address in the `started_message` of the process `pid`, or None if `log` does not have that line yet."""
     found = re.search(rb"process %d has started at (\S+) and " % pid, log)
     return found[1].decode() if found else None
 
 
 def follow() -> None:
-    """End this server with the program that has started it, if there is one."""
+    """If a program has started this server, start a thread that ends the server when that program ends."""
     if exists():
-        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the program's thread may have blocked SIGTERM
+        # A child inherits blocked signals, and the thread that started this server may have blocked SIGTERM.
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
         threading.Thread(target=_watch, args=(os.environ[PID],), name="parent", daemon=True).start()
 
 
@@ -62,8 +63,9 @@ def _watch(pid: str) -> None:
 
 
 def trim_log(handle: int, bytes_max: int) -> None:
-    """Keep only the last lines of a log that is longer than `bytes_max`. It is open for reading and appending."""
-    with contextlib.suppress(OSError):  # a full disk is no reason to end
+    """If the log file is longer than `bytes_max`, cut it to its last lines. `handle` must be open for reading and
+    appending."""
+    with contextlib.suppress(OSError):  # an error such as a full disk must not end the caller
         size = os.fstat(handle).st_size
         if size > bytes_max:
             _, _, lines = os.pread(handle, bytes_max, size - LOG_BYTES_KEPT).partition(b"\n")

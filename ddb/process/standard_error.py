@@ -3,9 +3,9 @@
 A thread writes the lines. O_NONBLOCK would be simpler, but it changes the pipe or terminal for all who share it.
 
 Invariants:
-- At most WAITING_BYTES_MAX wait. Beyond that, the oldest lines are dropped, because the last ones say why a server
-  ended. Lines are written whole and in order, and a line in the place of each gap says how many are missing.
-- A process that ends writes what waits, but waits for its reader for ENDING_S at most.
+- At most WAITING_BYTES_MAX are buffered. Beyond that, the oldest lines are dropped, because the last ones say why a
+  server ended. Lines are written whole and in order, and a warning at each gap says how many lines are missing.
+- At exit, the process writes the buffered lines, but waits for a slow reader for at most ENDING_S.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Final
 from ddb.util.plural import plural
 
 WAITING_BYTES_MAX: Final = 1 << 20
-PIECE_BYTES: Final = 4096  # a pipe on Linux takes so much at once, without mixing in what other processes write
+PIECE_BYTES: Final = 4096  # on Linux, a write of up to this size to a pipe is never mixed with those of others
 ENDING_S: Final = 3.0
 
 
@@ -36,10 +36,10 @@ class LineWriter(io.TextIOBase):
         self._handle = handle
         self._encoding = encoding
         self._changed = threading.Condition()
-        self._begun = ""  # a line that lacks its end
+        self._partial_line = ""  # the text written since the last newline
         self._lines: deque[bytes] = deque()
         self._waiting_bytes = 0
-        self._untold = 0  # lines that were dropped before the first of `_lines`
+        self._unreported_drops = 0  # dropped lines that no warning in the output has reported yet
         self._is_writing = False
         threading.Thread(target=self._work, name="stderr", daemon=True).start()
 
@@ -48,7 +48,7 @@ class LineWriter(io.TextIOBase):
 
     def write(self, text: str) -> int:
         with self._changed:
-            *lines, self._begun = (self._begun + text).split("\n")
+            *lines, self._partial_line = (self._partial_line + text).split("\n")
             for line in lines:
                 self._lines.append(f"{line}\n".encode(self._encoding, "backslashreplace"))
                 self._waiting_bytes += len(self._lines[-1])
@@ -57,9 +57,10 @@ class LineWriter(io.TextIOBase):
         return len(text)
 
     def finish(self, timeout_s: float = ENDING_S) -> None:
-        """Wait until all is written, for `timeout_s` at most. After half of that, a slow reader gets only the end."""
+        """Wait for at most `timeout_s` until all lines are written. After half of that time, drop all but the last few
+        lines, so that a slow reader still gets those."""
         with self._changed:
-            self.write("\n" if self._begun else "")
+            self.write("\n" if self._partial_line else "")
             for _ in range(2):
                 self._changed.wait_for(lambda: not self._lines and not self._is_writing, timeout_s / 2)
                 self._keep_last(PIECE_BYTES)
@@ -68,7 +69,7 @@ class LineWriter(io.TextIOBase):
         while self._waiting_bytes > bytes_max and len(self._lines) > 1:
             self._waiting_bytes -= len(self._lines.popleft())
             self.dropped += 1
-            self._untold += 1
+            self._unreported_drops += 1
 
     def _work(self) -> None:
         while True:
@@ -93,21 +94,21 @@ class LineWriter(io.TextIOBase):
         while self._lines and (not piece or len(piece) + len(self._lines[0]) <= PIECE_BYTES):
             piece += self._lines.popleft()
         self._waiting_bytes -= len(piece)
-        untold, self._untold = self._untold, 0
-        if not untold:
+        drops, self._unreported_drops = self._unreported_drops, 0
+        if not drops:
             return piece
-        lines = plural(untold, "line", commas=False)
+        lines = plural(drops, "line", commas=False)
         gap = f"{lines} of this log had to be dropped here, because standard error was not read in time"
         return f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 WARNING {gap}\n".encode() + piece
 
 
 def never_wait() -> None:
-    """Replace `sys.stderr` with a LineWriter, for the log and for tracebacks. A file stays as it is: it has no reader
-    to wait for, and so it has every line even after SIGKILL."""
+    """Replace `sys.stderr` with a LineWriter, for the log and for tracebacks. If standard error is a regular file,
+    leave it alone: a file has no reader to wait for, and direct writes lose no line even on SIGKILL."""
     try:
         handle = sys.stderr.fileno()
         is_file = stat.S_ISREG(os.fstat(handle).st_mode)
-    except (AttributeError, OSError):  # it was closed before the start, or is no stream of the system
+    except (AttributeError, OSError):  # standard error is closed, or is an object without a file descriptor
         return
     if not is_file and not isinstance(sys.stderr, LineWriter):
         sys.stderr = writer = LineWriter(handle, sys.stderr.encoding)

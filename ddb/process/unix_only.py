@@ -1,4 +1,4 @@
-"""The servers import this first. On Windows it ends the process with one line, before another import fails."""
+"""The servers import this first. On Windows it exits with a clear message, before a Unix-only import can fail."""
 
 import sys
 
