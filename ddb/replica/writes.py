@@ -110,6 +110,8 @@ class Writes:
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
         self._queue_bytes = 0  # the sum of the sizes of the queued writes
+        self._half_full_count = (self._bounds.writes_waiting_max + 1) // 2
+        self._half_full_bytes = (self._bounds.writes_waiting_bytes_max + 1) // 2
         self._last_number = 0  # the `number` of the newest write
         # By user id: the fraction of the queue that the user's writes take. `_admits` computes it when needed, and
         # `expire` discards it.
@@ -137,12 +139,8 @@ class Writes:
             inner = inner[-1]
         is_plain_put = inner[0] == "put" and len(inner) == 3
         size = len(entry) if is_plain_put and type(inner[2]) is bytes else _size(entry)
-        bounds = self._bounds
         # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
-        is_half_full = (
-            2 * len(self._queue) >= bounds.writes_waiting_max
-            or 2 * self._queue_bytes >= bounds.writes_waiting_bytes_max
-        )
+        is_half_full = len(self._queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
         if is_half_full and not self._admits(command, size):
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
@@ -212,13 +210,17 @@ class Writes:
         writes = self._take_batch(now)
         if writes:
             level = self._raft.config.level
-            entries = [write.entry for write in writes]
-            commands = [write.command for write in writes]
-            for position, write in enumerate(writes):
+            entries: list[bytes] = []
+            commands: list[Command] = []
+            for write in writes:
                 # The effect of some writes depends on the cluster's feature level (cluster/upgrades.py). Their entries
                 # record the level, so that a replay after an upgrade has the same effect. No plain put depends on it.
-                if not write.is_plain_put:
-                    entries[position], commands[position] = at_level(level, write.entry, write.command)
+                if write.is_plain_put:
+                    entry, command = write.entry, write.command
+                else:
+                    entry, command = at_level(level, write.entry, write.command)
+                entries.append(entry)
+                commands.append(command)
             batch = self._raft.propose(entries, commands, self._wall_ms())
             self._proposed.append(_Proposal(batch.first, batch.term, now, writes))
 
