@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from ddb.client.transport.connections import Connections
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
 from ddb.client.undo import Request, Undo, pending
 
 FORGOTTEN_MAX: Final = 100  # clients that a program did not close; the sessions of earlier ones expire
@@ -55,14 +55,14 @@ def close_at_exit(pool: Pool) -> None:
     register()
 
 
-def close_later(known: Knowledge, timeout_s: float, requests: Iterable[Request]) -> None:
+def close_later(cluster: ClusterView, timeout_s: float, requests: Iterable[Request]) -> None:
     """Send the `requests` that close a client's sessions when this process ends."""
-    _forgotten.append((os.getpid(), known, timeout_s, list(requests)))
+    _forgotten.append((os.getpid(), cluster, timeout_s, list(requests)))
 
 
 _cleanup: Cleanup
 _pools: Final[weakref.WeakSet[Pool]] = weakref.WeakSet()
-_forgotten: Final[deque[tuple[int, Knowledge, float, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
+_forgotten: Final[deque[tuple[int, ClusterView, float, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
 _registered: Final[set[int]] = set()  # the processes in which `multiprocessing` knows of `_at_exit`
 
 
@@ -86,8 +86,8 @@ def register() -> None:
 def _at_exit() -> None:
     """Finish the undos, and close the sessions of the clients that the program has not closed."""
     while undos := pending():
-        with _connect(undos[0].known, undos[0].timeout_s) as connections:
-            _cleanup.finish_undos(connections, pending(undos[0].known))
+        with _connect(undos[0].cluster, undos[0].timeout_s) as connections:
+            _cleanup.finish_undos(connections, pending(undos[0].cluster))
     for pool in list(_pools):
         pool._forget()
     _close_forgotten()
@@ -95,19 +95,19 @@ def _at_exit() -> None:
 
 def _close_forgotten() -> None:
     """Close the sessions of each user of each cluster together. Stop at the first cluster that does not serve."""
-    groups: dict[object, tuple[Knowledge, float, list[Request]]] = {}
+    groups: dict[object, tuple[ClusterView, float, list[Request]]] = {}
     while _forgotten:
-        process, known, timeout_s, requests = _forgotten.pop()
+        process, cluster, timeout_s, requests = _forgotten.pop()
         if process == os.getpid():
-            user = (known.cluster, tuple(known.given), known.credentials and known.credentials.token)
-            groups.setdefault(user, (known, timeout_s, []))[2].extend(requests)
-    for known, timeout_s, requests in groups.values():
-        with _connect(known, timeout_s) as connections:
+            user = (cluster.cluster_id, tuple(cluster.given), cluster.credentials and cluster.credentials.token)
+            groups.setdefault(user, (cluster, timeout_s, []))[2].extend(requests)
+    for cluster, timeout_s, requests in groups.values():
+        with _connect(cluster, timeout_s) as connections:
             _cleanup.send_last(connections, requests)
-        if connections.known.state != "connected":
+        if connections.cluster.state != "connected":
             break
 
 
-def _connect(known: Knowledge, timeout_s: float) -> contextlib.closing[Connections]:
-    """Connections with a copy of `known`, so that the client stays usable for the rest of the program."""
-    return contextlib.closing(Connections(dataclasses.replace(known, closed=False, on_state=[]), timeout_s))
+def _connect(cluster: ClusterView, timeout_s: float) -> contextlib.closing[Connections]:
+    """Connections with a copy of `cluster`, so that the client stays usable for the rest of the program."""
+    return contextlib.closing(Connections(dataclasses.replace(cluster, closed=False, on_state=[]), timeout_s))

@@ -19,73 +19,73 @@ from typing import Final
 from ddb.client.runtime.threads import Monitor
 
 SERIES_MIN: Final = 3  # locks in quick succession, from which on another is expected
-SPARES_MAX: Final = 16
+PREFETCHED_MAX: Final = 16
 YOUNG_SHARE: Final = 0.1  # of its ttl, for which a spare may be used
 YOUNG_MAX_S: Final = 1.0
 
 
 @dataclass(eq=False)
-class Spare:
-    """The lease `id` in the `cluster`, which has no keys. The `process` asked for it just after `asked_s`."""
+class PrefetchedLease:
+    """The lease `id` in the `cluster_id`, which has no keys. The `process` asked for it just after `asked_at`."""
 
     id: int
-    cluster: object
+    cluster_id: object
     ttl_s: float
-    asked_s: float
+    asked_at: float
     process: int
 
 
-_of_program: Final[weakref.WeakSet[Spare]] = weakref.WeakSet()
+_of_program: Final[weakref.WeakSet[PrefetchedLease]] = weakref.WeakSet()
 _of_program_lock: Final = Monitor()
 
 
-def spares_in(cluster: object) -> set[int]:
-    """The ids of the spares that the clients of this program keep in `cluster`."""
+def prefetched_in(cluster_id: object) -> set[int]:
+    """The ids of the spares that the clients of this program keep in `cluster_id`."""
     with _of_program_lock.lock:
-        return {spare.id for spare in _of_program if spare.cluster == cluster}
+        return {prefetched.id for prefetched in _of_program if prefetched.cluster_id == cluster_id}
 
 
-class Spares:
+class PrefetchedLeases:
     """The spares of one client. Only one task at a time may call it."""
 
     def __init__(self) -> None:
-        self._spares: list[Spare] = []
+        self._leases: list[PrefetchedLease] = []
         self._ttl_s: float | None = None  # of the last lock that was released
-        self._released_s = -math.inf
+        self._released_at = -math.inf
         self._series = 0  # how many locks were asked for, each soon after a release
 
-    def take(self, ttl_s: float, now_s: float) -> Spare | None:
+    def take(self, ttl_s: float, now: float) -> PrefetchedLease | None:
         """Note that a lock needs a lease. Returns a spare for it, if there is one."""
-        follows = ttl_s == self._ttl_s and _is_young(ttl_s, now_s - self._released_s)
+        follows = ttl_s == self._ttl_s and _is_young(ttl_s, now - self._released_at)
         self._series = self._series + 1 if follows else 1
-        for spare in self._own():
-            if spare.ttl_s == ttl_s and _is_young(ttl_s, now_s - spare.asked_s):
-                self._spares.remove(spare)
-                return spare
+        for prefetched in self._own():
+            if prefetched.ttl_s == ttl_s and _is_young(ttl_s, now - prefetched.asked_at):
+                self._leases.remove(prefetched)
+                return prefetched
         return None
 
-    def release(self, ttl_s: float, now_s: float) -> bool:
+    def release(self, ttl_s: float, now: float) -> bool:
         """Note that a lock is released. Returns whether to ask for a spare."""
         self._ttl_s = ttl_s
-        self._released_s = now_s
-        return self._series >= SERIES_MIN and len(self._spares) < SPARES_MAX
+        self._released_at = now
+        return self._series >= SERIES_MIN and len(self._leases) < PREFETCHED_MAX
 
-    def add(self, lease: int, cluster: object, ttl_s: float, asked_s: float) -> None:
+    def add(self, lease: int, cluster_id: object, ttl_s: float, asked_at: float) -> None:
         """Keep a lease that was granted."""
-        spare = Spare(lease, cluster, ttl_s, asked_s, os.getpid())
-        self._spares.append(spare)
+        prefetched = PrefetchedLease(lease, cluster_id, ttl_s, asked_at, os.getpid())
+        self._leases.append(prefetched)
         with _of_program_lock.lock:
-            _of_program.add(spare)
+            _of_program.add(prefetched)
 
-    def remove(self, now_s: float, young_too: bool = False) -> list[Spare]:
+    def remove(self, now: float, young_too: bool = False) -> list[PrefetchedLease]:
         """Forget the spares that are too old to be used. Returns those that have not expired, to be revoked."""
-        removed = [one for one in self._own() if young_too or not _is_young(one.ttl_s, now_s - one.asked_s)]
-        self._spares = [one for one in self._own() if one not in removed]
-        return [one for one in removed if now_s < one.asked_s + one.ttl_s]
+        removed = [one for one in self._own() if young_too or not _is_young(one.ttl_s, now - one.asked_at)]
+        self._leases = [one for one in self._own() if one not in removed]
+        return [one for one in removed if now < one.asked_at + one.ttl_s]
 
-    def _own(self) -> list[Spare]:
+    def _own(self) -> list[PrefetchedLease]:
         """A forked process leaves the others to its parent."""
-        return [spare for spare in self._spares if spare.process == os.getpid()]
+        return [prefetched for prefetched in self._leases if prefetched.process == os.getpid()]
 
 
 def _is_young(ttl_s: float, age_s: float) -> bool:

@@ -279,9 +279,9 @@ def history_page(reply: Mapping[str, Any]) -> HistoryPage:
 
 
 def _change(record: Mapping[str, Any]) -> Change:
-    told = event(record)
+    base = event(record)
     more = record.get("created"), record["term"], record["at"], record.get("client")
-    return Change(told.kind, told.key, told.value, told.rev, told.version, *more)
+    return Change(base.kind, base.key, base.value, base.rev, base.version, *more)
 
 
 def leases(reply: Mapping[str, Any]) -> tuple[LeaseInfo, ...]:

@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
 from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
 
 _log = logging.getLogger("ddb.client")
@@ -29,8 +29,8 @@ class Undo:
     can finish an undo, however far its background task has got. Two objects with the same last request are one undo.
     """
 
-    def __init__(self, known: Knowledge, timeout_s: float, requests: Sequence[Request], risk: str) -> None:
-        self.known = known
+    def __init__(self, cluster: ClusterView, timeout_s: float, requests: Sequence[Request], risk: str) -> None:
+        self.cluster = cluster
         self.timeout_s = timeout_s  # of the client
         self._requests = requests
         self._risk = risk
@@ -63,6 +63,6 @@ class Undo:
             _log.warning("%s: %s", self._risk, reason)
 
 
-def pending(known: Knowledge | None = None) -> list[Undo]:
-    """The pending undos of the client that has the knowledge `known`, or of all clients."""
-    return [undo for undo in list(_undos.values()) if undo.is_pending and (known is None or undo.known is known)]
+def pending(cluster: ClusterView | None = None) -> list[Undo]:
+    """The pending undos of the client that has the knowledge `cluster`, or of all clients."""
+    return [undo for undo in list(_undos.values()) if undo.is_pending and (cluster is None or undo.cluster is cluster)]

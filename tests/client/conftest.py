@@ -35,9 +35,9 @@ def hang_guard() -> Iterator[None]:
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """No attempt of a call runs out of time before the call does. So on a slow machine, too, the client repeats a
     request only if the test wants that."""
-    for name in ("READ_ATTEMPT_S", "DOUBTFUL_S", "ASIDE_S"):
+    for name in ("READ_ATTEMPT_S", "UNVERIFIED_TIMEOUT_S", "PROBE_TIMEOUT_S"):
         monkeypatch.setattr(failover, name, HOUR_S)
-    for module, name in itertools.product((watch, aio_watch), ("HEAD_FIRST_S", "ASIDE_S")):
+    for module, name in itertools.product((watch, aio_watch), ("FIRST_REPLY_S", "PROBE_TIMEOUT_S")):
         monkeypatch.setattr(module, name, HANG_S)
 
 

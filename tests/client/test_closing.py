@@ -230,7 +230,7 @@ def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
     db = ddb.connect(server.address, discover=False, timeout_s=HOUR_S)
     leases = [db.lease(HOUR_S).keep() for _ in range(20)]
     server.silent = True
-    for name in ("READ_ATTEMPT_S", "ASIDE_S"):
+    for name in ("READ_ATTEMPT_S", "PROBE_TIMEOUT_S"):
         monkeypatch.setattr(f"ddb.client.transport.failover.{name}", 0.05)
     db.close()
     assert all(lease.lost for lease in leases) and not {name for name in threads() if "lease" in name}
@@ -289,10 +289,10 @@ def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
     FakeLeases(server)
     db = client_of(server, timeout_s=HOUR_S)
     lease = db.lease(HOUR_S)
-    for name in ("READ_ATTEMPT_S", "ASIDE_S"):
+    for name in ("READ_ATTEMPT_S", "PROBE_TIMEOUT_S"):
         monkeypatch.setattr(f"ddb.client.transport.failover.{name}", 0.05)
     server.silent = True
-    lease._due_s = 0
+    lease._due_at = 0
     lease.keep()
     wait(lambda: "lease_keepalive" in server.ops)
     db.close()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ddb import aio, errors
-from ddb.client.runtime.aio import tell
+from ddb.client.runtime.aio import run_callback
 from ddb.client.transport.aio_connections import Link
 from tests.support.harness import Cluster
 
@@ -73,8 +73,8 @@ def test_a_callback_that_awaits_something_cancelled_ends_only_itself(caplog: pyt
     async def work() -> None:
         cancelled = asyncio.get_running_loop().create_future()
         cancelled.cancel()
-        await tell("on_change", lambda: cancelled)
-        telling = asyncio.create_task(tell("on_change", asyncio.sleep, 60))
+        await run_callback("on_change", lambda: cancelled)
+        telling = asyncio.create_task(run_callback("on_change", asyncio.sleep, 60))
         await asyncio.sleep(0)
         telling.cancel()
         with pytest.raises(asyncio.CancelledError):

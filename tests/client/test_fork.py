@@ -86,21 +86,21 @@ def test_a_child_holds_nothing_and_gives_nothing_back_of_its_parents_blocks(clie
         assert not client.barrier("b").wait(0) and "there" in client
 
 
-def test_a_child_leaves_the_spare_lease_to_its_parent(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_leaves_the_prefetched_lease_to_its_parent(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def lease_of_a_lock() -> int:
         with client.lock("l", 6000) as lock:
             return lock.lease.id
 
     monkeypatch.setattr(
         "ddb.client.transport.deadlines.WINDOW_MIN_S", HANG_S
-    )  # a spare that comes too late is not asked for again
+    )  # a prefetched lease that comes too late is not asked for again
     monkeypatch.setattr(prefetched_leases, "YOUNG_MAX_S", 600)
     for _ in range(prefetched_leases.SERIES_MIN + 1):
         lease_of_a_lock()
-    spare = client.call({"op": "lease_list"})["leases"][-1]["lease"]
-    assert in_child(lease_of_a_lock) > spare
+    prefetched = client.call({"op": "lease_list"})["leases"][-1]["lease"]
+    assert in_child(lease_of_a_lock) > prefetched
     assert in_child(client.close) is None
-    assert lease_of_a_lock() == spare
+    assert lease_of_a_lock() == prefetched
 
 
 @pytest.mark.usefixtures("patient")

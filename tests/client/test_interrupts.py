@@ -21,9 +21,9 @@ from ddb import errors
 from ddb.client import undo
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
-from ddb.client.runtime.threads import surely
+from ddb.client.runtime.threads import interrupt_safe_exit
 from ddb.client.transport.connections import Stream
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, frames, put_event, watch_stream
 from tests.support.harness import Cluster, wait
@@ -109,7 +109,7 @@ def test_a_second_interrupt_at_any_moment_neither_loses_an_item_nor_doubles_it(c
             is_interrupted = interrupted_at(moment, get)
         assert not client._risky, "else `close` would wait for it"
         assert queue.get(wait_s=HANG_S) == moment
-        wait(lambda: not undo.pending(client._known))
+        wait(lambda: not undo.pending(client._cluster))
         assert not queue.size()
         if not is_interrupted:
             break
@@ -160,7 +160,7 @@ def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
         def __enter__(self) -> None:
             self.taken = object()
 
-        @surely
+        @interrupt_safe_exit
         def __exit__(self, *_: object) -> None:
             self.taken = None
             raise errors.LockLost("It was lost within its block.")
@@ -213,7 +213,7 @@ def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client)
                 raise KeyboardInterrupt
             return super().call(request, **named)
 
-    with Interrupted(Knowledge(client.servers), 5.0) as other:
+    with Interrupted(ClusterView(client.servers), 5.0) as other:
         barrier = other.barrier("b", ttl_s=60)
         with pytest.raises(KeyboardInterrupt):
             barrier.hold()

@@ -82,7 +82,7 @@ def test_a_callback_that_fails_harms_nobody(server: FakeServer, caplog: pytest.L
         leases.willing = False
         wait(lambda: "a callback of on_lost failed" in caplog.text and lease.lost)
         server.answer = lambda request: {"ok": True, "count": 3, "rev": 1}
-        db._known.turn("lost")
+        db._cluster.set_state("lost")
         assert db.count() == 3
     assert "a callback of on_state failed" in caplog.text
 

@@ -27,12 +27,12 @@ from tests.support.timeouts import HANG_S, HOUR_S
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """No pause of the machine ends a series, and no waiter looks again by itself."""
     monkeypatch.setattr(prefetched_leases, "YOUNG_MAX_S", HOUR_S)
-    monkeypatch.setattr(locks, "LOOK_AGAIN_S", HOUR_S)
+    monkeypatch.setattr(locks, "POLL_S", HOUR_S)
 
 
 @pytest.fixture
 def db(alone: Cluster, client: Client) -> Iterator[Client]:
-    """A client that has a spare lease."""
+    """A client that has a prefetched lease."""
     with ddb.connect(alone.addresses, timeout_s=HOUR_S) as db:
         series(db)
         yield db
@@ -56,7 +56,7 @@ def threads(name: str = "ddb") -> set[threading.Thread]:
 def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runtime, "LOOK_S", HANG_S)
+    monkeypatch.setattr(runtime, "POLL_S", HANG_S)
     monkeypatch.setattr(
         "ddb.client.transport.deadlines.WINDOW_MIN_S", HANG_S
     )  # so no pause of the machine makes a write late
@@ -69,15 +69,15 @@ def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
         ):
             series(db, 10)
         assert (exchange.call_count, start.call_count) == (20, 0)
-        (spare,) = all_leases(client) - leases_before
-        assert spare not in [lease.id for lease in (*db.leases(), *client.leases())]
+        (prefetched,) = all_leases(client) - leases_before
+        assert prefetched not in [lease.id for lease in (*db.leases(), *client.leases())]
     assert all_leases(client) <= leases_before and threads() <= threads_before
 
 
 def test_locks_in_a_series_are_kept_alive_though_the_on_lost_of_another_hangs(
     db: Client, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runtime, "LOOK_S", 0.02)
+    monkeypatch.setattr(runtime, "POLL_S", 0.02)
     monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 5 * HOUR_S)
     told, may_return = threading.Event(), threading.Event()
     lost = db.lock("lost", HOUR_S, on_lost=lambda: (told.set(), may_return.wait(HANG_S)))
@@ -97,7 +97,7 @@ def test_postponed_work_waits_until_a_thread_can_start(
 ) -> None:
     clock = mock.Mock(return_value=0.0)
     monkeypatch.setattr(runtime, "now", clock)
-    monkeypatch.setattr(runtime, "LOOK_S", 0.01)
+    monkeypatch.setattr(runtime, "POLL_S", 0.01)
     done, starter = threading.Event(), runtime.Starter()
     _work = starter.start(lambda _: done.set(), "ddb-work", 10.0)  # work that nobody keeps is forgotten
     with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("no more threads")):
@@ -119,7 +119,9 @@ def test_an_interrupt_at_any_moment_of_a_series_releases_the_lock_at_once(db: Cl
 
 
 @pytest.mark.parametrize("refused_releases", [0, 1])
-def test_a_release_does_not_wait_for_a_spare_that_is_refused(server: FakeServer, refused_releases: int) -> None:
+def test_a_release_does_not_wait_for_a_prefetched_lease_that_is_refused(
+    server: FakeServer, refused_releases: int
+) -> None:
     refusals: dict[str, float] = {}
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -167,20 +169,22 @@ def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client,
         assert waiting.result(HANG_S) is False
 
 
-def test_a_spare_hides_no_lease_of_another_cluster_and_ends_quietly(cluster: Callable[..., Cluster], caplog) -> None:
+def test_a_prefetched_lease_hides_no_lease_of_another_cluster_and_ends_quietly(
+    cluster: Callable[..., Cluster], caplog
+) -> None:
     one, other = cluster(1, registry=False), cluster(1, registry=False)
     with other.client(timeout_s=HANG_S) as elsewhere:
         db = one.client(timeout_s=HANG_S, unreachable_s=0)
 
-        def has_spare() -> bool:
+        def has_prefetched_lease() -> bool:
             with db.lock("printer", HOUR_S):
                 pass
             return bool(db.call({"op": "lease_list"})["leases"])
 
-        wait(has_spare)
-        (spare,) = db.call({"op": "lease_list"})["leases"]
-        granted = [elsewhere.lease(spare["ttl"]).id for _ in range(spare["lease"])]
-        assert spare["lease"] in granted and not db.leases()
+        wait(has_prefetched_lease)
+        (prefetched,) = db.call({"op": "lease_list"})["leases"]
+        granted = [elsewhere.lease(prefetched["ttl"]).id for _ in range(prefetched["lease"])]
+        assert prefetched["lease"] in granted and not db.leases()
         assert [lease.id for lease in elsewhere.leases()] == granted
         one.nodes[0].kill()
         db.close()

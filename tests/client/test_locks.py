@@ -114,7 +114,7 @@ async def test_a_single_lock_takes_three_requests_and_leaves_no_lease(sim: Obser
 
 
 async def series(db: Client, ttl_s: float = 10.0) -> None:
-    """Take so many locks that the client has a spare lease."""
+    """Take so many locks that the client has a prefetched lease."""
     for _ in range(prefetched_leases.SERIES_MIN):
         async with db.lock("series", ttl_s):
             pass
@@ -143,25 +143,27 @@ async def test_in_a_series_each_hold_gets_its_own_lease_with_the_release_before(
 
 
 @simulated()
-async def test_a_spare_is_used_only_while_it_is_young_and_counts_from_before_it_was_asked_for(sim: Observed) -> None:
+async def test_a_prefetched_lease_is_used_only_while_it_is_young_and_counts_from_before_it_was_asked_for(
+    sim: Observed,
+) -> None:
     db = sim.connect()
     await series(db)
     released_s = sim.now
     await asyncio.sleep(0.5)
     async with db.lock("l") as lock:
         assert lock.lease.until_s < released_s + 10
-    (spare,) = sim.leases
+    (prefetched,) = sim.leases
     await asyncio.sleep(prefetched_leases.YOUNG_MAX_S)
     async with db.lock("l") as lock:
-        assert lock.lease.id > spare
-    assert not sim.leases, "the series is over, and its spare was revoked"
+        assert lock.lease.id > prefetched
+    assert not sim.leases, "the series is over, and its prefetched lease was revoked"
     await series(db)
     async with db.lock("l", 20) as lock:
         assert sim.leases[lock.lease.id] == 20_000
 
 
 @simulated()
-async def test_a_free_lock_is_got_at_once_though_the_spare_was_revoked(sim: Observed) -> None:
+async def test_a_free_lock_is_got_at_once_though_the_prefetched_lease_was_revoked(sim: Observed) -> None:
     db = sim.connect()
     await series(db)
     await sim.end_lease(*sim.leases)
@@ -169,14 +171,14 @@ async def test_a_free_lock_is_got_at_once_though_the_spare_was_revoked(sim: Obse
 
 
 @simulated()
-async def test_a_client_that_releases_many_locks_keeps_few_spares(sim: Observed) -> None:
+async def test_a_client_that_releases_many_locks_keeps_few_prefetched_leases(sim: Observed) -> None:
     db = sim.connect()
     await series(db)
-    locks = [db.lock(f"l{n}") for n in range(2 * prefetched_leases.SPARES_MAX)]
+    locks = [db.lock(f"l{n}") for n in range(2 * prefetched_leases.PREFETCHED_MAX)]
     assert all(await asyncio.gather(*(lock.acquire() for lock in locks)))
     for lock in locks:
         await lock.release()
-    assert len(sim.leases) == prefetched_leases.SPARES_MAX
+    assert len(sim.leases) == prefetched_leases.PREFETCHED_MAX
 
 
 @pytest.mark.parametrize("loss", [0, 0.7])
@@ -236,7 +238,7 @@ async def test_a_waiter_looks_again_from_time_to_time_because_its_node_may_tell_
         waiting = asyncio.create_task(db.lock("l", 600).acquire())
         await asyncio.sleep(1)
         sim.node("n1").engine.replica.machine.on_changes = None
-    with sim.takes(2, aio_recipes.LOOK_AGAIN_S):
+    with sim.takes(2, aio_recipes.POLL_S):
         assert await waiting
 
 
@@ -244,10 +246,10 @@ async def test_a_waiter_looks_again_from_time_to_time_because_its_node_may_tell_
 async def test_a_waiter_that_knows_no_leader_watches_at_any_node(sim: Observed) -> None:
     db = sim.connect()
     async with sim.connect().lock("l") as holder:
-        with mock.patch.object(type(db._known), "follow"):
+        with mock.patch.object(type(db._cluster), "follow"):
             waiting = asyncio.create_task(db.lock("l").acquire())
             await asyncio.sleep(1)
-            assert db._known.leader is None
+            assert db._cluster.leader is None
             await holder.release()
             with sim.takes(0, 0.1):
                 assert await waiting
@@ -340,7 +342,7 @@ async def test_a_block_and_on_lost_may_both_ask_for_the_lost_lock_and_one_gets_i
         while not lock.lost:
             await asyncio.sleep(0.01)
         await again()
-        await asyncio.sleep(aio_recipes.LOOK_AGAIN_S + 1)
+        await asyncio.sleep(aio_recipes.POLL_S + 1)
         assert sorted(got) == [False, True] and lock.held
 
 
@@ -435,7 +437,7 @@ async def test_a_wait_for_a_lock_can_be_cancelled(sim: Observed) -> None:
 
 
 @simulated()
-async def test_a_client_that_is_closed_leaves_no_spare(sim: Observed) -> None:
+async def test_a_client_that_is_closed_leaves_no_prefetched_lease(sim: Observed) -> None:
     async with sim.connect() as db:
         await series(db)
         assert len(sim.leases) == 1
@@ -590,7 +592,7 @@ def test_a_waiting_thread_goes_on_if_the_leader_does_not_serve_its_watch(
         page = {"items": items, "more": False, "rev": 8}
         return {"ok": True, "lease": 5, "results": [{}, page], **page}
 
-    monkeypatch.setattr("ddb.client.generated.watch.HEAD_FIRST_S", 0.05)
+    monkeypatch.setattr("ddb.client.generated.watch.FIRST_REPLY_S", 0.05)
     monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
     server.answer = answer
     with client_of(server) as db:

@@ -53,7 +53,7 @@ def sessions(cluster: Cluster) -> int:
 # A client that the program has dropped
 
 
-@pytest.mark.parametrize("earlier", [0, prefetched_leases.SERIES_MIN], ids=["a new lease", "a spare lease"])
+@pytest.mark.parametrize("earlier", [0, prefetched_leases.SERIES_MIN], ids=["a new lease", "a prefetched lease"])
 def test_a_lock_is_kept_though_the_program_drops_its_client(
     relay: Relay, monkeypatch: pytest.MonkeyPatch, earlier: int
 ) -> None:
@@ -70,7 +70,7 @@ def test_a_lock_is_kept_though_the_program_drops_its_client(
         return sum(one["op"] == "lease_keepalive" and one["lease"] == lease for one in relay.requests)
 
     monkeypatch.setattr(leases, "KEEPALIVES_PER_TTL", 20 * HOUR_S)
-    monkeypatch.setattr(threads, "LOOK_S", 0.02)
+    monkeypatch.setattr(threads, "POLL_S", 0.02)
     lease = take_and_return()
     gc.collect()
     before = keepalives()

@@ -207,15 +207,15 @@ def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: 
     lock, taken = client.lock("l"), []
     assert lock.acquire()
     (hold,) = lock._holds
-    again = threading.Thread(target=lambda: taken.append(lock._take(Hold(hold.owner, "k", 1, None), hold)))
+    again = threading.Thread(target=lambda: taken.append(lock._take(Hold(hold.holder, "k", 1, None), hold)))
 
     def let_go() -> None:
-        del hold.lease._let_go
+        del hold.lease._stop_renewing
         again.start()
         again.join(0.05)
-        hold.lease._let_go()
+        hold.lease._stop_renewing()
 
-    hold.lease._let_go = let_go
+    hold.lease._stop_renewing = let_go
     lock.release()
     again.join(5)
     assert taken == [False] and not lock.held

@@ -180,7 +180,7 @@ async def test_a_watch_stops_reading_while_its_buffer_is_full_and_misses_nothing
     async with sim.connect() as db, db.watch("k") as watch:
         revs = [(await db.put("k", "x" * 100)).rev for _ in range(10)]
         await asyncio.sleep(1)
-        assert len(watch._feed.told) == 2
+        assert len(watch._feed.events) == 2
         assert [(await anext(watch)).rev for _ in revs] == revs
 
 

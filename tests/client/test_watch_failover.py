@@ -18,8 +18,8 @@ from ddb.client.aio import watch as aio_watch
 from ddb.client.aio.watch import Feed, Watch
 from ddb.client.results import Event
 from ddb.client.transport.aio_connections import Connections
-from ddb.client.transport.failover import Failed
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Failed
 from tests.support.proving import examples, size
 from tests.support.simulated_tests import play_alone
 
@@ -63,12 +63,12 @@ class Nodes:
         self.requests: list[tuple[str, Message]] = []
         self.events: list[Event] = []
         self.lasted_s = 0.0
-        self.began_s = 0.0
+        self.began_at = 0.0
         self.frozen_s = 0.0
         self.have_heartbeats = False
         self.patience_s = patience_s
         self.from_rev = from_rev
-        self.knowledge = Knowledge(addresses or (A, B, C), discover=False)
+        self.cluster = ClusterView(addresses or (A, B, C), discover=False)
         self.rev = 0
 
     def run(self, events: int) -> list[Event]:
@@ -83,7 +83,7 @@ class Nodes:
                 self.handshake = SimpleNamespace(has_heartbeats=nodes.have_heartbeats)
 
             @staticmethod
-            async def open(known: object, address: str, payload: bytes, deadline_s: float) -> Stream:
+            async def open(cluster: object, address: str, payload: bytes, patience_s: float) -> Stream:
                 nodes.requests.append((address, json.loads(payload)))
                 await asyncio.sleep(0.001)
                 served = nodes.serve(address, nodes.requests[-1][1])
@@ -108,8 +108,8 @@ class Nodes:
                 """Nothing to do."""
 
         async def follow() -> None:
-            self.began_s = now()
-            feed = Feed(Connections(self.knowledge, 5.0), {"op": "watch", "prefix": ""}, self.from_rev, self.patience_s)
+            self.began_at = now()
+            feed = Feed(Connections(self.cluster, 5.0), {"op": "watch", "prefix": ""}, self.from_rev, self.patience_s)
             try:
                 async with await Watch(feed).start(self.patience_s) as watch:
                     self.rev = watch.rev
@@ -117,7 +117,7 @@ class Nodes:
                         self.events.append(await anext(watch))
                         self.rev = watch.rev
             finally:
-                self.lasted_s = now() - self.began_s
+                self.lasted_s = now() - self.began_at
 
         with mock.patch.object(aio_watch, "Stream", Stream):
             play_alone(follow())
@@ -256,7 +256,7 @@ def test_a_watch_that_never_began_is_given_up_with_in_time() -> None:
     nodes = Nodes(lambda a, r: Failed("connection refused", sent=False, connected=False), patience_s=2.0)
     with pytest.raises(errors.Unreachable, match="connection refused"):
         nodes.run(1)
-    assert 1.9 < nodes.lasted_s < 2.1 and nodes.knowledge.state == "lost"
+    assert 1.9 < nodes.lasted_s < 2.1 and nodes.cluster.state == "lost"
 
 
 def test_nodes_that_are_frozen_cost_no_more_than_the_patience() -> None:
@@ -269,7 +269,7 @@ def test_nodes_that_are_frozen_cost_no_more_than_the_patience() -> None:
 
 def test_after_its_client_was_closed_a_watch_asks_no_further_node() -> None:
     def serve(address: str, request: Message) -> Failed:
-        nodes.knowledge.closed = True
+        nodes.cluster.closed = True
         return Failed("no answer in time", sent=False, connected=False)
 
     nodes = Nodes(serve)
@@ -284,7 +284,7 @@ def test_a_watch_that_has_begun_goes_on_for_ever() -> None:
     def serve(address: str, request: Message) -> list[Message] | Failed:
         if len(nodes.requests) == 1:
             return [head(1)]
-        if now() < nodes.began_s + 100:
+        if now() < nodes.began_at + 100:
             return Failed("connection refused", sent=False, connected=False)
         return [head(2), *log.messages]
 

@@ -86,9 +86,9 @@ def test_the_blocking_client_gives_a_write_up_in_the_same_way(alone, client, wri
 def test_a_write_that_was_held_across_a_restart_is_refused(alone, client):
     with Proxy(alone.addresses) as proxy, ddb.connect(proxy.address, discover=False, timeout_s=HANG_S) as db:
         db.put(KEY, "first")
-        db._known.pace.write_s = HANG_S / 4  # so the deadline has not passed after the restart
+        db._cluster.pace.write_s = HANG_S / 4  # so the deadline has not passed after the restart
         proxy.hold()
-        call = Call(db._known, {"op": "put", "key": KEY, "value": "old"}, None, HANG_S, time.monotonic, None)
+        call = Call(db._cluster, {"op": "put", "key": KEY, "value": "old"}, None, HANG_S, time.monotonic, None)
         db._connections._exchange(together(proxy.address, [call]))  # the whole call would wait for the deadline
         alone.nodes[0].restart()
         alone.client(timeout_s=HANG_S).put(KEY, "new")
@@ -120,7 +120,7 @@ async def test_a_cancelled_write_does_not_undo_the_next_one(sim, writer):
 async def test_a_pipeline_keeps_its_order_across_a_pause_of_the_node(sim, exactly_once, paused_s):
     db = sim.connect(exactly_once=exactly_once, timeout_s=30)
     first = await db.put(KEY, "first")
-    db._known.pace._byte_s = 0.0  # as on a fast link, so the deadline passes within the pause
+    db._cluster.pace._byte_s = 0.0  # as on a fast link, so the deadline passes within the pause
     sim.line().bytes_per_s = 2_000_000
     sim.clock.after(0.02, None, sim.pause, "n1", paused_s)  # some of the writes have arrived by then
     async with db.pipeline() as pipe:
@@ -172,7 +172,7 @@ def test_a_deadline_must_be_a_moment_in_the_next_hour_of_the_nodes_clock(alone):
 def test_secured_clients_work_far_from_their_node(cluster):
     near = cluster(1, secure=True).client(timeout_s=HANG_S)
     near.put("ready", True)
-    options = {"credentials": near._known.credentials, "discover": False}
+    options = {"credentials": near._cluster.credentials, "discover": False}
     with Proxy(near.given[0], round_trip_s=0.5) as proxy, contextlib.ExitStack() as stack:
         programs = [stack.enter_context(contextlib.closing(Program(module, **options))) for module in (ddb, aio)]
         calls = [do.start(functools.partial(do.connect(proxy.address).put, KEY, "far")) for do in programs]

@@ -87,14 +87,14 @@ def test_secured_calls_and_watches_leave_a_frozen_leader(
             db = do.connect(leader.address, discover=False, timeout_s=HOUR_S, **options)
             clients.append((do, db, do(db.watch("left"))))
             do(db.get("left"))
-            db._known.given += tuple(node.address for node in three.nodes if node is not leader)
+            db._cluster.given += tuple(node.address for node in three.nodes if node is not leader)
         stack.enter_context(frozen(leader))
         for do, db, _ in clients:
-            db._known.heard(leader.address)  # its watch may have noticed first
-            db._known.leader = leader.address
+            db._cluster.heard(leader.address)  # its watch may have noticed first
+            db._cluster.leader = leader.address
             with contextlib.suppress(errors.Timeout):  # without a connection, it is not sent there, and succeeds
                 do(db.put("lost", VALUE))
-            assert db._known.leader != leader.address
+            assert db._cluster.leader != leader.address
         for do, db, watch in clients:
             do(db.put("left", VALUE, repeat=True))
             assert do(watch.wait(HANG_S)).value == VALUE
@@ -125,7 +125,7 @@ def test_a_node_sends_heartbeats_while_a_request_arrives_and_none_when_it_is_idl
 def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..., Cluster]) -> None:
     db = cluster(1, secure=True).client(timeout_s=HANG_S)
     db.put("ready", True, repeat=True)
-    link = Link(db._known, db.given[0], HANG_S, math.inf)
+    link = Link(db._cluster, db.given[0], HANG_S, math.inf)
     with contextlib.closing(link):
         link.shake_hands(link.handshake.questions(False, False, 0.0), (), HANG_S, math.inf)
         unsent = link._framed(wire.encode({"op": "put", "key": "slow", "value": "x" * 10_000}))

@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb.client.transport.failover import Call, Exchange, Failed
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.failover import Call
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Exchange, Failed
 from ddb.errors import BadRequest
 from ddb.protocol.codec import encode_batch
 from ddb.state import sessions
@@ -373,9 +374,9 @@ def test_sessions_behave_like_a_list_of_all_that_was_ever_answered(
 def test_the_client_repeats_an_open_write_elsewhere_with_its_seq() -> None:
     """Of three attempts, two are lost after they were sent (client/transport/failover.py)."""
     clock = iter(range(1000))
-    knowledge = Knowledge(["a:1", "b:1"], discover=False)
+    cluster = ClusterView(["a:1", "b:1"], discover=False)
     request = {"op": "incr", "key": "n", "client": 3, "seq": 5}
-    steps = Call(knowledge, request, None, 100.0, lambda: float(next(clock)), random.Random(1)).run()
+    steps = Call(cluster, request, None, 100.0, lambda: float(next(clock)), random.Random(1)).run()
     asked: list[tuple[str, object]] = []
     effect = next(steps)
     try:

@@ -1,4 +1,5 @@
-"""Servers by script, without sockets or a real clock, for tests of a client's decisions in client/transport/failover.py."""
+"""Servers by script, without sockets or a real clock, for tests of a client's decisions in
+client/transport/failover.py."""
 
 from __future__ import annotations
 
@@ -8,8 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ddb.client.transport import failover
-from ddb.client.transport.failover import Exchange, Failed, Sleep, Steps
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Exchange, Failed, Sleep, Steps
 
 A, B, C, REGISTRY = "a:1", "b:2", "c:3", "registry:9"
 
@@ -51,7 +52,7 @@ class World:
     """
 
     def __init__(self, **servers: Iterable[Answer] | Server) -> None:
-        self.now_s = 100.0
+        self.now = 100.0
         self.rng: random.Random = Highest()
         self.servers: dict[str, Server] = {}
         self.effects: list[Step] = []
@@ -60,14 +61,14 @@ class World:
             self.servers[address] = answers if callable(answers) else in_turn(list(answers))
 
     def begin(
-        self, knowledge: Knowledge, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
+        self, cluster: ClusterView, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
     ) -> Steps[dict[str, Any]]:
-        return failover.Call(knowledge, request, at, timeout_s, lambda: self.now_s, self.rng).run()
+        return failover.Call(cluster, request, at, timeout_s, lambda: self.now, self.rng).run()
 
     def call(
-        self, knowledge: Knowledge, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
+        self, cluster: ClusterView, request: dict[str, Any], timeout_s: float = 5.0, at: str | None = None
     ) -> dict[str, Any]:
-        return dict(self.drive(self.begin(knowledge, request, timeout_s, at)))
+        return dict(self.drive(self.begin(cluster, request, timeout_s, at)))
 
     def drive(self, steps: Steps[Any]) -> Any:
         answers: Any = None
@@ -81,10 +82,10 @@ class World:
     def perform(self, step: Step) -> list[bytes | Failed] | None:
         self.effects.append(step)
         if isinstance(step, Sleep):
-            self.now_s += step.seconds
+            self.now += step.seconds
             return None
         answers = [self.servers[step.address](json.loads(payload)) for payload in step.payloads]
-        self.now_s = max(self.now_s, step.deadline_s) if LOST in answers else self.now_s + MOMENT_S
+        self.now = max(self.now, step.deadline_at) if LOST in answers else self.now + MOMENT_S
         return [json.dumps(answer).encode() if isinstance(answer, dict) else answer for answer in answers]
 
     @property
@@ -113,9 +114,9 @@ def no(code: str, **fields: Any) -> dict[str, Any]:
     return {"ok": False, "error": code, "message": f"The script says {code}.", **fields}
 
 
-def knowing(*addresses: str, **fields: Any) -> Knowledge:
+def knowing(*addresses: str, **fields: Any) -> ClusterView:
     """What a client knows that was given these addresses and is to learn no others. All have answered before."""
-    return Knowledge(addresses, **{"discover": False, "answering": set(addresses), **fields})
+    return ClusterView(addresses, **{"discover": False, "answering": set(addresses), **fields})
 
 
 PUT = {"op": "put", "key": "k", "value": 1}
@@ -127,11 +128,11 @@ GET = {"op": "get", "key": "k"}
 STALE = {**GET, "read": "stale"}
 
 
-def eventful() -> tuple[World, Knowledge]:
+def eventful() -> tuple[World, ClusterView]:
     """A world in which a call takes every kind of step."""
     puts = in_turn([no("no_leader"), REFUSED, ok(rev=1)])
     status = ok(members=[{"address": A}, {"address": B}], leader={"address": B})
     world = World(
         registry=[ok(nodes=[{"address": A}])], a=lambda r: status if r["op"] == "status" else puts(r), b=[ok(rev=2)]
     )
-    return world, Knowledge([], REGISTRY, answering={A, B})
+    return world, ClusterView([], REGISTRY, answering={A, B})

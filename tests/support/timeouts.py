@@ -10,6 +10,7 @@ import time
 from typing import TYPE_CHECKING
 
 from ddb.client.transport import connections, failover
+from ddb.client.transport.steps import Answer, Exchange, Steps
 from tests.support.fake_server import FakeServer
 
 if TYPE_CHECKING:
@@ -20,11 +21,11 @@ HANG_S = 60.0  # only a call that hangs takes so long
 
 
 def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop the clock of the client's calls. It moves on by `seconds` with each request that `server` gets, but only when
-    the client has stopped waiting for the reply. Otherwise the two would race."""
-    began_s, answered, exchange = time.monotonic(), 0, failover.Call.exchange
+    """Stop the clock of the client's calls. It moves on by `seconds` with each request that `server` gets, but only
+    when the client has stopped waiting for the reply. Otherwise the two would race."""
+    began_at, answered, exchange = time.monotonic(), 0, failover.Call.exchange
 
-    def counting(call: failover.Call, step: failover.Exchange) -> failover.Steps[list[failover.Answer]]:
+    def counting(call: failover.Call, step: Exchange) -> Steps[list[Answer]]:
         nonlocal answered
         try:
             return (yield from exchange(call, step))
@@ -33,8 +34,8 @@ def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.M
 
     monkeypatch.setattr(failover.Call, "exchange", counting)
     monkeypatch.setattr(failover, "READ_ATTEMPT_S", HOUR_S)
-    monkeypatch.setattr(failover, "ASIDE_S", HOUR_S)
-    monkeypatch.setattr(time, "monotonic", lambda: began_s + seconds * answered)
+    monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", HOUR_S)
+    monkeypatch.setattr(time, "monotonic", lambda: began_at + seconds * answered)
 
 
 def bytes_take(byte_s: float, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,15 +9,15 @@ from typing import Any
 
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
-from ddb.client.aio.locks import Hold, Semaphore, Shared
+from ddb.client.aio.locks import Hold, Holdable, Semaphore
 from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
-from ddb.client.runtime.aio import surely
+from ddb.client.runtime.aio import interrupt_safe_exit
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, LockLost
 
 
-class Barrier(Shared):
+class Barrier(Holdable):
     """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Tasks may share the object."""
 
     kind = "barrier"
@@ -28,26 +28,26 @@ class Barrier(Shared):
 
     def hold(self) -> Coroutine[Any, Any, None]:
         """Hold the barrier. Several programs may hold it, and it opens when all have released it."""
-        return self._hold_for(self._owner())
+        return self._hold_for(self._holder())
 
-    async def _hold_for(self, owner: object, again: bool = False) -> None:
-        lost = None if again else self._taken(owner)
+    async def _hold_for(self, holder: object, is_block: bool = False) -> None:
+        lost = None if is_block else self._taken(holder)
         if lost is not None and not lost.lost:
             return
         if self.ttl_s is None:
-            await self._hold_for_ever(owner, lost)
+            await self._hold_for_ever(holder, lost)
         else:
-            await self._with_lease(self.ttl_s, Deadline(0), lambda lease: self._hold_with(lease, owner, lost))
+            await self._with_lease(self.ttl_s, Deadline(0), lambda lease: self._hold_with(lease, holder, lost))
 
-    async def _hold_with(self, lease: Lease, owner: object, lost: Hold | None) -> bool:
+    async def _hold_with(self, lease: Lease, holder: object, lost: Hold | None) -> bool:
         """Put a key with `lease`. Raises LockLost if the lease has ended."""
         key = f"{self.prefix}{lease.id:016x}"
         done = await self._put_own(key, whoami(), lease.keep())
         if lease.lost:
             raise LockLost(f"The lease of {key} ran out before the barrier was held.")
-        return self._take(Hold(owner, key, done.rev, lease), lost)
+        return self._take(Hold(holder, key, done.rev, lease), lost)
 
-    async def _hold_for_ever(self, owner: object, lost: Hold | None) -> None:
+    async def _hold_for_ever(self, holder: object, lost: Hold | None) -> None:
         """Put a key without a lease. If that fails, delete it."""
         key = f"{self.prefix}{os.urandom(8).hex()}"
         is_sent = is_held = False
@@ -56,7 +56,7 @@ class Barrier(Shared):
                 self._db._begin_risk(key)
                 is_sent = True
                 done = await self._db.put(key, whoami())
-            is_held = self._take(Hold(owner, key, done.rev, None), lost)
+            is_held = self._take(Hold(holder, key, done.rev, None), lost)
         finally:
             try:
                 dropping = self._drop(key) if is_sent and not is_held else None
@@ -81,15 +81,15 @@ class Barrier(Shared):
             await self._db.delete(item.key, repeat=True)
 
     async def __aenter__(self) -> Barrier:
-        await self._hold_for(self._owner(), again=True)  # within a block of the same object, too
+        await self._hold_for(self._holder(), is_block=True)  # within a block of the same object, too
         self._begin_block()
         return self
 
-    @surely
+    @interrupt_safe_exit
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         hold = self._end_block()
         if hold is not None:
-            await self._release(hold.owner)
+            await self._release(hold.holder)
 
 
 class DoubleBarrier(Semaphore):
@@ -114,7 +114,7 @@ class DoubleBarrier(Semaphore):
         """Wait up to `wait_s` seconds for `count` participants to arrive. Returns whether they did."""
         return self.acquire(wait_s)
 
-    async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
+    async def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
         """Put `key`, and wait until `count` keys exist at the same moment.
 
         It follows the changes since before its own put, so that it does not miss the moment if others have left again.
@@ -151,18 +151,18 @@ class DoubleBarrier(Semaphore):
 
         Raises LockLost if this participant's lease has ended, because the others may have left without it.
         """
-        return self._leave(wait_s, self._owner())
+        return self._leave(wait_s, self._holder())
 
-    async def _leave(self, wait_s: float | None, owner: object) -> bool:
-        mine = self._releasable(owner)
+    async def _leave(self, wait_s: float | None, holder: object) -> bool:
+        mine = self._releasable(holder)
         if mine is None or mine.lease is None:
             raise BadRequest(f"The barrier {self.name!r} was not entered.")
         deadline = Deadline(wait_s)
         try:
             line, rev = await self._line()
         finally:
-            await self._release(owner)
-        if mine.is_parents:
+            await self._release(holder)
+        if mine.is_inherited:
             raise LockLost(f"The barrier {self.name!r} was entered by the process from which this one was forked.")
         if mine.key not in {item.key for item in line}:
             raise LockLost("The lease of a barrier's participant ran out within: the others took it for dead.")
@@ -172,8 +172,8 @@ class DoubleBarrier(Semaphore):
             line, rev = await self._line()
         return not left
 
-    @surely
+    @interrupt_safe_exit
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         hold = self._end_block()
         if hold is not None:
-            await (self._leave(None, hold.owner) if kind is None else self._release(hold.owner))
+            await (self._leave(None, hold.holder) if kind is None else self._release(hold.holder))

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ddb.client.transport.aio_connections import Connections
-from ddb.client.transport.failover import Outcome
+from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import brief_s
 from ddb.client.undo import Request, Undo
 from ddb.errors import DdbError
@@ -21,11 +21,11 @@ UNDO_MIN_S: Final = 30.0  # for a request of an undo, because the client's `time
 
 async def send_last(connections: Connections, requests: Sequence[Request], optional: int = 0) -> list[Outcome]:
     """Like `call_many`, but gives up after about two seconds if no node answers. Each request must be repeatable."""
-    step_s = brief_s(connections.known.round_trip_s())
-    end_s = now() + 2 * step_s
+    step_s = brief_s(connections.cluster.round_trip_s())
+    end_at = now() + 2 * step_s
     outcomes = await connections.call_many(requests, None, len(requests))  # one attempt is nearly always enough
     left = [index for index in range(optional, len(requests)) if _is_unserved(outcomes[index])]
-    if left and await _any_node_answers(connections, max(end_s - now(), step_s)):
+    if left and await _any_node_answers(connections, max(end_at - now(), step_s)):
         again = await connections.call_many([requests[index] for index in left], None)
         for index, outcome in zip(left, again, strict=True):
             outcomes[index] = outcome
@@ -43,7 +43,7 @@ async def try_undo(connections: Connections, undo: Undo) -> None:
 
 async def finish_undos(connections: Connections, undos: Sequence[Undo]) -> None:
     """Give the `undos` of one client a last try. Data is at stake, so the nodes get a whole `timeout_s` to answer."""
-    timeout_s = max(connections.timeout_s, brief_s(connections.known.round_trip_s()))
+    timeout_s = max(connections.timeout_s, brief_s(connections.cluster.round_trip_s()))
     is_served = bool(undos) and await _any_node_answers(connections, timeout_s)
     for undo in undos:
         if is_served:

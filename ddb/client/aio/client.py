@@ -22,7 +22,7 @@ from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.transport.aio_connections import Connections
-from ddb.client.transport.servers import Knowledge, know
+from ddb.client.transport.servers import ClusterView, new_cluster_view
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
@@ -86,7 +86,7 @@ class Client(Core):
 
     def __init__(
         self,
-        servers: str | Sequence[str] | Knowledge | None,
+        servers: str | Sequence[str] | ClusterView | None,
         timeout_s: float = TIMEOUT_S,
         *,
         registry: str | None = None,
@@ -97,11 +97,13 @@ class Client(Core):
     ) -> None:
         """The arguments are those of `connect`."""
         timeout_s = seconds(timeout_s, "timeout_s")
-        if isinstance(servers, Knowledge):
-            known = servers
+        if isinstance(servers, ClusterView):
+            cluster = servers
         else:
-            known = know(servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s"))
-        super().__init__(Connections(known, timeout_s), exactly_once)
+            cluster = new_cluster_view(
+                servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s")
+            )
+        super().__init__(Connections(cluster, timeout_s), exactly_once)
 
     # ------------------------------------------------- several at a time
 
@@ -296,4 +298,4 @@ class Client(Core):
         await self.close()
 
     def __repr__(self) -> str:
-        return f"<Client of {','.join(self.servers)}{' closed' if self._known.closed else ''}>"
+        return f"<Client of {','.join(self.servers)}{' closed' if self._cluster.closed else ''}>"

@@ -24,8 +24,8 @@ from ddb.client.results import Event
 from ddb.client.runtime.aio import Background, opening
 from ddb.client.runtime.threads import renewed_after_fork
 from ddb.client.transport.aio_connections import Connections
-from ddb.client.transport.failover import CLOSED, Outcome
 from ddb.client.transport.servers import OF_REGISTRY, State
+from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import countdown, seconds
 from ddb.client.undo import Undo, pending
 from ddb.errors import BadRequest, DdbError
@@ -46,7 +46,7 @@ class Core(LeaseOwner):
         self._pool = SessionPool(connections)
         self._risky: set[object] = set()  # the writes under way that need an undo if they fail
         self._undoing: weakref.WeakSet[Background] = weakref.WeakSet()
-        self._calling: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
+        self._callback_watches: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
         self._has_lost_callbacks = False  # in a fork, and nobody was told yet
         renewed_after_fork.add(self)
 
@@ -98,19 +98,19 @@ class Core(LeaseOwner):
         self._warn_of_lost_callbacks()
         if once and _only_reads(request):
             return await self._connections.call(request, at, timeout_s, True)
-        began_s = now()
+        began_at = now()
         while (numbering := self._numbering(request, once)) is not None:
-            for write in await numbering.begin([request], numbering._left_s(began_s, timeout_s)):
+            for write in await numbering.begin([request], numbering._left_s(began_at, timeout_s)):
                 begun.append(write)
                 try:
-                    reply = await self._connections.call(write, at, numbering._left_s(began_s, timeout_s), repeat)
+                    reply = await self._connections.call(write, at, numbering._left_s(began_at, timeout_s), repeat)
                 except DdbError as error:
                     if not numbering._note(write, error):
                         raise
                 else:
                     numbering._note(write, reply)
                     return reply
-        return await self._connections.call(request, at, self._pool._left_s(began_s, timeout_s), repeat)
+        return await self._connections.call(request, at, self._pool._left_s(began_at, timeout_s), repeat)
 
     def _numbering(self, request: Request, once: bool) -> Numbering | None:
         """The source of a number for `request`: the session of the caller's block, or else the client's own sessions if
@@ -122,7 +122,7 @@ class Core(LeaseOwner):
             return session
         if not once:
             return None
-        if self._pool.is_parents:
+        if self._pool.is_inherited:
             self._pool = SessionPool(self._connections)
         return self._pool
 
@@ -236,15 +236,15 @@ class Core(LeaseOwner):
         """
         self._has_lost_callbacks = False  # the program does what the warning would ask for
         watch = await self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
-        self._calling.add(watch)
-        return watch.tell(callback, on_end)
+        self._callback_watches.add(watch)
+        return watch._start_callbacks(callback, on_end)
 
     # ----------------------------------------------------------- forks
 
     def _renew(self) -> None:
         """After a fork, forget what the tasks of the parent were doing."""
-        self._has_lost_callbacks |= any(not watch._feed.closed for watch in self._calling)
-        self._calling.clear()
+        self._has_lost_callbacks |= any(not watch._feed.closed for watch in self._callback_watches)
+        self._callback_watches.clear()
         self._risky.clear()
 
     def _warn_of_lost_callbacks(self) -> None:
@@ -275,7 +275,7 @@ class Core(LeaseOwner):
 
     def _undo(self, requests: Sequence[Request], risk: str) -> Background:
         """Send the `requests` of an `Undo` in a background task, until they are answered."""
-        undo = Undo(self._known, self.timeout_s, requests, risk)
+        undo = Undo(self._cluster, self.timeout_s, requests, risk)
         exiting.register()
         left_s = countdown(UNDO_MAX_S)
 
@@ -298,7 +298,7 @@ class Core(LeaseOwner):
     def state(self) -> State:
         """The state of the connection to the cluster. It is "connected" if the last request was served, "suspended"
         before the first request and while the client looks for a node, and "lost" after a call gave up."""
-        return self._known.state
+        return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
         """Call `callback` with the new `state` whenever it changes. It runs in the task whose call noticed the change.
@@ -310,22 +310,22 @@ class Core(LeaseOwner):
         connected
         0
         """
-        callbacks = self._known.on_state
+        callbacks = self._cluster.on_state
         callbacks.append(callback)
         return lambda: callbacks.remove(callback) if callback in callbacks else None
 
     @property
     def servers(self) -> tuple[str, ...]:
         """All known addresses: first those passed to `connect`, then those that the client has learnt."""
-        return self._known.servers
+        return self._cluster.servers
 
     @property
     def given(self) -> tuple[str, ...]:
         """The addresses passed to `connect`, including any "registry=HOST:PORT". Give another client these rather than
         `servers`, or it will trust the learnt addresses without checking which cluster answers there."""
-        if self._known.registry is None:
-            return tuple(self._known.given)
-        return (*self._known.given, OF_REGISTRY + self._known.registry)
+        if self._cluster.registry is None:
+            return tuple(self._cluster.given)
+        return (*self._cluster.given, OF_REGISTRY + self._cluster.registry)
 
     async def close(self) -> None:
         """Close this client's watches, tasks and connections. Also revoke its leases, so that its locks are released at
@@ -343,11 +343,11 @@ class Core(LeaseOwner):
         try:
             with self._state.lock:
                 await self._state.wait_for(lambda: not self._risky, self.timeout_s)
-            await finish_undos(self._connections, pending(self._known))
+            await finish_undos(self._connections, pending(self._cluster))
             await self._end_leases()
             await self._pool.close()
         finally:
-            self._known.closed = True
+            self._cluster.closed = True
             for closable in closables:
                 await closable.close()
             with self._state.lock:
@@ -371,4 +371,4 @@ def _only_reads(request: Request) -> bool:
 def known_ids(db: Core) -> Sequence[Any]:
     """The ids of the cluster of `db` and of its nodes. A tool that contacts a learnt address itself needs them, to
     check that the same cluster answers there."""
-    return db._known.ids
+    return db._cluster.ids

@@ -48,10 +48,10 @@ from ddb.client.runtime.aio import (
     Background,
     Monitor,
     has_ended,
+    interrupt_safe_exit,
+    run_callback,
     share_thread,
     sleep,
-    surely,
-    tell,
     this_task,
 )
 from ddb.client.transport.timeouts import SECONDS_MAX, Deadline
@@ -59,7 +59,7 @@ from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime, Tim
 from ddb.util.clock import now
 
 T = TypeVar("T")
-LOOK_AGAIN_S: Final = 15.0
+POLL_S: Final = 15.0
 OUTAGE_S: Final = 15.0  # that a waiter outlasts, which is more than the default `ttl_s`
 OUTAGE_PAUSE_S: Final = 0.1
 LOSSES_MAX: Final = 10  # of leases in a row, each within SOON_TTLS of its `ttl_s`
@@ -81,13 +81,13 @@ def _putting(key: str) -> Iterator[None]:
 async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
     """Wait until the cluster serves a read below `prefix`. Call it when a wait has brought no news, because an outage
     may be the reason. Raises the last error after OUTAGE_S, or at the `deadline`."""
-    end_s = now() + OUTAGE_S
+    end_at = now() + OUTAGE_S
     while deadline.wait_s:
         try:
             await db.get(prefix)
             return
         except DdbError as error:
-            if not (error.retry or isinstance(error, Timeout)) or now() >= end_s or not deadline.wait_s:
+            if not (error.retry or isinstance(error, Timeout)) or now() >= end_at or not deadline.wait_s:
                 raise
         await sleep(OUTAGE_PAUSE_S)
 
@@ -124,10 +124,10 @@ class Recipe:
         this raises LockLost if that goes on beyond the `deadline` and for `timeout_s`, or if lease after lease is lost
         soon after it was granted.
         """
-        end_s = math.inf
+        end_at = math.inf
         losses = 0
         while True:
-            asked_s = now()
+            asked_at = now()
             lease = await self._new_lease(ttl_s)
             try:
                 if await take(lease):
@@ -137,9 +137,9 @@ class Recipe:
             except BaseException as error:
                 await lease._abandon()
                 if not deadline.wait_s:
-                    end_s = min(end_s, now() + self._db.timeout_s)
-                losses = losses + 1 if now() < asked_s + SOON_TTLS * ttl_s + self._db.timeout_s else 0
-                if not isinstance(error, LockLost) or now() > end_s or losses == LOSSES_MAX:
+                    end_at = min(end_at, now() + self._db.timeout_s)
+                losses = losses + 1 if now() < asked_at + SOON_TTLS * ttl_s + self._db.timeout_s else 0
+                if not isinstance(error, LockLost) or now() > end_at or losses == LOSSES_MAX:
                     raise
 
     async def _new_lease(self, ttl_s: float) -> Lease:
@@ -158,14 +158,14 @@ class Recipe:
         """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or the deadline passes, or
         the `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut
         off from the others reports no changes. Returns False if the changes since `rev` are no longer kept."""
-        end_s = now() + LOOK_AGAIN_S
+        end_at = now() + POLL_S
         try:
             prefix = self.prefix if key is None else None
             async with await self._db._watch(kind, key, prefix, rev + 1, None) as watch:
                 if deadline in self._waiting:
                     self._waiting[deadline] = watch
                 while not watch.closed:
-                    left_s = min(deadline.wait_s, end_s - now(), SECONDS_MAX if lease is None else lease.remaining_s)
+                    left_s = min(deadline.wait_s, end_at - now(), SECONDS_MAX if lease is None else lease.remaining_s)
                     event = await watch.wait(max(left_s, 0.0))
                     if event is None and left_s <= 0:
                         break
@@ -194,26 +194,26 @@ class Recipe:
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """Something that the task `owner` holds, as long as `key` exists. A barrier may be held without a lease."""
+    """Something that the task `holder` holds, as long as `key` exists. A barrier may be held without a lease."""
 
-    owner: object
+    holder: object
     key: str
     token: int
     lease: Lease | None
     process: int = field(default_factory=lambda: os.getpid())  # looked up late: each simulated host has its own
 
     @property
-    def is_parents(self) -> bool:
+    def is_inherited(self) -> bool:
         """Whether this process was forked from the one that holds it."""
         return self.process != os.getpid()
 
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold it now."""
-        return self.is_parents or (self.lease is not None and self.lease.lost)
+        return self.is_inherited or (self.lease is not None and self.lease.lost)
 
 
-class Shared(Recipe):
+class Holdable(Recipe):
     """Something that several tasks may hold through one object. Each has a hold of its own."""
 
     def __init__(self, db: Core, name: str) -> None:
@@ -222,22 +222,22 @@ class Shared(Recipe):
         self._blocks: list[object] = []  # the owners of the open blocks
         self._acts_for: dict[object, object] = {}  # tasks that call `on_lost`, and the owners of what was lost
 
-    def _owner(self) -> object:
+    def _holder(self) -> object:
         """The task for which the current one acts, usually itself. Ask this when a method is called, because
         `asyncio.wait_for` then lets another task carry it out."""
         task = this_task()
         return self._acts_for.get(task, task)
 
-    def _taken(self, owner: object = None) -> Hold | None:
-        """The last hold of `owner`, or of this task."""
-        owner = owner or self._owner()
-        return next((hold for hold in reversed(self._holds) if hold.owner is owner), None)
+    def _taken(self, holder: object = None) -> Hold | None:
+        """The last hold of `holder`, or of this task."""
+        holder = holder or self._holder()
+        return next((hold for hold in reversed(self._holds) if hold.holder is holder), None)
 
     def _own(self) -> Hold | None:
         """The hold of this task, or else that of another one, for which this one may be working."""
-        owner = self._owner()
-        return self._taken(owner) or min(
-            self._holds, key=lambda hold: not share_thread(hold.owner, owner), default=None
+        holder = self._holder()
+        return self._taken(holder) or min(
+            self._holds, key=lambda hold: not share_thread(hold.holder, holder), default=None
         )
 
     @property
@@ -252,9 +252,9 @@ class Shared(Recipe):
         """The fencing token: a revision that grows from holder to holder. Raises BadRequest if it is not held."""
         return self._hold.token
 
-    async def _lost_before(self, owner: object) -> Hold | None:
-        """The hold that `owner` has lost, and may ask for again. Raises BadRequest if it still holds it."""
-        hold = self._taken(owner)
+    async def _lost_before(self, holder: object) -> Hold | None:
+        """The hold that `holder` has lost, and may ask for again. Raises BadRequest if it still holds it."""
+        hold = self._taken(holder)
         if hold is not None:
             if hold.lease is None or not hold.lost:
                 raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
@@ -269,54 +269,56 @@ class Shared(Recipe):
             self._holds = (*(other for other in self._holds if other is not lost), hold)
         return True
 
-    def _releasable(self, owner: object) -> Hold | None:
-        """The hold of `owner`. An owner that has none takes over that of another task. Raises BadRequest if only the
+    def _releasable(self, holder: object) -> Hold | None:
+        """The hold of `holder`. An owner that has none takes over that of another task. Raises BadRequest if only the
         running blocks of others hold something."""
         with self._state.lock:
-            free = [hold for hold in self._holds if hold.owner not in self._blocks or has_ended(hold.owner)]
-            hold = self._taken(owner) or self._take_over(owner, free)
+            free = [hold for hold in self._holds if hold.holder not in self._blocks or has_ended(hold.holder)]
+            hold = self._taken(holder) or self._take_over(holder, free)
             if hold is None and self._holds:
                 raise BadRequest(f"Only the task or thread that holds {self.name!r} in a block can release it.")
             return hold
 
-    def _take_over(self, owner: object, holds: list[Hold]) -> Hold | None:
-        """Make `owner` the owner of one of `holds`. A task that still runs may release its own, so it comes last."""
+    def _take_over(self, holder: object, holds: list[Hold]) -> Hold | None:
+        """Make `holder` the owner of one of `holds`. A task that still runs may release its own, so it comes last."""
         if not holds:
             return None
-        hold = min(holds, key=lambda hold: (not share_thread(hold.owner, owner), not has_ended(hold.owner)))
-        hold.owner = owner
+        hold = min(holds, key=lambda hold: (not share_thread(hold.holder, holder), not has_ended(hold.holder)))
+        hold.holder = holder
         self._holds = (*(other for other in self._holds if other is not hold), hold)  # the next one takes another
         return hold
 
     def _begin_block(self) -> None:
         """Note that the hold of this task belongs to a block."""
         with self._state.lock:
-            self._blocks.append(self._owner())
+            self._blocks.append(self._holder())
 
     def _end_block(self) -> Hold | None:
         """Return the hold of the block that ends. If it was released within the block, a task that has ended may have
         acquired it again."""
-        owner = self._owner()
+        holder = self._holder()
         with self._state.lock:
-            if owner not in self._blocks and self._taken(owner) is None and self._blocks:
-                owner = self._blocks[0]  # the block began in another task
-            if owner in self._blocks:
-                self._blocks.remove(owner)
-            return self._taken(owner) or self._take_over(owner, [hold for hold in self._holds if has_ended(hold.owner)])
+            if holder not in self._blocks and self._taken(holder) is None and self._blocks:
+                holder = self._blocks[0]  # the block began in another task
+            if holder in self._blocks:
+                self._blocks.remove(holder)
+            return self._taken(holder) or self._take_over(
+                holder, [hold for hold in self._holds if has_ended(hold.holder)]
+            )
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release it to the next waiter. If no node can be reached, it is released when its lease expires. Any task may
         release what another one acquired through this object. Raises BadRequest if the other task holds it in a
         block."""
-        return self._release(self._owner())
+        return self._release(self._holder())
 
-    async def _release(self, owner: object) -> None:
+    async def _release(self, holder: object) -> None:
         lease = None
         try:
             with self._state.lock:  # else `on_lost` could get it anew meanwhile, and nobody would release that
-                hold = self._releasable(owner)
+                hold = self._releasable(holder)
                 if hold is not None and (lease := hold.lease) is not None:
-                    lease._let_go()
+                    lease._stop_renewing()
                     self._forget(hold)
             if lease is not None:
                 await self._end(lease)
@@ -326,7 +328,7 @@ class Shared(Recipe):
             raise
         if hold is not None and lease is None:
             try:
-                if not hold.is_parents:
+                if not hold.is_inherited:
                     self._db._begin_risk(hold)
                     await self._db.delete(hold.key, repeat=True)
             except BaseException:
@@ -358,7 +360,7 @@ class Options(TypedDict, total=False):
     on_lost: Callable[[], object] | None
 
 
-class Semaphore(Shared):
+class Semaphore(Holdable):
     """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
 
     kind = "semaphore"
@@ -385,18 +387,18 @@ class Semaphore(Shared):
     def acquire(self, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
         """Wait up to `wait_s` seconds to acquire it. None means the object's own `wait_s`. Returns whether this call
         acquired it."""
-        return self._acquire(wait_s, self._owner())
+        return self._acquire(wait_s, self._holder())
 
-    async def _acquire(self, wait_s: float | None, owner: object) -> bool:
-        mine = self._taken(owner)
+    async def _acquire(self, wait_s: float | None, holder: object) -> bool:
+        mine = self._taken(holder)
         wait_s = self._wait_s if wait_s is None else wait_s
         if wait_s == 0 and mine is not None and not mine.lost:
             return False
-        lost = await self._lost_before(owner)
+        lost = await self._lost_before(holder)
         deadline = Deadline(wait_s)
         self._waiting[deadline] = None
         try:
-            return await self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, owner, lost))
+            return await self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, holder, lost))
         except LockLost:  # False would claim that another program holds it
             raise LockLost(
                 f"Each lease for {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
@@ -405,22 +407,22 @@ class Semaphore(Shared):
             self._waiting.pop(deadline, None)
 
     async def _new_lease(self, ttl_s: float) -> Lease:
-        spare = self._db._take_spare(ttl_s)
-        if spare is None:
+        prefetched = self._db._take_prefetched(ttl_s)
+        if prefetched is None:
             return await super()._new_lease(ttl_s)
-        return Lease(self._db, spare.id, spare.ttl_s, spare.asked_s, None, is_brief=True)
+        return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
 
-    async def _join(self, lease: Lease, deadline: Deadline, owner: object, lost: Hold | None) -> bool:
+    async def _join(self, lease: Lease, deadline: Deadline, holder: object, lost: Hold | None) -> bool:
         """Join the line at its end, and wait for the turn. Returns whether it came in time."""
         lease._on_lost = lambda: self._lost(lease)
         lease.keep()
         key = f"{self.prefix}{self.mark}{lease.id:016x}"
-        token = await self._turn(key, lease, deadline, lost)
-        return token is not None and self._take(Hold(owner, key, token, lease), lost)
+        token = await self._wait_for_turn(key, lease, deadline, lost)
+        return token is not None and self._take(Hold(holder, key, token, lease), lost)
 
-    async def _turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
+    async def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
         """Put `key`, and return the token when fewer than `limit` are before it. Raises LockLost if the lease ended."""
-        items, rev = await self._stand_in_line(key, lease) or await self._look()
+        items, rev = await self._stand_in_line(key, lease) or await self._read_keys()
         while True:
             line = line_of(items, self.prefix)
             mine = next((item for item in line if item.key == key), None)
@@ -436,11 +438,12 @@ class Semaphore(Shared):
                 return None
             awaited = before[-1:] if self.limit == 1 else before
             has_moved = await self._until_left(awaited, rev, deadline, self.limit - 1, lease)
-            glance = await self._glance(max(key, *before), rev) if has_moved else None
-            items, rev = glance or await self._look()
+            stale = await self._read_keys_stale(max(key, *before), rev) if has_moved else None
+            items, rev = stale or await self._read_keys()
 
     async def _stand_in_line(self, key: str, lease: Lease) -> tuple[list[Item], int] | None:
-        """Put `key`. Returns what `_look` would, unless the line is long, or an earlier attempt has put the key."""
+        """Put `key`. Returns what `_read_keys` would, unless the line is long, or an earlier attempt has put the
+        key."""
         puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
         scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
         if self.kind == Semaphore.kind:  # it writes its limit, so that others notice a different one
@@ -458,15 +461,15 @@ class Semaphore(Shared):
             reply = await self._db._connections.call(request, None, self._db.timeout_s, True)
         return results.read(request, read, reply)
 
-    async def _look(self) -> tuple[list[Item], int]:
+    async def _read_keys(self) -> tuple[list[Item], int]:
         """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
         return await self._db._read(self.prefix, self._db.timeout_s, keys_only=self.kind != Semaphore.kind)
 
-    async def _glance(self, last: str, after: int) -> tuple[list[Item], int] | None:
-        """Like `_look`, but the leader answers without asking the others. Returns None if it has no state that is newer
-        than the revision `after`. Nobody can get ahead of a key that is in line. So any such state will do, and the
-        keys after `last` don't matter."""
-        leader = self._db._known.leader
+    async def _read_keys_stale(self, last: str, after: int) -> tuple[list[Item], int] | None:
+        """Like `_read_keys`, but the leader answers without asking the others. Returns None if it has no state that is
+        newer than the revision `after`. Nobody can get ahead of a key that is in line. So any such state will do, and
+        the keys after `last` don't matter."""
+        leader = self._db._cluster.leader
         if leader not in self._db.servers:  # a call to another address would not check whose node answers there
             return None
         request = requests.ranged("scan", self.prefix, read="stale")
@@ -479,7 +482,7 @@ class Semaphore(Shared):
         return None if page.more or page.rev <= after else (list(page.items), page.rev)
 
     async def _end(self, lease: Lease) -> None:
-        await self._db._end_and_prepare(lease)
+        await self._db._end_and_prefetch(lease)
 
     def _excludes(self, key: str) -> bool:
         """Whether the holder of `key` keeps others out."""
@@ -542,13 +545,13 @@ class Semaphore(Shared):
         self._begin_block()
         return self
 
-    @surely
+    @interrupt_safe_exit
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         hold = self._end_block()
         if hold is None:
             return
         lost = hold.lost
-        await self._release(hold.owner)
+        await self._release(hold.holder)
         if lost and kind is None:
             raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
 
@@ -557,8 +560,8 @@ class Semaphore(Shared):
         anew for the task that lost it."""
         hold = next((hold for hold in self._holds if hold.lease is lease), None)
         if hold is not None and self._on_lost is not None:
-            self._acts_for[this_task()] = hold.owner
-            await tell("on_lost", self._on_lost)
+            self._acts_for[this_task()] = hold.holder
+            await run_callback("on_lost", self._on_lost)
             del self._acts_for[this_task()]
 
     def __repr__(self) -> str:
@@ -614,7 +617,7 @@ class Election(Lock):
         read `value`."""
         if value is not None:
             self.value = value
-        return self._acquire(wait_s, self._owner())
+        return self._acquire(wait_s, self._holder())
 
     async def run(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Wait until this candidate leads, call `function`, and resign. Returns the function's result.
@@ -656,11 +659,11 @@ class Election(Lock):
         ...         break
         Ada
         """
-        told: list[Leader | None] = []
+        last_yielded: list[Leader | None] = []
         async for candidates in _lines(self):
             leader = candidates[0] if candidates else None
-            if told != [leader]:
-                told = [leader]
+            if last_yielded != [leader]:
+                last_yielded = [leader]
                 yield leader
 
 
@@ -690,11 +693,11 @@ class Party(Semaphore):
         ['a', 'b']
         """
         items = list(items)
-        told = None
+        last_yielded = None
         async for members in _lines(self):
             mine = self._share(members, items)
-            if mine != told:
-                told = mine
+            if mine != last_yielded:
+                last_yielded = mine
                 yield mine
 
     def _share(self, members: list[Leader], items: Iterable[str]) -> list[str]:
@@ -707,13 +710,13 @@ class Party(Semaphore):
         items = list(items)
         token = self.token
         left = {member.token: len(set(items)) // len(members) for member in members}
-        owners: dict[str, int] = {}
+        assigned: dict[str, int] = {}
         for item in sorted(set(items)) if members else ():
             free = [token for token in left if left[token] > 0] or [token for token in left if left[token] == 0]
-            owner = max(free, key=lambda token: weight(item, token))
-            owners[item] = owner
-            left[owner] -= 1
-        return [item for item in items if owners.get(item) == token]
+            chosen = max(free, key=lambda token: weight(item, token))
+            assigned[item] = chosen
+            left[chosen] -= 1
+        return [item for item in items if assigned.get(item) == token]
 
 
 async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:

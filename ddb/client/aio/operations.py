@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, overload
 
 from ddb.client import requests, results
-from ddb.client.prefetched_leases import spares_in
+from ddb.client.prefetched_leases import prefetched_in
 from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
 from ddb.client.results import (
     DeleteResult,
@@ -35,7 +35,7 @@ class Operations(Dictionary):
     def __init__(self, connections: Connections) -> None:
         self.timeout_s = connections.timeout_s
         self._connections = connections
-        self._known = connections.known
+        self._cluster = connections.cluster
 
     @abstractmethod
     async def call(
@@ -391,8 +391,8 @@ class Operations(Dictionary):
             request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
             page, more = await self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
             found += page
-        spares = spares_in(self._known.cluster)
-        return tuple(lease for lease in found if lease.keys or lease.id not in spares)
+        prefetched = prefetched_in(self._cluster.cluster_id)
+        return tuple(lease for lease in found if lease.keys or lease.id not in prefetched)
 
     async def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
         """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such

@@ -24,7 +24,7 @@ from ddb.client.aio.numbering import Numbered, Request, end
 from ddb.client.recipe_keys import is_numbered
 from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
-from ddb.client.runtime.aio import INTERRUPTS, Background, surely
+from ddb.client.runtime.aio import INTERRUPTS, Background, interrupt_safe_exit
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
 
@@ -34,7 +34,7 @@ PAGE: Final = 16
 PRIORITY: Final = 100
 
 
-class Sessional(Recipe):
+class ExactlyOnceRecipe(Recipe):
     """A recipe whose writes are applied exactly once, in the session of the block around it or in one of the client's.
     Tasks may share it. It works in an `async with` statement, but needs no closing."""
 
@@ -72,7 +72,7 @@ class _Removal:
     put: Numbered | None = None
 
 
-class Queue(Sessional):
+class Queue(ExactlyOnceRecipe):
     """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
 
     kind = "queue"
@@ -199,7 +199,7 @@ class Queue(Sessional):
 
         while True:
             items, rev = await self._unclaimed()
-            for item in _in_turn(items):
+            for item in _in_order_to_try(items):
                 if await take(item):
                     return item
             if not items:  # else others were faster, and there may be more
@@ -224,7 +224,7 @@ class Queue(Sessional):
         return f"{self.prefix}claim/{item.key[-16:]}"
 
 
-def _in_turn(items: Sequence[Item]) -> Iterator[Item]:
+def _in_order_to_try(items: Sequence[Item]) -> Iterator[Item]:
     """The `items` in the order in which to try to get them: the first one, and then, because another consumer was
     faster, one of the next 3, 9, … with the same priority. So consumers soon try different ones."""
     left = list(items)
@@ -322,12 +322,12 @@ class Task:
     def _taken(self) -> object:
         return self._claimed
 
-    @surely
+    @interrupt_safe_exit
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         item, lease, _token = self._claim
         try:
             if kind is None:
-                if lease._is_parents:
+                if lease._is_inherited:
                     raise LockLost("This item was taken by the process from which this one was forked.")
                 await self._queue.finish(item, lease.id, self._writes)
         finally:
@@ -337,7 +337,7 @@ class Task:
             await ending.wait()
 
 
-class Counter(Sessional):
+class Counter(ExactlyOnceRecipe):
     """A counter, made by `Client.counter`. Each increment is applied exactly once."""
 
     kind = "counter"

@@ -21,7 +21,7 @@ from ddb.client import exiting
 from ddb.client.aio.cleanup import send_last
 from ddb.client.aio.numbering import WINDOW, Numbered, Numbering, Request, Window, end, is_write, next_write, take
 from ddb.client.transport.aio_connections import Connections
-from ddb.client.transport.failover import CLOSED, Outcome
+from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 from ddb.util.clock import now
 
@@ -40,17 +40,17 @@ class SessionPool(Numbering):
         super().__init__(connections)
         self._windows: list[Window] = []
         self._opener: object = None  # stands for the call that opens a session now
-        self._grows_after_s = 0.0
+        self._may_grow_at = 0.0
         self._closed = False
 
     @property
-    def is_parents(self) -> bool:
+    def is_inherited(self) -> bool:
         """Whether this process was forked from the one that made it."""
         return self._process != os.getpid()
 
     async def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
         """See `Numbering.begin`. It opens a session if need be, and raises the error if that fails."""
-        began_s = now()
+        began_at = now()
         begun: list[Request] = []
 
         def ready() -> bool:
@@ -61,11 +61,11 @@ class SessionPool(Numbering):
         try:
             while not begun:
                 with self._state.lock:
-                    await self._wait_for(ready, began_s, timeout_s)
+                    await self._wait_for(ready, began_at, timeout_s)
                     if begun and not (_wants_more(requests, begun) and self._may_open()):
                         break
                     self._opener = begun
-                await self._open(requests, begun, self._wait_s(began_s, timeout_s))
+                await self._open(requests, begun, self._wait_s(began_at, timeout_s))
         except (ReadOnly, Forbidden):
             # A full disk still takes deletes, and a user who may not write can still read in a transaction. Without
             # a number, a write is sent once at most, and the cluster says whether it is allowed.
@@ -78,8 +78,8 @@ class SessionPool(Numbering):
 
     def _usable(self) -> list[Window]:
         """The sessions that take new writes."""
-        oldest_s = now() - UNUSED_S
-        return [window for window in self._windows if window.used_s > oldest_s and not window.expired]
+        oldest_at = now() - UNUSED_S
+        return [window for window in self._windows if window.used_at > oldest_at and not window.expired]
 
     def _take(self, requests: Sequence[Request], begun: list[Request]) -> bool:
         free = [window for window in self._usable() if window.admits(requests[0])]
@@ -87,7 +87,7 @@ class SessionPool(Numbering):
 
     def _may_open(self) -> bool:
         count = len(self._usable())
-        return self._opener is None and (not count or (count < SESSIONS_MAX and now() >= self._grows_after_s))
+        return self._opener is None and (not count or (count < SESSIONS_MAX and now() >= self._may_grow_at))
 
     async def _open(self, requests: Sequence[Request], begun: list[Request], timeout_s: float) -> None:
         """Open as many sessions as `requests` need, and close those that are no longer usable. The requests that have
@@ -110,13 +110,13 @@ class SessionPool(Numbering):
             opened = [Window(int(reply["client"]), self._state) for reply in replies]
             with self._state.lock:
                 self._windows += opened
-                self._opened_s = now()
-                if not self.is_parents:
+                self._opened_at = now()
+                if not self.is_inherited:
                     take(requests, opened, begun)
         except DdbError:
             if not usable:
                 raise
-            self._grows_after_s = now() + GROW_PAUSE_S
+            self._may_grow_at = now() + GROW_PAUSE_S
         finally:
             self._end_opening(begun)
 
@@ -149,13 +149,13 @@ class SessionPool(Numbering):
         forgets them by itself."""
         windows = self._windows
         self._windows = []
-        return _closing(windows) if self._connections.known.state == "connected" and not self.is_parents else []
+        return _closing(windows) if self._connections.cluster.state == "connected" and not self.is_inherited else []
 
     def _forget(self) -> None:
         """Leave the sessions for the end of the program. The garbage collector may call this anywhere, so it must not
         wait for the network."""
         if requests := self._give_up():
-            exiting.close_later(self._connections.known, self._connections.timeout_s, requests)
+            exiting.close_later(self._connections.cluster, self._connections.timeout_s, requests)
 
     def __del__(self) -> None:
         self._forget()

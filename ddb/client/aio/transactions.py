@@ -26,7 +26,7 @@ from ddb.client.aio.operations import Operations
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.runtime.aio import Subscripts, sleep
-from ddb.client.transport.failover import Outcome
+from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, TooLarge
 from ddb.util.plural import plural
@@ -138,10 +138,10 @@ class Attempt(Subscripts):
     ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its
     `txn`."""
 
-    def __init__(self, db: Operations, deadline_s: float) -> None:
+    def __init__(self, db: Operations, deadline_at: float) -> None:
         self.committed: TxnResult | None = None
         self._db = db
-        self._deadline_s = deadline_s
+        self._deadline_at = deadline_at
         self._allowed_s = self._left_s()
         self._reads: list[Condition] = []
         self._writes: dict[str, dict[str, Any]] = {}
@@ -291,7 +291,7 @@ class Attempt(Subscripts):
         return any(key.startswith(prefix) for prefix in self._ranges)
 
     def _left_s(self) -> float:
-        return max(self._deadline_s - time.monotonic(), 0.0)
+        return max(self._deadline_at - time.monotonic(), 0.0)
 
     async def __aenter__(self) -> Attempt:
         return self
@@ -330,10 +330,10 @@ class Attempts:
 async def _attempts(db: Operations, timeout_s: float) -> AsyncGenerator[Attempt, None]:
     """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
     timeout_s = seconds(timeout_s, "timeout_s")
-    deadline_s = time.monotonic() + timeout_s
+    deadline_at = time.monotonic() + timeout_s
     pause_s = 0.0
     while True:
-        attempt = Attempt(db, deadline_s)
+        attempt = Attempt(db, deadline_at)
         try:
             yield attempt
         except GeneratorExit:
@@ -343,7 +343,7 @@ async def _attempts(db: Operations, timeout_s: float) -> AsyncGenerator[Attempt,
         if attempt.succeeded():
             return
         wait_s = random.uniform(0, pause_s)
-        if time.monotonic() + wait_s >= deadline_s - timeout_s / 10:  # a later attempt could hardly end in time
+        if time.monotonic() + wait_s >= deadline_at - timeout_s / 10:  # a later attempt could hardly end in time
             raise Conflict("Others changed what this transaction read, each time that it was tried; it did nothing.")
         await sleep(wait_s)
         pause_s = min(max(2 * pause_s, PAUSE_FIRST_S), PAUSE_MAX_S)

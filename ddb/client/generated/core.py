@@ -27,8 +27,8 @@ from ddb.client.results import Event
 from ddb.client.runtime.threads import Background
 from ddb.client.runtime.threads import renewed_after_fork
 from ddb.client.transport.connections import Connections
-from ddb.client.transport.failover import CLOSED, Outcome
 from ddb.client.transport.servers import OF_REGISTRY, State
+from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import countdown, seconds
 from ddb.client.undo import Undo, pending
 from ddb.errors import BadRequest, DdbError
@@ -49,7 +49,7 @@ class Core(LeaseOwner):
         self._pool = SessionPool(connections)
         self._risky: set[object] = set()  # the writes under way that need an undo if they fail
         self._undoing: weakref.WeakSet[Background] = weakref.WeakSet()
-        self._calling: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
+        self._callback_watches: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
         self._has_lost_callbacks = False  # in a fork, and nobody was told yet
         renewed_after_fork.add(self)
 
@@ -101,19 +101,19 @@ class Core(LeaseOwner):
         self._warn_of_lost_callbacks()
         if once and _only_reads(request):
             return self._connections.call(request, at, timeout_s, True)
-        began_s = now()
+        began_at = now()
         while (numbering := self._numbering(request, once)) is not None:
-            for write in numbering.begin([request], numbering._left_s(began_s, timeout_s)):
+            for write in numbering.begin([request], numbering._left_s(began_at, timeout_s)):
                 begun.append(write)
                 try:
-                    reply = self._connections.call(write, at, numbering._left_s(began_s, timeout_s), repeat)
+                    reply = self._connections.call(write, at, numbering._left_s(began_at, timeout_s), repeat)
                 except DdbError as error:
                     if not numbering._note(write, error):
                         raise
                 else:
                     numbering._note(write, reply)
                     return reply
-        return self._connections.call(request, at, self._pool._left_s(began_s, timeout_s), repeat)
+        return self._connections.call(request, at, self._pool._left_s(began_at, timeout_s), repeat)
 
     def _numbering(self, request: Request, once: bool) -> Numbering | None:
         """The source of a number for `request`: the session of the caller's block, or else the client's own sessions if
@@ -125,7 +125,7 @@ class Core(LeaseOwner):
             return session
         if not once:
             return None
-        if self._pool.is_parents:
+        if self._pool.is_inherited:
             self._pool = SessionPool(self._connections)
         return self._pool
 
@@ -237,15 +237,15 @@ class Core(LeaseOwner):
         """
         self._has_lost_callbacks = False  # the program does what the warning would ask for
         watch = self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
-        self._calling.add(watch)
-        return watch.tell(callback, on_end)
+        self._callback_watches.add(watch)
+        return watch._start_callbacks(callback, on_end)
 
     # ----------------------------------------------------------- forks
 
     def _renew(self) -> None:
         """After a fork, forget what the threads of the parent were doing."""
-        self._has_lost_callbacks |= any(not watch._feed.closed for watch in self._calling)
-        self._calling.clear()
+        self._has_lost_callbacks |= any(not watch._feed.closed for watch in self._callback_watches)
+        self._callback_watches.clear()
         self._risky.clear()
 
     def _warn_of_lost_callbacks(self) -> None:
@@ -276,7 +276,7 @@ class Core(LeaseOwner):
 
     def _undo(self, requests: Sequence[Request], risk: str) -> Background:
         """Send the `requests` of an `Undo` in a background thread, until they are answered."""
-        undo = Undo(self._known, self.timeout_s, requests, risk)
+        undo = Undo(self._cluster, self.timeout_s, requests, risk)
         exiting.register()
         left_s = countdown(UNDO_MAX_S)
 
@@ -299,7 +299,7 @@ class Core(LeaseOwner):
     def state(self) -> State:
         """The state of the connection to the cluster. It is "connected" if the last request was served, "suspended"
         before the first request and while the client looks for a node, and "lost" after a call gave up."""
-        return self._known.state
+        return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
         """Call `callback` with the new `state` whenever it changes. It runs in the thread whose call noticed the change.
@@ -311,22 +311,22 @@ class Core(LeaseOwner):
         connected
         0
         """
-        callbacks = self._known.on_state
+        callbacks = self._cluster.on_state
         callbacks.append(callback)
         return lambda: callbacks.remove(callback) if callback in callbacks else None
 
     @property
     def servers(self) -> tuple[str, ...]:
         """All known addresses: first those passed to `connect`, then those that the client has learnt."""
-        return self._known.servers
+        return self._cluster.servers
 
     @property
     def given(self) -> tuple[str, ...]:
         """The addresses passed to `connect`, including any "registry=HOST:PORT". Give another client these rather than
         `servers`, or it will trust the learnt addresses without checking which cluster answers there."""
-        if self._known.registry is None:
-            return tuple(self._known.given)
-        return (*self._known.given, OF_REGISTRY + self._known.registry)
+        if self._cluster.registry is None:
+            return tuple(self._cluster.given)
+        return (*self._cluster.given, OF_REGISTRY + self._cluster.registry)
 
     def close(self) -> None:
         """Close this client's watches, threads and connections. Also revoke its leases, so that its locks are released at
@@ -344,11 +344,11 @@ class Core(LeaseOwner):
         try:
             with self._state.lock:
                 self._state.wait_for(lambda: not self._risky, self.timeout_s)
-            finish_undos(self._connections, pending(self._known))
+            finish_undos(self._connections, pending(self._cluster))
             self._end_leases()
             self._pool.close()
         finally:
-            self._known.closed = True
+            self._cluster.closed = True
             for closable in closables:
                 closable.close()
             with self._state.lock:
@@ -372,4 +372,4 @@ def _only_reads(request: Request) -> bool:
 def known_ids(db: Core) -> Sequence[Any]:
     """The ids of the cluster of `db` and of its nodes. A tool that contacts a learnt address itself needs them, to
     check that the same cluster answers there."""
-    return db._known.ids
+    return db._cluster.ids

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 
 from ddb.client.generated.cleanup import send_last
 from ddb.client.generated.operations import Operations
-from ddb.client.prefetched_leases import Spare, Spares
+from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.runtime.threads import (
     INTERRUPTS,
     Background,
@@ -29,11 +29,11 @@ from ddb.client.runtime.threads import (
     Monitor,
     Starter,
     close_with,
-    surely,
-    tell,
+    interrupt_safe_exit,
+    run_callback,
 )
 from ddb.client.transport.connections import Connections
-from ddb.client.transport.failover import CLOSED, Outcome
+from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import brief_s, countdown
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
@@ -60,7 +60,7 @@ class LeaseOwner(Operations):
         self._kept: set[Lease] = set()  # the leases that are being kept alive
         self._closables: weakref.WeakSet[Closable] = weakref.WeakSet()
         self._closing = False
-        self._spares = Spares()
+        self._prefetched = PrefetchedLeases()
         self._starter = Starter()
 
     def lease(
@@ -77,49 +77,49 @@ class LeaseOwner(Operations):
         'I am'
         >>> db.get("here")
         """
-        asked_s = now()
+        asked_at = now()
         left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
         request = {"op": "lease_grant", "ttl": ttl_s}
         lease = self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
-        granted_s = now()
-        if granted_s > asked_s + ttl_s / KEEPALIVES_PER_TTL and left_s():  # a slow grant must not use up the lease
+        granted_at = now()
+        if granted_at > asked_at + ttl_s / KEEPALIVES_PER_TTL and left_s():  # a slow grant must not use up the lease
             with contextlib.suppress(DdbError):
                 self.lease_keepalive(lease, timeout_s=left_s())
-                asked_s = granted_s
-        return Lease(self, lease, ttl_s, asked_s, on_lost)
+                asked_at = granted_at
+        return Lease(self, lease, ttl_s, asked_at, on_lost)
 
     @property
     def _brief_s(self) -> float:
-        return brief_s(self._known.round_trip_s())
+        return brief_s(self._cluster.round_trip_s())
 
-    def _take_spare(self, ttl_s: float) -> Spare | None:
+    def _take_prefetched(self, ttl_s: float) -> PrefetchedLease | None:
         """Return a lease for a lock, if one was granted ahead."""
         with self._state.lock:
-            return self._spares.take(ttl_s, now())
+            return self._prefetched.take(ttl_s, now())
 
-    def _end_and_prepare(self, lease: Lease) -> None:
+    def _end_and_prefetch(self, lease: Lease) -> None:
         """End the `lease` of a lock. In the same round trip, revoke old spares, and get a new one if another lock is
         likely to follow."""
-        asked_s = now()
+        asked_at = now()
         with self._state.lock:
-            along = [_revoke(spare.id) for spare in self._spares.remove(asked_s)]
-            is_wanted = self._spares.release(lease.ttl_s, asked_s)
+            extra = [_revoke(prefetched.id) for prefetched in self._prefetched.remove(asked_at)]
+            is_wanted = self._prefetched.release(lease.ttl_s, asked_at)
         if is_wanted:
-            along.append({"op": "lease_grant", "ttl": lease.ttl_s})
-        outcomes = end_all(self, [lease], None, along)
+            extra.append({"op": "lease_grant", "ttl": lease.ttl_s})
+        outcomes = end_all(self, [lease], None, extra)
         if is_wanted and outcomes and isinstance(outcomes[-1], dict) and "lease" in outcomes[-1]:
             with self._state.lock:
-                self._spares.add(outcomes[-1]["lease"], self._known.cluster, lease.ttl_s, asked_s)
+                self._prefetched.add(outcomes[-1]["lease"], self._cluster.cluster_id, lease.ttl_s, asked_at)
 
     def _end_leases(self) -> None:
         """End the leases that are kept alive, and the spares. A spare has no keys, so it gets only one attempt."""
         with self._state.lock:
-            along = [_revoke(spare.id) for spare in self._spares.remove(now(), young_too=True)]
+            extra = [_revoke(prefetched.id) for prefetched in self._prefetched.remove(now(), young_too=True)]
         if self._kept:
-            end_all(self, list(self._kept), None, along, is_last=True)
-        elif along:
+            end_all(self, list(self._kept), None, extra, is_last=True)
+        elif extra:
             with contextlib.suppress(DdbError):
-                self._connections.call_many(along, None, len(along))
+                self._connections.call_many(extra, None, len(extra))
 
     def enter(self, closable: Closable) -> None:
         """Close `closable` together with the client. Raises BadRequest if the client is closed."""
@@ -146,53 +146,53 @@ class Lease:
         db: LeaseOwner,
         lease: int,
         ttl_s: float,
-        asked_s: float,
+        asked_at: float,
         on_lost: Callable[[], object] | None,
         is_brief: bool = False,
     ) -> None:
         """A lease that `is_brief` will probably end before it needs a keep-alive, and a thread for that."""
         self.id = lease
         self.ttl_s = ttl_s
-        self.until_s = asked_s + ttl_s
+        self.until_s = asked_at + ttl_s
         self._db = db
         self._process = os.getpid()
-        self._due_s = asked_s + ttl_s / KEEPALIVES_PER_TTL
+        self._due_at = asked_at + ttl_s / KEEPALIVES_PER_TTL
         self._on_lost = on_lost
         self._background: Background | None = None
         self._is_brief = is_brief
-        self._is_let_go = False
+        self._has_stopped_renewing = False
         self._state = Monitor()
 
     @property
-    def _is_parents(self) -> bool:
+    def _is_inherited(self) -> bool:
         """Whether this process was forked from the one that made it."""
         return self._process != os.getpid()
 
     @property
     def lost(self) -> bool:
         """Whether the lease may have expired. A lost lease stays lost."""
-        if now() >= self.until_s or self._is_parents:  # a forked process can't know how long it lives
+        if now() >= self.until_s or self._is_inherited:  # a forked process can't know how long it lives
             self.until_s = 0.0
         return not self.until_s
 
     @property
     def remaining_s(self) -> float:
         """How many more seconds the lease is guaranteed to last."""
-        return 0.0 if self._is_parents else max(self.until_s - now(), 0.0)
+        return 0.0 if self._is_inherited else max(self.until_s - now(), 0.0)
 
     def keepalive(self, *, timeout_s: float | None = None) -> float:
         """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
-        sent_s = now()
+        sent_at = now()
         try:
             self._db.lease_keepalive(self.id, timeout_s=timeout_s)
         except DdbError as error:
             if "lease" in error.fields:  # there is no such lease any more
                 self.until_s = 0.0
-            self._due_s = now() + self.ttl_s / TRIES_PER_TTL
+            self._due_at = now() + self.ttl_s / TRIES_PER_TTL
             raise
         if not self.lost:
-            self.until_s = sent_s + self.ttl_s
-            self._due_s = sent_s + self.ttl_s / KEEPALIVES_PER_TTL
+            self.until_s = sent_at + self.ttl_s
+            self._due_at = sent_at + self.ttl_s / KEEPALIVES_PER_TTL
         return self.remaining_s
 
     def keys(self) -> list[str]:
@@ -221,7 +221,7 @@ class Lease:
     def keep(self) -> Lease:
         """Keep the lease alive, until `close`, `revoke` or the end of a `with` block. Raises BadRequest if
         called again after that."""
-        if self._is_parents:
+        if self._is_inherited:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
             if self._background is None:
@@ -229,7 +229,7 @@ class Lease:
                 self._db._kept.add(self)
                 name = f"ddb-lease-{self.id}"
                 if self._is_brief:
-                    self._background = self._db._starter.start(self._keep, name, self._due_s)
+                    self._background = self._db._starter.start(self._keep, name, self._due_at)
                 else:
                     self._background = Background(self._keep, name)
             elif self._background.gone or self not in self._db._kept:
@@ -250,7 +250,7 @@ class Lease:
         def end(_: Background) -> None:
             end_all(self._db, [self], timeout_s)
 
-        self._let_go()  # first, because perhaps no other thread can start
+        self._stop_renewing()  # first, because perhaps no other thread can start
         return Background(end, "ddb-lease-ends", cleans_up=True)
 
     def _abandon(self) -> None:
@@ -258,18 +258,18 @@ class Lease:
         client repeats it."""
         self._give_back().wait(self._db._brief_s)
 
-    def _let_go(self) -> None:
+    def _stop_renewing(self) -> None:
         """Stop the keep-alives, so that the lease expires even if it can't be revoked."""
-        self._is_let_go = True
+        self._has_stopped_renewing = True
         if self._background is not None and not self.lost:
             self._background.end()
 
     def __enter__(self) -> Lease:
-        if self.lost and not self._is_parents:  # `keep` has a better message for that
+        if self.lost and not self._is_inherited:  # `keep` has a better message for that
             raise BadRequest(ENDED)
         return self.keep()
 
-    @surely
+    @interrupt_safe_exit
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.give_back()
 
@@ -288,7 +288,9 @@ class Lease:
                 background.sleep(pause_s)
                 pause_s = self._renew(background)
         except INTERRUPTS:
-            if self in self._db._kept and not (self._is_let_go or self._is_parents):  # as when an event loop ends
+            if self in self._db._kept and not (
+                self._has_stopped_renewing or self._is_inherited
+            ):  # as when an event loop ends
                 _log.warning(
                     "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
                 )
@@ -299,7 +301,7 @@ class Lease:
         with self._state.lock:
             if self._background is not background:
                 return None  # `keep` was interrupted
-        if not self.lost and now() >= self._due_s:
+        if not self.lost and now() >= self._due_at:
             left_s = self.remaining_s
             try:  # a long call bears ever longer with a silent node, so leave time for a second call
                 self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
@@ -307,10 +309,10 @@ class Lease:
                 _log.debug("lease %d is not kept alive: %s", self.id, error)
         background.sleep(0)  # it may have been ended meanwhile
         if not self.lost:
-            return max(min(self._due_s, self.until_s) - now(), 0.0)
+            return max(min(self._due_at, self.until_s) - now(), 0.0)
         self._db._kept.discard(self)
         if self._on_lost is not None:
-            tell("on_lost", self._on_lost)
+            run_callback("on_lost", self._on_lost)
         else:
             _log.warning("lease %d may have ended, and its keys with it", self.id)
         return None
@@ -324,32 +326,32 @@ def end_all(
     db: LeaseOwner,
     leases: Sequence[Lease],
     timeout_s: float | None,
-    along: Sequence[dict[str, Any]] = (),
+    extra: Sequence[dict[str, Any]] = (),
     is_last: bool = False,
 ) -> list[Outcome]:
     """End `leases` together. If no node can be reached, they are left to expire. A forked process leaves them to its
-    parent. The requests `along` get one attempt in the same round trip. Returns their outcomes, or none.
+    parent. The requests `extra` get one attempt in the same round trip. Returns their outcomes, or none.
 
     `is_last` says that the client is closing. It then waits for the threads of the leases itself.
     """
-    own = [lease for lease in leases if not (lease._is_parents or (lease._background and lease._background.gone))]
-    if not own or db._known.closed:  # `close` has ended them
+    own = [lease for lease in leases if not (lease._is_inherited or (lease._background and lease._background.gone))]
+    if not own or db._cluster.closed:  # `close` has ended them
         return []
     kept = [lease for lease in own if not lease.lost]  # the thread of a lost one ends by itself, and may wait for this
     for lease in kept:
-        lease._let_go()
-    requests = [*along, *(_revoke(lease.id) for lease in own)]
+        lease._stop_renewing()
+    requests = [*extra, *(_revoke(lease.id) for lease in own)]
     try:
         if is_last:
-            outcomes = send_last(db._connections, requests, len(along))
+            outcomes = send_last(db._connections, requests, len(extra))
         else:
-            outcomes = db._connections.call_many(requests, timeout_s, len(along))
+            outcomes = db._connections.call_many(requests, timeout_s, len(extra))
     except DdbError as error:
         outcomes = [error] * len(requests)
-    for lease, outcome in zip(own, outcomes[len(along) :], strict=True):
+    for lease, outcome in zip(own, outcomes[len(extra) :], strict=True):
         lease.until_s = 0.0
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
             _log.warning("lease %d, with its keys and locks, ends only when its time is over: %s", lease.id, outcome)
     for lease in () if is_last else kept:
         lease.close()
-    return outcomes[: len(along)]
+    return outcomes[: len(extra)]

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from ddb.client.runtime.threads import Monitor
 from ddb.client.transport.connections import Connections
-from ddb.client.transport.failover import Outcome
+from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Overloaded, Unreachable
 from ddb.protocol.operations import Retry, properties
@@ -41,12 +41,12 @@ class Numbered(dict[str, Any]):
 
 
 class Window:
-    """The numbers of the cluster's session `client`. The cluster last used that session at `used_s`."""
+    """The numbers of the cluster's session `client`. The cluster last used that session at `used_at`."""
 
     def __init__(self, client: int, monitor: Monitor) -> None:
         self.client = client
         self.monitor = monitor
-        self.used_s = now()
+        self.used_at = now()
         self.expired = False
         self.under_way: weakref.WeakValueDictionary[int, Numbered] = weakref.WeakValueDictionary()  # lowest first
         self._next = 1
@@ -77,8 +77,8 @@ class Numbering(ABC):
         self._connections = connections
         self._process = os.getpid()
         self._state = Monitor()
-        self._served_s = 0.0  # when the cluster last served one of the writes
-        self._opened_s = 0.0  # when a session was last opened
+        self._served_at = 0.0  # when the cluster last served one of the writes
+        self._opened_at = 0.0  # when a session was last opened
 
     @abstractmethod
     def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
@@ -92,23 +92,23 @@ class Numbering(ABC):
     def _note(self, begun: Request, outcome: Outcome) -> bool:
         """Learn from the `outcome` of a request that has `begun`. Returns whether to begin it anew."""
         if isinstance(begun, Numbered) and isinstance(outcome, dict):
-            self._served_s = begun.window.used_s = now()
+            self._served_at = begun.window.used_at = now()
         return False
 
-    def _left_s(self, began_s: float, timeout_s: float | None) -> float | None:
+    def _left_s(self, began_at: float, timeout_s: float | None) -> float | None:
         """The rest of a call's `timeout_s`. None stands for the client's timeout, which does not run while the call
         waits for its turn, but does while it waits for a session to open."""
-        if timeout_s is None and not self._served_s < began_s <= self._opened_s:
+        if timeout_s is None and not self._served_at < began_at <= self._opened_at:
             return None
-        return self._wait_s(began_s, timeout_s)
+        return self._wait_s(began_at, timeout_s)
 
-    def _wait_s(self, began_s: float, timeout_s: float | None) -> float:
+    def _wait_s(self, began_at: float, timeout_s: float | None) -> float:
         """How much longer a call may wait for a number."""
         if timeout_s is None:
-            return max(max(began_s, self._served_s) + self._connections.timeout_s - now(), 0.0)
-        return max(began_s + seconds(timeout_s, "timeout_s") - now(), 0.0)
+            return max(max(began_at, self._served_at) + self._connections.timeout_s - now(), 0.0)
+        return max(began_at + seconds(timeout_s, "timeout_s") - now(), 0.0)
 
-    def _wait_for(self, ready: Callable[[], object], began_s: float, timeout_s: float | None) -> None:
+    def _wait_for(self, ready: Callable[[], object], began_at: float, timeout_s: float | None) -> None:
         """Wait in line until `ready()` is true. Call it with the lock."""
 
         def is_ready() -> object:
@@ -119,10 +119,10 @@ class Numbering(ABC):
             return ready()
 
         try:
-            while not self._state.wait_for(is_ready, self._wait_s(began_s, timeout_s), in_line=True):
-                if self._wait_s(began_s, timeout_s):
+            while not self._state.wait_for(is_ready, self._wait_s(began_at, timeout_s), in_line=True):
+                if self._wait_s(began_at, timeout_s):
                     continue
-                if self._connections.known.state != "connected":
+                if self._connections.cluster.state != "connected":
                     raise Unreachable("No server has served the calls before this write in time, so it was not sent.")
                 raise Overloaded(
                     "Earlier writes of this client still wait for their replies, so this one was not sent."

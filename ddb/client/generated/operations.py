@@ -10,7 +10,7 @@ from collections.abc import Iterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, overload
 
 from ddb.client import requests, results
-from ddb.client.prefetched_leases import spares_in
+from ddb.client.prefetched_leases import prefetched_in
 from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
 from ddb.client.results import (
     DeleteResult,
@@ -38,7 +38,7 @@ class Operations(Dictionary):
     def __init__(self, connections: Connections) -> None:
         self.timeout_s = connections.timeout_s
         self._connections = connections
-        self._known = connections.known
+        self._cluster = connections.cluster
 
     @abstractmethod
     def call(
@@ -394,8 +394,8 @@ class Operations(Dictionary):
             request = given(op="lease_list", **{"from": found[-1].id + 1 if found else None})
             page, more = self._ask(request, lambda reply: (results.leases(reply), reply["more"]), left_s())
             found += page
-        spares = spares_in(self._known.cluster)
-        return tuple(lease for lease in found if lease.keys or lease.id not in spares)
+        prefetched = prefetched_in(self._cluster.cluster_id)
+        return tuple(lease for lease in found if lease.keys or lease.id not in prefetched)
 
     def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
         """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such

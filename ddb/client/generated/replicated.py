@@ -29,7 +29,7 @@ from copy import deepcopy
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from ddb.client.generated.core import Core
-from ddb.client.generated.locks import LOOK_AGAIN_S, outlast_outage
+from ddb.client.generated.locks import POLL_S, outlast_outage
 from ddb.client.generated.replicated_follower import Attempts, Follower
 from ddb.client.generated.replicated_log import Call, CallLog, Check, End, Head, View
 from ddb.client.recipe_keys import at_least_one
@@ -74,7 +74,7 @@ class Replicated(Generic[S]):
         self._tried: set[str] = set()  # the commands that have passed a trial
         self._calls = 0  # of this program
         self._monitor = Monitor()
-        self._turn: tuple[int, object] | None = None  # the process and the thread that use the follower now
+        self._user: tuple[int, object] | None = None  # the process and the thread that use the follower now
 
     def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Apply `command` to the object, exactly once. Returns a copy of its result, or raises its exception. A command
@@ -85,14 +85,14 @@ class Replicated(Generic[S]):
         """
         name = self._kind.name_of(command)
         text = self._kind.encode_call(name, args, kwargs)
-        since_s = now() - FRESH_S
+        cutoff_at = now() - FRESH_S
         attempts = Attempts(self._log)
         outcome = None
         while outcome is None:
             attempts.next()
-            if prepared := self._in_turn(self._prepare, name, text, since_s):
+            if prepared := self._exclusively(self._prepare, name, text, cutoff_at):
                 outcome = self._append(*prepared)
-            since_s = now()
+            cutoff_at = now()
         if outcome.error is not None:
             raise outcome.error
         result: T = outcome.result
@@ -107,7 +107,7 @@ class Replicated(Generic[S]):
     def read(self, function: Callable[[S], Any] = lambda state: state) -> Any:
         """Return a copy of the result of `function(state)`, or of the whole state. The state has every call that was
         done before the read began. `function` must not change it."""
-        return self._in_turn(self._read, function, now())
+        return self._exclusively(self._read, function, now())
 
     def wait_for(self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
         """Wait until `condition(state)` is true, and return a copy of that result. Raises NotInTime after `wait_s`. The
@@ -118,7 +118,7 @@ class Replicated(Generic[S]):
             with contextlib.suppress(Compacted):  # the watch has fallen behind, so open another one
                 with self._db.watch(self._log.count_key, timeout_s=self._log.timeout_s) as watch:
                     while not (result := self.read(condition)) and deadline.wait_s:
-                        if watch.wait(min(deadline.wait_s, LOOK_AGAIN_S)) is None:
+                        if watch.wait(min(deadline.wait_s, POLL_S)) is None:
                             outlast_outage(self._db, self.prefix, deadline)
                         while watch.wait(0):  # one read covers all of these changes
                             pass
@@ -141,10 +141,10 @@ class Replicated(Generic[S]):
 
     # --- the steps of a call ------------------------------------------------------------------------------------
 
-    def _prepare(self, name: str, text: str, since_s: float) -> tuple[Head, View, Call] | None:
+    def _prepare(self, name: str, text: str, cutoff_at: float) -> tuple[Head, View, Call] | None:
         """Make sure that the object exists, and that the call `text` does it no harm. Returns the object's view and
         the call to append, or None if the head had to change first."""
-        copy = self._follower.sync(since_s, create=True)
+        copy = self._follower.sync(cutoff_at, create=True)
         view = self._follower.view
         assert view.head is not None, "it was created"
         if view.head.is_from_5_1:
@@ -173,12 +173,12 @@ class Replicated(Generic[S]):
         """Append `call`, and return its outcome. Returns None if the log has refused it."""
         self._outcomes[call.key] = None  # another thread may apply it before this one gets the reply
         try:
-            sent_s = now()
+            sent_at = now()
             appended = self._log.append(view, call)
             if appended is None:
                 return None
             try:
-                is_checkpoint = self._in_turn(self._apply, head, call, *appended, sent_s)
+                is_checkpoint = self._exclusively(self._apply, head, call, *appended, sent_at)
             except DdbError as error:
                 raise self._result_lost(error.message) from error
             outcome = self._outcomes[call.key]
@@ -193,10 +193,10 @@ class Replicated(Generic[S]):
                 _log.warning("no snapshot of the object %r was stored: %s", self.name, error)
         return outcome
 
-    def _apply(self, head: Head, call: Call, previous_rev: int, end: End, sent_s: float) -> bool:
+    def _apply(self, head: Head, call: Call, previous_rev: int, end: End, sent_at: float) -> bool:
         """Apply the log up to `call`. Returns whether it has reached a checkpoint, which its caller must store."""
         if self._outcomes[call.key] is None:
-            self._follower.sync_to(head, call, previous_rev, end, sent_s)
+            self._follower.sync_to(head, call, previous_rev, end, sent_at)
         copy = self._follower.copy
         return copy is not None and end.calls in copy.digests
 
@@ -213,12 +213,12 @@ class Replicated(Generic[S]):
 
     # --- the copy -----------------------------------------------------------------------------------------------
 
-    def _read(self, function: Callable[[S], T], since_s: float) -> T:
-        copy = self._follower.sync(since_s)
+    def _read(self, function: Callable[[S], T], cutoff_at: float) -> T:
+        copy = self._follower.sync(cutoff_at)
         with self._kind.reading(copy.state):
             return _copied(function(copy.state))
 
-    def _in_turn(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def _exclusively(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Do `work` while no other thread uses the follower. Raises Overloaded if one keeps it for too long."""
         mine = (os.getpid(), object())
         try:
@@ -228,16 +228,16 @@ class Replicated(Generic[S]):
                         f"The object {self.name!r} was busy in this program for {self._log.timeout_s:g} s. The cluster "
                         "does not answer, or a command or a read hangs or uses the object itself."
                     )
-                self._turn = mine
+                self._user = mine
             return work(*args, **kwargs)
         finally:
             with self._monitor.lock:
-                if self._turn is mine:
-                    self._turn = None
+                if self._user is mine:
+                    self._user = None
                 self._monitor.notify(1)
 
     def _is_free(self) -> bool:
-        return self._turn is None or self._turn[0] != os.getpid()  # a fork leaves the other threads behind
+        return self._user is None or self._user[0] != os.getpid()  # a fork leaves the other threads behind
 
 
 def _copied(result: T) -> T:

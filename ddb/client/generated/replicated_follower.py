@@ -48,7 +48,7 @@ class Follower(Generic[S]):
         self.copy: Copy[S] | None = None
         self.view = View(None, 0, End(0, 0, 0))  # the object as the copy has it
         self.last_id = NO_CALL  # of the calls that the copy has applied
-        self._synced_s = -math.inf  # the copy has every call that was done before this time
+        self._synced_at = -math.inf  # the copy has every call that was done before this time
         self._reported = ("", 0)  # an epoch, and up to which of its calls this program has raised Diverged
         self._log = log
         self._kind = kind
@@ -56,27 +56,27 @@ class Follower(Generic[S]):
         self._migrations = migrations
         self._on_applied = on_applied
 
-    def sync(self, since_s: float, create: bool = False) -> Copy[S]:
-        """Return the copy, with every call that was done before the time `since_s`. An object that does not exist has
+    def sync(self, cutoff_at: float, create: bool = False) -> Copy[S]:
+        """Return the copy, with every call that was done before the time `cutoff_at`. An object that does not exist has
         the initial state, and `create` stores that."""
-        if self.copy is not None and self._synced_s > since_s and (self.view.head is not None or not create):
+        if self.copy is not None and self._synced_at > cutoff_at and (self.view.head is not None or not create):
             return self.copy
         attempts = Attempts(self._log)
         copy = None
         while copy is None:
             attempts.next()
-            asked_s = now()
+            asked_at = now()
             view = self._log.view()
             head = view.head
             if head is None and not create:
-                copy = self._apply(Copy(self._kind, Snapshot(0, self._kind.initial_text())), [], view, asked_s)
+                copy = self._apply(Copy(self._kind, Snapshot(0, self._kind.initial_text())), [], view, asked_at)
             elif head is None or head.version != self._version:
                 self._set_up(view)
             else:
-                copy = self._catch_up(head, view, asked_s)
+                copy = self._catch_up(head, view, asked_at)
         return copy
 
-    def sync_to(self, head: Head, call: Call, previous_rev: int, end: End, sent_s: float) -> None:
+    def sync_to(self, head: Head, call: Call, previous_rev: int, end: End, sent_at: float) -> None:
         """Apply the log up to `call`, which this program has appended. The other arguments describe that append."""
         copy = self._copy_of(head)
         start = self.view.end
@@ -85,9 +85,9 @@ class Follower(Generic[S]):
         if copy is None or calls is None:
             self.sync(now())
         else:
-            self._apply(copy, calls, self.view._replace(end=end), sent_s)
+            self._apply(copy, calls, self.view._replace(end=end), sent_at)
 
-    def _catch_up(self, head: Head, view: View, asked_s: float) -> Copy[S] | None:
+    def _catch_up(self, head: Head, view: View, asked_at: float) -> Copy[S] | None:
         """Bring the copy up to `view`, or load a new one. Returns None if the head has changed meanwhile."""
         self._check_class(head)
         copy = self._copy_of(head)
@@ -99,18 +99,18 @@ class Follower(Generic[S]):
                 return None
             copy = Copy(self._kind, contents.snapshot)
             calls = contents.calls
-        self._apply(copy, calls, view, asked_s, SPIED_MAX if is_loading else 0)
+        self._apply(copy, calls, view, asked_at, SPIED_MAX if is_loading else 0)
         if not copy.agrees_with(head.calls, head.digest):
             raise self._diverged(view, self._differs(head.calls, "the snapshot"))
         return copy
 
     def _copy_of(self, head: Head) -> Copy[S] | None:
         """The copy, if it belongs to the epoch of `head`."""
-        known = self.view.head
-        return self.copy if known is not None and known.epoch == head.epoch else None
+        own = self.view.head
+        return self.copy if own is not None and own.epoch == head.epoch else None
 
-    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_s: float, spied: int = 0) -> Copy[S]:
-        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_s`. The last
+    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_at: float, spied: int = 0) -> Copy[S]:
+        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_at`. The last
         `spied` calls are watched as in a trial, because a trial sees only one way through a command."""
         last_id = self.last_id if copy is self.copy else NO_CALL
         self.copy = None  # in case a command is interrupted
@@ -138,7 +138,7 @@ class Follower(Generic[S]):
         copy.sort_sets()
         self.view = view
         self.last_id = calls[-1].id if calls else last_id
-        self._synced_s = asked_s
+        self._synced_at = asked_at
         self.copy = copy
         return copy
 
@@ -271,13 +271,13 @@ class Attempts:
 
     def __init__(self, log: CallLog) -> None:
         self._name = log.name
-        self._end_s = now() + log.timeout_s
+        self._end_at = now() + log.timeout_s
         self._count = 0
 
     def next(self) -> None:
         """Wait until the next attempt is due. Raises Conflict if there is no time for it."""
         self._count += 1
         if self._count > PROMPT_ATTEMPTS:
-            if now() >= self._end_s:
+            if now() >= self._end_at:
                 raise Conflict(f"Another program is migrating or replacing {self._name!r}, so nothing was called.")
             sleep(PAUSE_S)

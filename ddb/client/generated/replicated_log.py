@@ -261,7 +261,7 @@ class CallLog:
 
     def pause_lease(self) -> Lease:
         """A lease for `pause`, which is kept alive."""
-        ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._known.round_trip_s())
+        ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._cluster.round_trip_s())
         return self._db.lease(ttl_s, timeout_s=self.timeout_s).keep()
 
     def pause(self, view: View, lease: Lease) -> None:

@@ -29,7 +29,7 @@ from ddb.client.generated.operations import Operations
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.runtime.threads import Subscripts, sleep
-from ddb.client.transport.failover import Outcome
+from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, TooLarge
 from ddb.util.plural import plural
@@ -141,10 +141,10 @@ class Attempt(Subscripts):
     ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its
     `txn`."""
 
-    def __init__(self, db: Operations, deadline_s: float) -> None:
+    def __init__(self, db: Operations, deadline_at: float) -> None:
         self.committed: TxnResult | None = None
         self._db = db
-        self._deadline_s = deadline_s
+        self._deadline_at = deadline_at
         self._allowed_s = self._left_s()
         self._reads: list[Condition] = []
         self._writes: dict[str, dict[str, Any]] = {}
@@ -294,7 +294,7 @@ class Attempt(Subscripts):
         return any(key.startswith(prefix) for prefix in self._ranges)
 
     def _left_s(self) -> float:
-        return max(self._deadline_s - time.monotonic(), 0.0)
+        return max(self._deadline_at - time.monotonic(), 0.0)
 
     def __enter__(self) -> Attempt:
         return self
@@ -333,10 +333,10 @@ class Attempts:
 def _attempts(db: Operations, timeout_s: float) -> Generator[Attempt, None]:
     """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
     timeout_s = seconds(timeout_s, "timeout_s")
-    deadline_s = time.monotonic() + timeout_s
+    deadline_at = time.monotonic() + timeout_s
     pause_s = 0.0
     while True:
-        attempt = Attempt(db, deadline_s)
+        attempt = Attempt(db, deadline_at)
         try:
             yield attempt
         except GeneratorExit:
@@ -346,7 +346,7 @@ def _attempts(db: Operations, timeout_s: float) -> Generator[Attempt, None]:
         if attempt.succeeded():
             return
         wait_s = random.uniform(0, pause_s)
-        if time.monotonic() + wait_s >= deadline_s - timeout_s / 10:  # a later attempt could hardly end in time
+        if time.monotonic() + wait_s >= deadline_at - timeout_s / 10:  # a later attempt could hardly end in time
             raise Conflict("Others changed what this transaction read, each time that it was tried; it did nothing.")
         sleep(wait_s)
         pause_s = min(max(2 * pause_s, PAUSE_FIRST_S), PAUSE_MAX_S)

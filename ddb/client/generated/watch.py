@@ -8,7 +8,7 @@ A program that waits for a lock needs that thread only if the leader fails (`Dir
 Invariants:
 - The program gets each change once and in order, whichever nodes send it, even after an interrupt.
 - `Compacted` is raised only if no node that answers has the changes, and the others had time to answer.
-- A node that is silent for `Knowledge.silence_s` is left. It may be frozen, or cut off from its cluster. A node of
+- A node that is silent for `ClusterView.silence_s` is left. It may be frozen, or cut off from its cluster. A node of
   5.0.0, or one that is alone, gets SILENCE_S.
 - At most BUFFER_BYTES_MAX wait for the program. Then the client reads no more, and resumes later.
 - The program gets nothing of a revision before all its changes have arrived. So every node can be asked to go on with a
@@ -28,25 +28,17 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client import results
 from ddb.client.results import Event
-from ddb.client.runtime.threads import INTERRUPTS, Background, Closing, Monitor, close_with, tell
+from ddb.client.runtime.threads import INTERRUPTS, Background, Closing, Monitor, close_with, run_callback
 from ddb.client.transport.connections import Connections, Stream
-from ddb.client.transport.failover import (
-    ASIDE_S,
-    BACKOFF_FIRST_S,
-    BACKOFF_MAX_S,
-    CLOSED,
-    Failed,
-    decoded,
-    doubtful_s,
-    error_of,
-)
+from ddb.client.transport.failover import BACKOFF_FIRST_S, BACKOFF_MAX_S, PROBE_TIMEOUT_S, unverified_timeout_s
+from ddb.client.transport.steps import CLOSED, Failed, decoded, error_of
 from ddb.client.transport.timeouts import SECONDS_MAX, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
 FAR_S: Final = 0.5  # the round trip that a client allows for, until it has measured one
-HEAD_FIRST_S: Final = 1.0
-HEAD_MAX_S: Final = 8.0
+FIRST_REPLY_S: Final = 1.0
+FIRST_REPLY_MAX_S: Final = 8.0
 SILENCE_S: Final = 8.0  # a node says something every 5 s, or every second if it sends heartbeats
 BUFFER_BYTES_MAX: Final = 8 << 20
 
@@ -56,7 +48,7 @@ class Watch:
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
-        self._telling: Background | None = None
+        self._callbacks: Background | None = None
 
     def start(self, timeout_s: float) -> Watch:
         """Wait until a node serves the watch. Raises a DdbError if none does."""
@@ -68,8 +60,8 @@ class Watch:
             if feed.closed:
                 raise BadRequest(CLOSED)  # meanwhile, by another thread or thread
             if not feed.begun:
-                feed.known.turn("lost")
-                raise feed.error or feed.trouble()
+                feed.cluster.set_state("lost")
+                raise feed.error or feed.final_error()
         except BaseException:
             feed.end()  # without waiting for its thread, because the time may be over
             raise
@@ -79,31 +71,35 @@ class Watch:
     def rev(self) -> int:
         """The revision up to which you have received every change."""
         with self._feed.state.lock:
-            waiting = self._feed.told
+            waiting = self._feed.events
             return (waiting[0][0].rev if waiting else self._feed.next_rev or 1) - 1
 
     @property
     def closed(self) -> bool:
         """Whether it was closed. In a forked child, a watch with a callback counts as closed, because nothing would
         call it."""
-        if self._telling is not None and self._telling.gone:
+        if self._callbacks is not None and self._callbacks.gone:
             self._feed.end()
         return self._feed.closed
 
-    def tell(self, callback: Callable[[Event], object], on_end: Callable[[DdbError], object] | None) -> Watch:
+    def _start_callbacks(
+        self, callback: Callable[[Event], object], on_end: Callable[[DdbError], object] | None
+    ) -> Watch:
         """Call `callback` with each change, in a background thread, until the watch is closed. If an error ends it,
         `on_end` receives the error."""
-        self._telling = Background(lambda background: self._tell(callback, on_end), "ddb-on-change")
+        self._callbacks = Background(lambda background: self._run_callbacks(callback, on_end), "ddb-on-change")
         return self
 
-    def _tell(self, callback: Callable[[Event], object], on_end: Callable[[DdbError], object] | None) -> None:
+    def _run_callbacks(
+        self, callback: Callable[[Event], object], on_end: Callable[[DdbError], object] | None
+    ) -> None:
         try:
             for event in self:
-                tell("on_change", callback, event)
+                run_callback("on_change", callback, event)
         except DdbError as error:
             _log.warning("on_change ends: %s", error)
             if on_end is not None:
-                tell("on_end", on_end, error)
+                run_callback("on_end", on_end, error)
 
     def __iter__(self) -> Iterator[Event]:
         return self
@@ -128,14 +124,14 @@ class Watch:
         event = None
         try:
             with feed.state.lock:
-                if not feed.told:
+                if not feed.events:
                     if feed.background is None or feed.background.gone:
                         feed.start()
-                    feed.state.wait_for(lambda: feed.told or feed.error or feed.closed, timeout_s)
+                    feed.state.wait_for(lambda: feed.events or feed.error or feed.closed, timeout_s)
                 event = feed.take()
         except INTERRUPTS:
             if event is not None:  # the program will not get it now
-                feed.told.appendleft((event, 0))
+                feed.events.appendleft((event, 0))
             raise
         if event is None and feed.error is not None and not feed.closed:
             self.close()
@@ -144,7 +140,7 @@ class Watch:
 
     def close(self) -> Closing:
         """End the watch at once, and wake any thread that waits for it. Safe to call more than once."""
-        return close_with(self._feed.end, self._feed.background, self._telling)
+        return close_with(self._feed.end, self._feed.background, self._callbacks)
 
     def __enter__(self) -> Watch:
         return self
@@ -167,49 +163,49 @@ class DirectWatch(Watch):
         super().__init__(feed)
         self._address = ""
         self._stream: Stream | None = None
-        self._heard_s = 0.0
+        self._heard_at = 0.0
         self._incomplete: list[tuple[Event, int]] = []
 
     def start(self, timeout_s: float) -> Watch:
         """Wait until a node serves the watch. Raises a DdbError if none does."""
         feed = self._feed
-        leader = feed.known.leader
+        leader = feed.cluster.leader
         if leader is None:
             return super().start(timeout_s)
         # For each step of connecting, and again to answer. Other nodes may need the rest.
-        step_s = min(HEAD_FIRST_S + 2 * feed.known.round_trip_s(), timeout_s / 4)
-        began_s = time.monotonic()
+        step_s = min(FIRST_REPLY_S + 2 * feed.cluster.round_trip_s(), timeout_s / 4)
+        began_at = time.monotonic()
         self._address = leader
         try:
             with self._trying():
-                stream = Stream.open(feed.known, leader, feed._payload(HEAD_FIRST_S), step_s)
+                stream = Stream.open(feed.cluster, leader, feed._payload(FIRST_REPLY_S), step_s)
                 self._stream = feed._stream = stream
-                head, *payloads = stream.receive(step_s)
-                feed._begin(leader, decoded(head))
+                first_reply, *payloads = stream.receive(step_s)
+                feed._begin(leader, decoded(first_reply))
                 self._tell_feed(payloads)
         except BaseException:
             self._hang_up()
             raise
-        return self if feed.begun else super().start(began_s + timeout_s - time.monotonic())
+        return self if feed.begun else super().start(began_at + timeout_s - time.monotonic())
 
     def wait(self, timeout_s: float) -> Event | None:
         """Return the next change, or None if there is none within `timeout_s` or the watch is closed."""
         feed = self._feed
-        end_s = time.monotonic() + timeout_s
-        while self._stream is not None and not (feed.told or feed.closed):
-            silent_s = self._heard_s + feed._silence_s(self._stream)
+        end_at = time.monotonic() + timeout_s
+        while self._stream is not None and not (feed.events or feed.closed):
+            silent_at = self._heard_at + feed._silence_s(self._stream)
             with self._trying():
                 try:
-                    self._tell_feed(self._stream.receive(min(end_s, silent_s) - time.monotonic()))
+                    self._tell_feed(self._stream.receive(min(end_at, silent_at) - time.monotonic()))
                 except Failed as failure:
-                    if failure.late and end_s < silent_s:
+                    if failure.late and end_at < silent_at:
                         return None
                     raise
-        return super().wait(max(end_s - time.monotonic(), 0.0))
+        return super().wait(max(end_at - time.monotonic(), 0.0))
 
     def _tell_feed(self, payloads: list[bytes]) -> None:
-        self._heard_s = time.monotonic()
-        self._feed._tell(self._address, payloads, self._incomplete)
+        self._heard_at = time.monotonic()
+        self._feed._buffer(self._address, payloads, self._incomplete)
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:
@@ -218,7 +214,7 @@ class DirectWatch(Watch):
             yield
         except (Failed, DdbError, KeyError, TypeError, ValueError) as error:
             if isinstance(error, Failed) and error.late:
-                self._feed.known.missed(self._address, time.monotonic(), late=True)
+                self._feed.cluster.missed(self._address, time.monotonic(), late=True)
             self._hang_up()
 
     def _hang_up(self) -> None:
@@ -239,10 +235,10 @@ class Feed:
     def __init__(
         self, connections: Connections, request: dict[str, Any], from_rev: int | None, timeout_s: float
     ) -> None:
-        self.known = connections.known
+        self.cluster = connections.cluster
         self.state = Monitor()
-        self.told: deque[tuple[Event, int]] = deque()  # the changes that wait for the program, and their sizes
-        self.next_rev = from_rev  # from which on changes are missing in `told`
+        self.events: deque[tuple[Event, int]] = deque()  # the changes that wait for the program, and their sizes
+        self.next_rev = from_rev  # from which on changes are missing in `events`
         self.begun = False
         self.closed = False
         self.error: DdbError | None = None
@@ -251,7 +247,7 @@ class Feed:
         self._request = request
         self._timeout_s = timeout_s  # for a node that may still have compacted changes
         self._failures: dict[str, DdbError] = {}  # the last one of each server
-        self._unlearnt: DdbError | None = None  # why nobody told where the nodes are
+        self._discovery_error: DdbError | None = None  # why nobody told where the nodes are
         self._stream: Stream | None = None
         self._waiting_bytes = 0
 
@@ -272,24 +268,24 @@ class Feed:
 
     def take(self) -> Event | None:
         """Return the next change, if there is one and the watch is open."""
-        if not self.told or self.closed:
+        if not self.events or self.closed:
             return None
-        event, size = self.told[0]
+        event, size = self.events[0]
         if self._waiting_bytes - size < BUFFER_BYTES_MAX <= self._waiting_bytes:
             self.state.notify()  # the buffer has space again
         # From here on there is no call: Ctrl-C could come within one, and the change would be lost.
-        del self.told[0]
+        del self.events[0]
         self._waiting_bytes -= size
         return event
 
-    def trouble(self) -> DdbError:
+    def final_error(self) -> DdbError:
         """The error if no node has served the watch in time."""
         compacted = [error for error in self._failures.values() if isinstance(error, Compacted)]
         if compacted:
             return min(compacted, key=lambda error: int(error.fields.get("oldest") or 0))
         failures = list(self._failures.values())
         if not failures:
-            return self._unlearnt or Unreachable("No node has answered in time.")
+            return self._discovery_error or Unreachable("No node has answered in time.")
         answered = (error for error in failures if not isinstance(error, Unreachable))
         return next(answered, Unreachable(" ".join(error.message for error in failures)))
 
@@ -307,73 +303,79 @@ class Feed:
         """Follow at one node after another. Raises a DdbError if none will serve the watch."""
         last = None
         pause_s = BACKOFF_FIRST_S
-        head_s = HEAD_FIRST_S
-        lost_s = time.monotonic()
+        first_reply_s = FIRST_REPLY_S
+        lost_at = time.monotonic()
         while not self.closed:
-            self._learn(head_s, again=last is not None)
+            self._learn(first_reply_s, is_retry=last is not None)
             for address in self._order(last):
-                if self.closed or self.known.closed or background.gone:  # the client closes one watch after another
+                if self.closed or self.cluster.closed or background.gone:  # the client closes one watch after another
                     return
                 last = address
-                if self._follow(address, head_s, time.monotonic() - lost_s):
-                    lost_s = time.monotonic()
+                if self._follow(address, first_reply_s, time.monotonic() - lost_at):
+                    lost_at = time.monotonic()
                     pause_s = BACKOFF_FIRST_S
-                    head_s = HEAD_FIRST_S
+                    first_reply_s = FIRST_REPLY_S
                     self._failures.clear()
                     break
             else:
                 everywhere = all(isinstance(error, Compacted) for error in self._failures.values())
-                if everywhere or time.monotonic() - lost_s > self._timeout_s:
-                    error = self.trouble()
+                if everywhere or time.monotonic() - lost_at > self._timeout_s:
+                    error = self.final_error()
                     if isinstance(error, Compacted):
                         raise error
-                self.known.turn("suspended")
+                self.cluster.set_state("suspended")
                 background.sleep(random.uniform(0, pause_s))
                 pause_s = min(2 * pause_s, BACKOFF_MAX_S)
-                head_s = min(2 * head_s, HEAD_MAX_S)
+                first_reply_s = min(2 * first_reply_s, FIRST_REPLY_MAX_S)
             if not self.closed:  # a node has failed
-                self.known.learn_due = self.known.discover
+                self.cluster.learn_due = self.cluster.discover
 
     def _order(self, last: str | None) -> list[str]:
         """All servers in random order, but the doubtful ones after the others, and the last one used at the end."""
-        servers = list(self.known.servers)
+        servers = list(self.cluster.servers)
         random.shuffle(servers)
-        return sorted(servers, key=lambda address: (address == last, self.known.is_doubtful(address)))
+        return sorted(servers, key=lambda address: (address == last, self.cluster.is_unverified(address)))
 
-    def _learn(self, head_s: float, again: bool) -> None:
+    def _learn(self, first_reply_s: float, is_retry: bool) -> None:
         """Ask any node, or the registry, for the addresses of the others, if that seems useful."""
-        known = self.known
-        if known.learn_due or (known.registry is not None and (again or not known.servers)):
-            round_trip_s = known.round_trip_s() if known.round_trips_s else FAR_S
-            timeout_s = (ASIDE_S if known.servers else head_s) + 4 * round_trip_s  # TCP, TLS, handshake, question
+        cluster = self.cluster
+        if cluster.learn_due or (cluster.registry is not None and (is_retry or not cluster.servers)):
+            round_trip_s = cluster.round_trip_s() if cluster.round_trips_s else FAR_S
+            timeout_s = (
+                PROBE_TIMEOUT_S if cluster.servers else first_reply_s
+            ) + 4 * round_trip_s  # TCP, TLS, handshake, question
             if not self.begun:  # leave time to tell the cause
                 timeout_s = min(timeout_s, self._timeout_s / 2)
             try:
                 self._connections.call({"op": "ping"}, None, timeout_s)
             except DdbError as error:
                 _log.debug("nobody tells where the nodes are: %s", error)
-                self._unlearnt = error
-                if not (error.retry or known.servers):
+                self._discovery_error = error
+                if not (error.retry or cluster.servers):
                     raise
 
-    def _follow(self, address: str, head_s: float, waited_s: float) -> bool:
+    def _follow(self, address: str, first_reply_s: float, waited_s: float) -> bool:
         """Follow at one node until it fails. Returns whether it served the watch at all."""
         served = False
         incomplete: list[tuple[Event, int]] = []  # changes of a revision that has more of them
-        travel_s = 2 * self.known.round_trip_s(address)
-        connect_s = travel_s + (doubtful_s(waited_s) if self.known.is_doubtful(address) else head_s)
-        head_s += travel_s  # a follower asks its leader first
+        travel_s = 2 * self.cluster.round_trip_s(address)
+        connect_s = travel_s + (
+            unverified_timeout_s(waited_s) if self.cluster.is_unverified(address) else first_reply_s
+        )
+        first_reply_s += travel_s  # a follower asks its leader first
         try:
-            stream = Stream.open(self.known, address, self._payload(head_s), self.known.connecting_s(connect_s))
+            stream = Stream.open(
+                self.cluster, address, self._payload(first_reply_s), self.cluster.connecting_s(connect_s)
+            )
             try:
                 with self.state.lock:
                     self._stream = None if self.closed else stream
-                payloads = [] if self.closed else stream.receive(head_s + travel_s)
+                payloads = [] if self.closed else stream.receive(first_reply_s + travel_s)
                 if payloads:
                     self._begin(address, decoded(payloads.pop(0)))
                     served = True
                 while not self.closed:
-                    self._tell(address, payloads, incomplete)
+                    self._buffer(address, payloads, incomplete)
                     with self.state.lock:
                         self.state.wait_for(
                             lambda: self._waiting_bytes < BUFFER_BYTES_MAX or self.closed, SECONDS_MAX
@@ -385,7 +387,7 @@ class Feed:
                 stream.close()
         except Failed as failure:
             if not self.closed and (failure.late or not served):
-                self.known.missed(address, time.monotonic(), failure.late)
+                self.cluster.missed(address, time.monotonic(), failure.late)
             self._failures[address] = Unreachable(f"{address} does not serve a watch ({failure.reason}).")
         except (KeyError, TypeError, ValueError):
             self._failures[address] = Unreachable(f"{address} told something that is no change.")
@@ -395,30 +397,30 @@ class Feed:
             self._failures[address] = error
         return served
 
-    def _payload(self, head_s: float) -> bytes:
-        """The request for the changes that are missing, to a node that has `head_s` to answer."""
-        request = {**self._request, "timeout": round(0.9 * head_s, 3)}
+    def _payload(self, first_reply_s: float) -> bytes:
+        """The request for the changes that are missing, to a node that has `first_reply_s` to answer."""
+        request = {**self._request, "timeout": round(0.9 * first_reply_s, 3)}
         if self.next_rev is not None:
             request["from"] = self.next_rev
         return wire.encode(request)
 
     def _silence_s(self, stream: Stream) -> float:
         """How long the node at `stream` may be silent."""
-        return self.known.silence_s if stream.handshake.has_heartbeats and self.known.has_choice else SILENCE_S
+        return self.cluster.silence_s if stream.handshake.has_heartbeats and self.cluster.has_choice else SILENCE_S
 
-    def _begin(self, address: str, head: dict[str, Any]) -> None:
+    def _begin(self, address: str, first_reply: dict[str, Any]) -> None:
         """Read the first message. The revision in it counts only if the watch had none yet."""
-        if not head["ok"]:
-            raise error_of(address, head)
+        if not first_reply["ok"]:
+            raise error_of(address, first_reply)
         with self.state.lock:
             if self.next_rev is None:
-                self.next_rev = int(head["rev"]) + 1
+                self.next_rev = int(first_reply["rev"]) + 1
             self.begun = True
             self.state.notify()
-        self.known.heard(address)
-        self.known.turn("connected")
+        self.cluster.heard(address)
+        self.cluster.set_state("connected")
 
-    def _tell(self, address: str, payloads: list[bytes], incomplete: list[tuple[Event, int]]) -> None:
+    def _buffer(self, address: str, payloads: list[bytes], incomplete: list[tuple[Event, int]]) -> None:
         """Keep the changes of complete revisions for the program, and the others in `incomplete`."""
         with self.state.lock:
             for payload in payloads:
@@ -434,7 +436,7 @@ class Feed:
                     if message.get("more"):
                         continue
                 self._waiting_bytes += sum(size for _, size in incomplete)
-                self.told += incomplete
+                self.events += incomplete
                 self.next_rev = rev + 1
                 incomplete.clear()
             self.state.notify()

@@ -46,7 +46,7 @@ class InputSpy:
         self._profiler: Any = sys.getprofile()
         self._collects = gc.isenabled()
         gc.disable()  # a finalizer might read the clock, and that is not the command's fault
-        sys.setprofile(self._look)
+        sys.setprofile(self._on_event)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -56,7 +56,7 @@ class InputSpy:
         if hasattr(self._profiler, "enable"):  # cProfile's is no function
             self._profiler.enable()
 
-    def _look(self, frame: FrameType, event: str, function: Any) -> None:
+    def _on_event(self, frame: FrameType, event: str, function: Any) -> None:
         if event == "call" and frame.f_code in (Random.seed.__code__, Random.setstate.__code__):
             is_unseeded = frame.f_locals.get("a", "a state") is None
             (self._unseeded.add if is_unseeded else self._unseeded.discard)(frame.f_locals["self"])

@@ -169,7 +169,7 @@ class _Writer:
             return _MAPPINGS[kind], list(zip(keys, self._each(value.values(), value, "[{!r:.60}]"), strict=True))
         name = _name_of(kind)
         if self._classes.get(name) != [kind]:
-            raise NotStorable(f"is of type {kind.__name__}{self._way_out(kind)}")
+            raise NotStorable(f"is of type {kind.__name__}{self._advice(kind)}")
         if isinstance(value, Enum):
             content = value.value if isinstance(value, Flag) else value.name
             if not _fits(kind, content):
@@ -191,7 +191,7 @@ class _Writer:
                 raise
         return written
 
-    def _way_out(self, kind: type) -> str:
+    def _advice(self, kind: type) -> str:
         namesakes = self._classes.get(_name_of(kind), [])
         if kind in namesakes:
             return ", and the annotations name two classes of that name. Rename one."

@@ -33,9 +33,9 @@ def this_task() -> object:
         return None
 
 
-def has_ended(owner: object) -> bool:
-    """Whether `owner` can no longer release what it holds."""
-    return not isinstance(owner, asyncio.Task) or owner.done()
+def has_ended(holder: object) -> bool:
+    """Whether `holder` can no longer release what it holds."""
+    return not isinstance(holder, asyncio.Task) or holder.done()
 
 
 def share_thread(one: object, other: object) -> bool:
@@ -43,17 +43,17 @@ def share_thread(one: object, other: object) -> bool:
     return False
 
 
-def surely(leave: F) -> F:
+def interrupt_safe_exit(leave: F) -> F:
     """Decorates an `__aexit__` that must run. Nothing but an `await` interrupts a task, so there is nothing to do."""
     return leave
 
 
-async def tell(name: str, callback: Callable[..., object], *arguments: object) -> None:
+async def run_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
     """Call the `callback` called `name`, and await what it returns if that is needed. Its exceptions are logged."""
     try:
-        told = callback(*arguments)
-        if inspect.isawaitable(told):
-            await told
+        result = callback(*arguments)
+        if inspect.isawaitable(result):
+            await result
     except (Exception, asyncio.CancelledError) as error:
         task = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
@@ -137,8 +137,8 @@ class Starter:
     """Starts work that begins with a long pause, and is mostly ended within it. A task costs little, so it starts at
     once."""
 
-    def start(self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, due_s: float) -> Background:
-        """Start `work`, which has nothing to do before `due_s`."""
+    def start(self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, due_at: float) -> Background:
+        """Start `work`, which has nothing to do before `due_at`."""
         return Background(work, name)
 
     async def close(self) -> None:

@@ -29,7 +29,7 @@ INTERRUPTS = (BaseException,)
 """What may end a call at any moment: Ctrl-C, and whatever else a signal handler raises, such as a time limit."""
 MISSING: Final = object()
 STOP_S: Final = 3.0
-LOOK_S: Final = 1.0  # between two looks of a Starter
+POLL_S: Final = 1.0  # between two looks of a Starter
 
 
 def sleep(seconds: float) -> None:
@@ -71,11 +71,11 @@ def this_task() -> object:
     return context.caller
 
 
-def has_ended(owner: object) -> bool:
-    """Whether `owner` can no longer release what it holds."""
-    if not isinstance(owner, Caller):
+def has_ended(holder: object) -> bool:
+    """Whether `holder` can no longer release what it holds."""
+    if not isinstance(holder, Caller):
         return False
-    return not owner.thread.is_alive() or (owner.context is not None and owner.context() is None)
+    return not holder.thread.is_alive() or (holder.context is not None and holder.context() is None)
 
 
 def share_thread(one: object, other: object) -> bool:
@@ -83,7 +83,7 @@ def share_thread(one: object, other: object) -> bool:
     return isinstance(one, Caller) and isinstance(other, Caller) and one.thread is other.thread
 
 
-class surely:
+class interrupt_safe_exit:
     """Decorates an `__exit__` that must run, because it gives back what `_taken()` returns.
 
     A signal's handler may raise an exception at the first instruction of `__exit__`, before any `try`. But Python asks
@@ -91,29 +91,29 @@ class surely:
     block gets an object of its own, which leaves for it if need be.
     """
 
-    _thing: Any = None
+    _manager: Any = None
 
-    def __init__(self, leave: Callable[..., None], thing: Any = None) -> None:
+    def __init__(self, leave: Callable[..., None], manager: Any = None) -> None:
         self._leave = leave
-        self._before = None if thing is None else thing._taken()
-        self._thing = thing
+        self._before = None if manager is None else manager._taken()
+        self._manager = manager
 
-    def __get__(self, thing: Any, kind: type) -> Callable[..., None]:
-        return self._leave if thing is None else surely(self._leave, thing)
+    def __get__(self, manager: Any, kind: type) -> Callable[..., None]:
+        return self._leave if manager is None else interrupt_safe_exit(self._leave, manager)
 
     def __call__(self, *reason: object) -> None:
         try:
-            self._leave(self._thing, *reason)
+            self._leave(self._manager, *reason)
         finally:
-            if self._thing._taken() in (None, self._before):
-                self._thing = None  # a traceback may keep this object, and the thread may take the thing again
+            if self._manager._taken() in (None, self._before):
+                self._manager = None  # a traceback may keep this object, and the thread may take the thing again
 
     def __del__(self) -> None:
-        if self._thing is not None and self._thing._taken() not in (None, self._before):
-            self._leave(self._thing, GeneratorExit, None, None)
+        if self._manager is not None and self._manager._taken() not in (None, self._before):
+            self._leave(self._manager, GeneratorExit, None, None)
 
 
-def tell(name: str, callback: Callable[..., object], *arguments: object) -> None:
+def run_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
     """Call the `callback` called `name`. Its exceptions are logged."""
     try:
         callback(*arguments)
@@ -272,44 +272,44 @@ class Starter:
 
     def __init__(self) -> None:
         self._state = Monitor()
-        self._due_s: dict[_Postponed, float] = {}
-        self._looking: Background | None = None
+        self._due_at: dict[_Postponed, float] = {}
+        self._poller: Background | None = None
 
-    def start(self, work: Callable[[Background], None], name: str, due_s: float) -> Background:
-        """Start `work`, which has nothing to do before `due_s`."""
-        if due_s < now() + LOOK_S:
+    def start(self, work: Callable[[Background], None], name: str, due_at: float) -> Background:
+        """Start `work`, which has nothing to do before `due_at`."""
+        if due_at < now() + POLL_S:
             return Background(work, name)
         postponed = _Postponed(work, name)
         with self._state.lock:
-            if self._looking is None or self._looking.gone:
-                self._looking = Background(self._look, "ddb-starter")
-            self._due_s[postponed] = due_s
+            if self._poller is None or self._poller.gone:
+                self._poller = Background(self._poll, "ddb-starter")
+            self._due_at[postponed] = due_at
         return postponed
 
-    def _look(self, looking: Background) -> None:
+    def _poll(self, poller: Background) -> None:
         """Start the work that is due before the next look. Ends when no work is left."""
         while True:
-            looking.sleep(LOOK_S)
+            poller.sleep(POLL_S)
             with self._state.lock:
                 self._start_due()
-                if not self._due_s:
-                    self._looking = None
+                if not self._due_at:
+                    self._poller = None
                     return
 
     def _start_due(self) -> None:
-        for postponed, due_s in list(self._due_s.items()):
-            if postponed.is_wanted and due_s < now() + LOOK_S:
+        for postponed, due_at in list(self._due_at.items()):
+            if postponed.is_wanted and due_at < now() + POLL_S:
                 postponed.start()
             if not postponed.is_wanted:
-                del self._due_s[postponed]
+                del self._due_at[postponed]
 
     def close(self) -> None:
         """Start no more work."""
-        looking = self._looking
-        if looking is not None:
-            looking.stop()
+        poller = self._poller
+        if poller is not None:
+            poller.stop()
         with self._state.lock:
-            self._due_s.clear()
+            self._due_at.clear()
 
 
 class Ending:

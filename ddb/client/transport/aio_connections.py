@@ -28,25 +28,14 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from ddb import wire
-from ddb.client.transport.connecting import FIRST_LOOK, Choice, Tries, reason_of
+from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
 from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.transport.failover import (
-    LATE,
-    Answer,
-    Call,
-    Exchange,
-    Failed,
-    Outcome,
-    Steps,
-    is_success,
-    outwait_interrupted,
-    run_together,
-    unconnected,
-)
+from ddb.client.transport.failover import Call, outwait_interrupted, run_together
 from ddb.client.transport.handshake import Handshake
-from ddb.client.transport.servers import Knowledge, is_local
+from ddb.client.transport.servers import ClusterView, is_local
+from ddb.client.transport.steps import LATE, Answer, Exchange, Failed, Outcome, Steps, is_success, unconnected
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, DdbError, Overloaded
 from ddb.net.unix_socket import short_name
@@ -65,55 +54,57 @@ class Request:
     answer: asyncio.Future[Answer]
     end: int
     timeout_s: float
-    end_s: float
+    end_at: float
     silence_s: float | None
     unsent: int  # bytes of the connection, when this was last looked at
-    moved_s: float  # when bytes had last come or gone by then
+    moved_at: float  # when bytes had last come or gone by then
     expiry: Expiry | None  # of a write that travels alone
     alarm: asyncio.TimerHandle | None = None
 
 
 async def dial(protocol: asyncio.BaseProtocol, address: str, credentials: Credentials | None) -> asyncio.Transport:
     """Connect a `protocol` of the caller's own to `address`, with TLS if there are `credentials`. Raises OSError."""
-    known = Knowledge([address], credentials=credentials)
+    cluster = ClusterView([address], credentials=credentials)
     try:
-        return await _dial(protocol, known, address, known.unreachable_s, math.inf)
+        return await _dial(protocol, cluster, address, cluster.unreachable_s, math.inf)
     except Failed as failure:
         raise ConnectionError(failure.reason) from None
 
 
 async def _dial(
-    protocol: asyncio.BaseProtocol, known: Knowledge, address: str, patience_s: float, end_s: float
+    protocol: asyncio.BaseProtocol, cluster: ClusterView, address: str, patience_s: float, end_at: float
 ) -> asyncio.Transport:
     """Connect `protocol` to `address`, with TLS if the client has credentials. Raises Failed."""
     loop = asyncio.get_running_loop()
-    credentials = known.credentials_for(address)
-    deadline_s = min(time.monotonic() + patience_s, end_s)
+    credentials = cluster.credentials_for(address)
+    deadline_at = min(time.monotonic() + patience_s, end_at)
     try:
         if is_local(address):
             with short_name(address) as name:
-                async with asyncio.timeout(deadline_s - time.monotonic()):
+                async with asyncio.timeout(deadline_at - time.monotonic()):
                     return (await loop.create_unix_connection(lambda: protocol, name))[0]
         host = wire.parse_address(address)[0]
         tls: Any = {} if credentials is None else {"ssl": credentials.context(), "server_hostname": host}
-        tries = Tries(known, address, numeric(address) or await _look_up(address, deadline_s), deadline_s)
-        for target, timeout_s in tries:
+        attempt = ConnectAttempt(
+            cluster, address, numeric(address) or await _look_up(address, deadline_at), deadline_at
+        )
+        for target, timeout_s in attempt:
             try:
                 sock = await _connected(target, timeout_s)
-                async with asyncio.timeout(min(patience_s, end_s - time.monotonic()) if tls else None):
+                async with asyncio.timeout(min(patience_s, end_at - time.monotonic()) if tls else None):
                     return (await loop.create_connection(lambda: protocol, sock=sock, **tls))[0]
             except OSError as error:
-                tries.failed(target, error)
+                attempt.failed(target, error)
     except (OSError, UnicodeError) as error:
         raise unconnected(reason_of(error)) from None
-    raise tries.failure()
+    raise attempt.failure()
 
 
-async def _look_up(address: str, deadline_s: float) -> list[Target]:
+async def _look_up(address: str, deadline_at: float) -> list[Target]:
     """The targets of a name. Raises Failed, OSError and UnicodeError."""
     with looking_up(address) as future:
         try:
-            async with asyncio.timeout(deadline_s - time.monotonic()):
+            async with asyncio.timeout(deadline_at - time.monotonic()):
                 return await asyncio.wrap_future(future)
         except TimeoutError:
             raise unconnected(LOOK_UP_LATE) from None
@@ -136,10 +127,10 @@ class Link(asyncio.Protocol):
     """A connection in the frames dialect, with any number of requests under way."""
 
     opening: asyncio.Task[None]  # connects it, if calls share it
-    end_s: float  # by which that ends
+    end_at: float  # by which that ends
 
-    def __init__(self, known: Knowledge, address: str) -> None:
-        self.handshake = Handshake(known, address)
+    def __init__(self, cluster: ClusterView, address: str) -> None:
+        self.handshake = Handshake(cluster, address)
         self.calls = 0  # that use it, or wait for it
         self.waiting: deque[Request] = deque()
         self.retired = False  # takes no new requests
@@ -147,30 +138,30 @@ class Link(asyncio.Protocol):
         self._transport: Any = None  # once it is connected: an asyncio.Transport, or uvloop's, which has its methods
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()
-        self._choice: Choice | None = None  # once it is connected
+        self._chosen: ChosenServer | None = None  # once it is connected
         self._offered = 0  # bytes given to the transport so far
-        self._received_s = 0.0
+        self._received_at = 0.0
         self._reason = "it closed the connection"
 
-    async def connect(self, known: Knowledge, address: str, patience_s: float, end_s: float) -> None:
-        """Connect. TCP and TLS may each take `patience_s`, until `end_s`. Raises Failed."""
+    async def connect(self, cluster: ClusterView, address: str, patience_s: float, end_at: float) -> None:
+        """Connect. TCP and TLS may each take `patience_s`, until `end_at`. Raises Failed."""
         try:
-            await _dial(self, known, address, patience_s, end_s)
+            await _dial(self, cluster, address, patience_s, end_at)
         except BaseException:
             self.retired = True
             raise
-        self._choice = Choice(known, address)
+        self._chosen = ChosenServer(cluster, address)
 
     async def shake_hands(
-        self, questions: Sequence[bytes], riding: Sequence[bytes], patience_s: float, end_s: float
+        self, questions: Sequence[bytes], piggybacked: Sequence[bytes], patience_s: float, end_at: float
     ) -> list[Answer]:
-        """Ask the `questions` of the handshake, and the requests `riding` behind them. Returns the answers to those.
-        Else retires, and raises Failed or the server's refusal."""
+        """Ask the `questions` of the handshake, and the requests `piggybacked` behind them. Returns the answers to
+        those. Else retires, and raises Failed or the server's refusal."""
         asked_at = time.monotonic()
-        answers = [self.request(payload, patience_s, end_s) for payload in (*questions, *riding)]
+        answers = [self.request(payload, patience_s, end_at) for payload in (*questions, *piggybacked)]
         try:
             first = [await answer for answer in answers[: len(questions)]]
-            if not (riding and isinstance(first[0], Failed)):  # else they have failed in the same way
+            if not (piggybacked and isinstance(first[0], Failed)):  # else they have failed in the same way
                 self.handshake.learn(questions, first, asked_at, time.monotonic())
         except BaseException:
             for answer in answers:
@@ -186,7 +177,7 @@ class Link(asyncio.Protocol):
         idle = self._transport is not None and not self.waiting and not self.retired
         if idle and ready(self._transport.get_extra_info("socket"), False, 0)[0]:
             self.close()
-        elif self._choice is not None and self._choice.has_failed:
+        elif self._chosen is not None and self._chosen.has_failed:
             self.retire()
         return not self.retired
 
@@ -194,7 +185,7 @@ class Link(asyncio.Protocol):
         self,
         payload: bytes,
         timeout_s: float,
-        end_s: float,
+        end_at: float,
         silence_s: float | None = None,
         expiry: Expiry | None = None,
     ) -> asyncio.Future[Answer]:
@@ -205,10 +196,10 @@ class Link(asyncio.Protocol):
             answer.set_result(Failed("it closed the connection", sent=False))
             return answer
         self._send(payload)
-        now_s = time.monotonic()
+        now = time.monotonic()
         unsent = self._transport.get_write_buffer_size()
-        request = Request(answer, self._offered, timeout_s, end_s, silence_s, unsent, now_s, expiry)
-        self._look_later(request, now_s, FIRST_LOOK * self._patience_s(request), False)
+        request = Request(answer, self._offered, timeout_s, end_at, silence_s, unsent, now, expiry)
+        self._poll_later(request, now, FIRST_POLL_SHARE * self._patience_s(request), False)
         self.waiting.append(request)
         return answer
 
@@ -223,24 +214,24 @@ class Link(asyncio.Protocol):
             return request.silence_s
         return request.timeout_s
 
-    def _look_later(self, request: Request, now_s: float, wait_s: float, is_last: bool) -> None:
-        request.alarm = self._loop.call_later(min(wait_s, request.end_s - now_s), self._look, request, is_last)
+    def _poll_later(self, request: Request, now: float, wait_s: float, is_last: bool) -> None:
+        request.alarm = self._loop.call_later(min(wait_s, request.end_at - now), self._poll, request, is_last)
 
-    def _look(self, request: Request, is_last: bool) -> None:
+    def _poll(self, request: Request, is_last: bool) -> None:
         """Fail a request if its time is over, or if this `is_last` and no byte has come or gone since the last look."""
-        now_s = time.monotonic()
+        now = time.monotonic()
         before = request.unsent
         request.unsent = self._transport.get_write_buffer_size()
         # The kernel takes bytes for a frozen node, too. A node with heartbeats says itself that they arrive.
         has_sent = request.unsent < before and not self.handshake.has_heartbeats
-        moved_s = now_s if has_sent else max(self._received_s, request.moved_s)
-        has_moved = moved_s > request.moved_s
-        request.moved_s = moved_s
+        moved_at = now if has_sent else max(self._received_at, request.moved_at)
+        has_moved = moved_at > request.moved_at
+        request.moved_at = moved_at
         patience_s = self._patience_s(request)
-        if has_moved and now_s < request.end_s:
-            self._look_later(request, now_s, moved_s + FIRST_LOOK * patience_s - now_s, False)
-        elif not is_last and now_s < request.end_s:
-            self._look_later(request, now_s, (1 - FIRST_LOOK) * patience_s, True)
+        if has_moved and now < request.end_at:
+            self._poll_later(request, now, moved_at + FIRST_POLL_SHARE * patience_s - now, False)
+        elif not is_last and now < request.end_at:
+            self._poll_later(request, now, (1 - FIRST_POLL_SHARE) * patience_s, True)
         else:
             secured = self._transport.get_extra_info("sslcontext") is not None  # then `unsent` counts encrypted bytes
             sent = secured or request.end <= self._offered - request.unsent
@@ -269,21 +260,21 @@ class Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Give each complete reply to its request."""
-        self._received_s = time.monotonic()
+        self._received_at = time.monotonic()
         for payload in self._parser.feed(data):
             if payload == HEARTBEAT:
                 continue
             if self.waiting:
                 self._settle(self.waiting.popleft(), payload)
             else:
-                self.told(payload)
+                self.on_unrequested(payload)
         if self._parser.error is not None:
             self._reason = "it does not speak ddb's protocol"
             self.close()
         elif self.retired:
             self.retire()
 
-    def told(self, payload: bytes) -> None:
+    def on_unrequested(self, payload: bytes) -> None:
         """A message came that answers no request."""
         self._reason = "it answered what nobody asked"
         self.close()
@@ -308,18 +299,18 @@ class Link(asyncio.Protocol):
 class Stream(Link):
     """A connection that tells the changes of a watch. It reads no more before the program has taken what came."""
 
-    def __init__(self, known: Knowledge, address: str) -> None:
-        super().__init__(known, address)
+    def __init__(self, cluster: ClusterView, address: str) -> None:
+        super().__init__(cluster, address)
         self._payloads: list[bytes] = []
         self._changed = asyncio.Event()
 
     @staticmethod
-    async def open(known: Knowledge, address: str, payload: bytes, patience_s: float) -> Stream:
+    async def open(cluster: ClusterView, address: str, payload: bytes, patience_s: float) -> Stream:
         """Connect to `address`, and send the request `payload`. Each step may take `patience_s`. Raises Failed, or the
         server's refusal."""
-        stream = Stream(known, address)
-        await stream.connect(known, address, patience_s, math.inf)
-        questions = stream.handshake.questions(known.is_learnt(address), False, time.monotonic())
+        stream = Stream(cluster, address)
+        await stream.connect(cluster, address, patience_s, math.inf)
+        questions = stream.handshake.questions(cluster.is_learnt(address), False, time.monotonic())
         await stream.shake_hands(questions, (), patience_s, math.inf)
         stream._send(payload)
         return stream
@@ -331,7 +322,7 @@ class Stream(Link):
                 raise Failed(self._reason, sent=True)
             self._changed.clear()
             self._transport.resume_reading()
-            for share in (FIRST_LOOK, 1 - FIRST_LOOK):
+            for share in (FIRST_POLL_SHARE, 1 - FIRST_POLL_SHARE):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(share * timeout_s):
                         await self._changed.wait()
@@ -342,7 +333,7 @@ class Stream(Link):
         self._payloads = []
         return payloads
 
-    def told(self, payload: bytes) -> None:
+    def on_unrequested(self, payload: bytes) -> None:
         """Keep a message for `receive`."""
         self._payloads.append(payload)
         self._transport.pause_reading()
@@ -365,14 +356,14 @@ class Stream(Link):
 class Connections:
     """All connections of one client."""
 
-    def __init__(self, known: Knowledge, timeout_s: float) -> None:
-        self.known = known
+    def __init__(self, cluster: ClusterView, timeout_s: float) -> None:
+        self.cluster = cluster
         self.timeout_s = timeout_s  # for a call that doesn't say otherwise
         self.links: dict[str, list[Link]] = {}
         self._rng = random.Random()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = os.getpid()
-        self._turns = asyncio.Semaphore(UNDER_WAY_MAX)
+        self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
         self._served = 0
 
     async def call(
@@ -380,29 +371,29 @@ class Connections:
     ) -> dict[str, Any]:
         """Send `request` to the leader, or only to the address `at`, until it is served or `timeout_s` is over. Returns
         the reply. Raises a DdbError. A write is sent again after an unknown outcome only if `repeat` allows that."""
-        turns, left_s = await self._turn([request], timeout_s)
+        slots, left_s = await self._wait_for_slot([request], timeout_s)
         try:
-            return await self._drive(Call(self.known, request, at, left_s, time.monotonic, self._rng, repeat).run())
+            return await self._drive(Call(self.cluster, request, at, left_s, time.monotonic, self._rng, repeat).run())
         finally:
-            turns.release()
+            slots.release()
 
     async def call_many(
         self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None, optional: int = 0
     ) -> list[Outcome]:
         """Send all `requests` together. Returns the outcome of each. The first `optional` ones are never retried."""
-        turns, left_s = await self._turn(requests[optional:], timeout_s)
+        slots, left_s = await self._wait_for_slot(requests[optional:], timeout_s)
         try:
-            calls = [Call(self.known, request, None, left_s, time.monotonic, self._rng) for request in requests]
+            calls = [Call(self.cluster, request, None, left_s, time.monotonic, self._rng) for request in requests]
             return await self._drive(run_together(calls, optional))
         finally:
-            turns.release()
+            slots.release()
 
     async def close(self) -> None:
         """Close all connections, once no interrupted write can begin any more. Calls under way fail. Safe to call more
         than once."""
-        self.known.closed = True
+        self.cluster.closed = True
         try:
-            await self._drive(outwait_interrupted(self.known, time.monotonic))  # its reply may end that wait early
+            await self._drive(outwait_interrupted(self.cluster, time.monotonic))  # its reply may end that wait early
         finally:
             self._close_all()
         await asyncio.sleep(0)  # for the connections to notice
@@ -424,7 +415,7 @@ class Connections:
                     link.opening.cancel()
         self.links.clear()
 
-    async def _turn(
+    async def _wait_for_slot(
         self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None
     ) -> tuple[asyncio.Semaphore, float]:
         """Wait until few enough calls are under way. Returns what to release after this one, and for how long it may
@@ -438,22 +429,22 @@ class Connections:
         if loop is not self._loop:
             if self._loop is not None and self._loop.is_running():
                 raise BadRequest("This client is in use in another event loop; connect once in each.")
-            self._turns = asyncio.Semaphore(UNDER_WAY_MAX)
+            self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
             self._loop = loop
             self._close_all()
         left_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         are_urgent = all(properties(request.get("op")).urgent for request in requests)
-        turns = asyncio.Semaphore() if are_urgent else self._turns
-        if not turns.locked():
-            await turns.acquire()
-            return turns, left_s
-        began_s = time.monotonic()
+        slots = asyncio.Semaphore() if are_urgent else self._slots
+        if not slots.locked():
+            await slots.acquire()
+            return slots, left_s
+        began_at = time.monotonic()
         while True:
             served = self._served
             try:
                 async with asyncio.timeout(left_s):
-                    await turns.acquire()
-                return turns, left_s if timeout_s is None else max(began_s + left_s - time.monotonic(), 0)
+                    await slots.acquire()
+                return slots, left_s if timeout_s is None else max(began_at + left_s - time.monotonic(), 0)
             except TimeoutError:
                 if timeout_s is not None or served == self._served:
                     raise Overloaded(f"{UNDER_WAY_MAX} calls of this client are waiting for their replies.") from None
@@ -477,34 +468,34 @@ class Connections:
 
     async def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
-        now_s = time.monotonic()
-        timeout_s = step.deadline_s - now_s
-        connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
-        link = self._link(step.address, connect_s, step.end_s)
+        now = time.monotonic()
+        timeout_s = step.deadline_at - now
+        connect_s = self.cluster.connecting_s(min(step.connect_s, timeout_s))
+        link = self._link(step.address, connect_s, step.end_at)
         link.calls += 1
         try:
             if not link.opening.done():
-                left_s = step.end_s - time.monotonic() if step.end_s < link.end_s else None
+                left_s = step.end_at - time.monotonic() if step.end_at < link.end_at else None
                 await asyncio.wait([link.opening], timeout=left_s)  # it goes on for others if this call ends
                 if not link.opening.done():
                     raise unconnected(LATE)
                 if link.opening.cancelled():
                     raise Failed("this client was closed", sent=False)
                 link.opening.result()
-            if questions := link.handshake.questions(step.check, step.expiry is not None, now_s):
-                if step.ride:
-                    return await link.shake_hands(questions, step.payloads, connect_s, step.end_s)
-                await link.shake_hands(questions, (), connect_s, step.end_s)
-            payloads = link.handshake.dated(step.payloads, step.expiry, time.monotonic())
+            if questions := link.handshake.questions(step.check_cluster, step.expiry is not None, now):
+                if step.piggyback:
+                    return await link.shake_hands(questions, step.payloads, connect_s, step.end_at)
+                await link.shake_hands(questions, (), connect_s, step.end_at)
+            payloads = link.handshake.with_deadline(step.payloads, step.expiry, time.monotonic())
             expiry = step.expiry if len(payloads) == 1 else None
-            answers = [link.request(payload, timeout_s, step.end_s, step.silence_s, expiry) for payload in payloads]
+            answers = [link.request(payload, timeout_s, step.end_at, step.silence_s, expiry) for payload in payloads]
             return [await answer for answer in answers]
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
         finally:
             link.calls -= 1
 
-    def _link(self, address: str, patience_s: float, end_s: float) -> Link:
+    def _link(self, address: str, patience_s: float, end_at: float) -> Link:
         """Return an idle connection to `address`, or a new one, or that with the fewest calls."""
         links = self.links.setdefault(address, [])
         while links:
@@ -514,13 +505,13 @@ class Connections:
             if best.usable:
                 return best
             links.remove(best)
-            self.known.learn_due = self.known.discover  # the node may be back from a restore
-        for unknown in [other for other in self.links if other != address and not self.known.is_known(other)]:
+            self.cluster.learn_due = self.cluster.discover  # the node may be back from a restore
+        for unknown in [other for other in self.links if other != address and not self.cluster.is_known(other)]:
             for link in self.links.pop(unknown):
                 link.retire()
-        link = Link(self.known, address)
-        link.end_s = end_s
-        link.opening = asyncio.create_task(link.connect(self.known, address, patience_s, end_s))
+        link = Link(self.cluster, address)
+        link.end_at = end_at
+        link.opening = asyncio.create_task(link.connect(self.cluster, address, patience_s, end_at))
         link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # perhaps nobody waits then
         links.append(link)
         return link

@@ -10,39 +10,39 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ddb.client.transport.dns import Target
-from ddb.client.transport.failover import LATE, Failed, unconnected
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import LATE, Failed, unconnected
 
-FIRST_LOOK: Final = 0.75
+FIRST_POLL_SHARE: Final = 0.75
 """A client looks for input after this share of its patience, and then waits for the rest. If it was paused itself, for
 however long, the node still gets that rest."""
 
 
-class Tries:
-    """One attempt to connect to `address` before `deadline_s`, at one of its `targets` after the other."""
+class ConnectAttempt:
+    """One attempt to connect to `address` before `deadline_at`, at one of its `targets` after the other."""
 
-    def __init__(self, known: Knowledge, address: str, targets: Sequence[Target], deadline_s: float) -> None:
-        self._known = known
+    def __init__(self, cluster: ClusterView, address: str, targets: Sequence[Target], deadline_at: float) -> None:
+        self._cluster = cluster
         self._address = address
-        self._targets = sorted(targets, key=lambda target: known.failed_s.get(str(target), 0.0))
-        self._deadline_s = deadline_s
+        self._targets = sorted(targets, key=lambda target: cluster.failed_at.get(str(target), 0.0))
+        self._deadline_at = deadline_at
         self._reasons: dict[Target, str] = {}
 
     def __iter__(self) -> Iterator[tuple[Target, float]]:
         """Each target, and how long it may take to accept: half of the time that is left, or all of it if it is the
         last. Those that failed lately come last."""
         for target in self._targets:
-            left_s = self._deadline_s - time.monotonic()
+            left_s = self._deadline_at - time.monotonic()
             if left_s <= 0 and self._reasons:
                 return
             if len(self._targets) > 1:
-                self._known.dialed[self._address] = str(target)
+                self._cluster.dialed[self._address] = str(target)
             yield target, max(left_s if target is self._targets[-1] else left_s / 2, 0.001)
 
     def failed(self, target: Target, error: OSError) -> None:
         """Note why there is no connection to `target`."""
         self._reasons[target] = reason_of(error)
-        self._known.failed_s[str(target)] = time.monotonic()
+        self._cluster.failed_at[str(target)] = time.monotonic()
 
     def failure(self) -> Failed:
         """Why there is no connection to any target."""
@@ -51,21 +51,21 @@ class Tries:
         return unconnected(reasons.pop() if len(reasons) == 1 else each)
 
 
-class Choice:
+class ChosenServer:
     """The server that a connection has got. A name or a balancer may lead to several."""
 
-    def __init__(self, known: Knowledge, address: str) -> None:
-        self._known = known
+    def __init__(self, cluster: ClusterView, address: str) -> None:
+        self._cluster = cluster
         self._address = address
-        self._target = known.dialed.get(address)
-        self._made_s = time.monotonic()
+        self._target = cluster.dialed.get(address)
+        self._connected_at = time.monotonic()
 
     @property
     def has_failed(self) -> bool:
         """Whether that server may have failed since, so that a new connection is the better choice."""
-        if self._known.late_s.get(self._address, 0.0) > self._made_s:
+        if self._cluster.timed_out_at.get(self._address, 0.0) > self._connected_at:
             return True
-        return self._target is not None and self._known.failed_s.get(self._target, 0.0) > self._made_s
+        return self._target is not None and self._cluster.failed_at.get(self._target, 0.0) > self._connected_at
 
 
 def reason_of(error: OSError | UnicodeError) -> str:

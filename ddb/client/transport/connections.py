@@ -27,21 +27,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ddb import wire
 from ddb.client.runtime.threads import renewed_after_fork
-from ddb.client.transport.connecting import FIRST_LOOK, Choice, Tries, reason_of
+from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.transport.failover import (
-    Answer,
-    Call,
-    Exchange,
-    Failed,
-    Outcome,
-    Steps,
-    outwait_interrupted,
-    run_together,
-    unconnected,
-)
+from ddb.client.transport.failover import Call, outwait_interrupted, run_together
 from ddb.client.transport.handshake import Handshake
-from ddb.client.transport.servers import Knowledge, is_local
+from ddb.client.transport.servers import ClusterView, is_local
+from ddb.client.transport.steps import Answer, Exchange, Failed, Outcome, Steps, unconnected
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import DdbError
 from ddb.net.unix_socket import short_name
@@ -59,32 +50,32 @@ RECEIVE_BYTES: Final = 1 << 16
 class Link:
     """A connection in the frames dialect."""
 
-    def __init__(self, known: Knowledge, address: str, patience_s: float, end_s: float) -> None:
-        """Connect. TCP and TLS may each take `patience_s`, until `end_s`. Raises Failed."""
+    def __init__(self, cluster: ClusterView, address: str, patience_s: float, end_at: float) -> None:
+        """Connect. TCP and TLS may each take `patience_s`, until `end_at`. Raises Failed."""
         self.idle = True  # no reply is missing
-        self.handshake = Handshake(known, address)
+        self.handshake = Handshake(cluster, address)
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._process = os.getpid()
         try:
-            self._socket, self._encryption = _dial(known, address, patience_s, end_s)
+            self._socket, self._encryption = _dial(cluster, address, patience_s, end_at)
         except (OSError, UnicodeError) as error:
             raise unconnected(reason_of(error)) from None
-        self._choice = Choice(known, address)
+        self._chosen = ChosenServer(cluster, address)
         self._socket.setblocking(False)
         self._poll = select.poll() if hasattr(select, "poll") else None
         if self._poll is not None:
             self._poll.register(self._socket, select.POLLIN)
 
     def shake_hands(
-        self, questions: Sequence[bytes], riding: Sequence[bytes], patience_s: float, end_s: float
+        self, questions: Sequence[bytes], piggybacked: Sequence[bytes], patience_s: float, end_at: float
     ) -> list[Answer]:
-        """Ask the `questions` of the handshake, and the requests `riding` behind them. Returns the answers to those.
-        Else closes, and raises Failed or the server's refusal."""
+        """Ask the `questions` of the handshake, and the requests `piggybacked` behind them. Returns the answers to
+        those. Else closes, and raises Failed or the server's refusal."""
         asked_at = time.monotonic()
-        answers = self.exchange([*questions, *riding], patience_s, end_s)
+        answers = self.exchange([*questions, *piggybacked], patience_s, end_at)
         try:
             first = list(itertools.islice(answers, len(questions)))
-            if not (riding and isinstance(first[0], Failed)):  # else they have failed in the same way
+            if not (piggybacked and isinstance(first[0], Failed)):  # else they have failed in the same way
                 self.handshake.learn(questions, first, asked_at, time.monotonic())
             return list(answers)
         except BaseException:
@@ -94,7 +85,7 @@ class Link:
     def usable(self) -> bool:
         """Whether a new request may be sent: no reply is missing, and the server has neither sent anything nor closed
         the connection."""
-        return self.idle and self._process == os.getpid() and not self._choice.has_failed and not self._readable(0)
+        return self.idle and self._process == os.getpid() and not self._chosen.has_failed and not self._readable(0)
 
     def _readable(self, timeout_s: float) -> bool:
         """Wait until there is something to read. Returns whether there is. Faster than `ready`."""
@@ -102,17 +93,17 @@ class Link:
             return ready(self._socket, False, timeout_s)[0]
         return bool(self._poll.poll(math.ceil(max(timeout_s, 0) * 1000)))
 
-    def _wait(self, writing: bool, patience_s: float, end_s: float) -> tuple[bool, bool]:
-        """Like `ready`, but raises TimeoutError after `patience_s`, or at `end_s`."""
-        for share in (FIRST_LOOK, 1 - FIRST_LOOK):
-            wait_s = min(share * patience_s, end_s - time.monotonic())
+    def _wait(self, writing: bool, patience_s: float, end_at: float) -> tuple[bool, bool]:
+        """Like `ready`, but raises TimeoutError after `patience_s`, or at `end_at`."""
+        for share in (FIRST_POLL_SHARE, 1 - FIRST_POLL_SHARE):
+            wait_s = min(share * patience_s, end_at - time.monotonic())
             readable, writable = ready(self._socket, True, wait_s) if writing else (self._readable(wait_s), False)
             if readable or writable:
                 return readable, writable
         raise TimeoutError
 
     def exchange(
-        self, payloads: Sequence[bytes], timeout_s: float, end_s: float, silence_s: float | None = None
+        self, payloads: Sequence[bytes], timeout_s: float, end_at: float, silence_s: float | None = None
     ) -> Iterator[Answer]:
         """Send all `payloads`, each as a frame, and yield the answer to each. Give up if no byte comes or goes for
         `timeout_s`. `Exchange` explains the other times.
@@ -127,7 +118,7 @@ class Link:
             unsent = unsent[self._send(unsent) :]  # nearly always all
             while missing > 0:
                 patience_s = silence_s if silence_s is not None and self.handshake.has_heartbeats else timeout_s
-                readable, writable = self._wait(bool(unsent), patience_s, end_s)
+                readable, writable = self._wait(bool(unsent), patience_s, end_at)
                 if writable:
                     self._check_process()
                     unsent = unsent[self._send(unsent) :]
@@ -182,11 +173,11 @@ class Stream(Link):
     """A connection that tells the changes of a watch."""
 
     @classmethod
-    def open(cls, known: Knowledge, address: str, payload: bytes, patience_s: float) -> Stream:
+    def open(cls, cluster: ClusterView, address: str, payload: bytes, patience_s: float) -> Stream:
         """Connect to `address`, and send the request `payload`. Each step may take `patience_s`. Raises Failed, or the
         server's refusal."""
-        stream = cls(known, address, patience_s, math.inf)
-        questions = stream.handshake.questions(known.is_learnt(address), False, time.monotonic())
+        stream = cls(cluster, address, patience_s, math.inf)
+        questions = stream.handshake.questions(cluster.is_learnt(address), False, time.monotonic())
         stream.shake_hands(questions, (), patience_s, math.inf)
         frame = stream._framed(payload)
         try:
@@ -215,16 +206,18 @@ class Stream(Link):
             self._socket.shutdown(socket.SHUT_RDWR)
 
 
-def _dial(known: Knowledge, address: str, patience_s: float, end_s: float) -> tuple[socket.socket, Encryption | None]:
+def _dial(
+    cluster: ClusterView, address: str, patience_s: float, end_at: float
+) -> tuple[socket.socket, Encryption | None]:
     """Connect to `address`, with TLS if the client has credentials. Raises Failed, OSError and UnicodeError."""
-    credentials = known.credentials_for(address)
-    deadline_s = min(time.monotonic() + patience_s, end_s)
+    credentials = cluster.credentials_for(address)
+    deadline_at = min(time.monotonic() + patience_s, end_at)
     if is_local(address):
         with short_name(address) as name:
-            return _connected(socket.AF_UNIX, name, max(deadline_s - time.monotonic(), 0.001)), None
+            return _connected(socket.AF_UNIX, name, max(deadline_at - time.monotonic(), 0.001)), None
     context = None if credentials is None else credentials.context()
-    tries = Tries(known, address, numeric(address) or _look_up(address, deadline_s), deadline_s)
-    for target, timeout_s in tries:
+    attempt = ConnectAttempt(cluster, address, numeric(address) or _look_up(address, deadline_at), deadline_at)
+    for target, timeout_s in attempt:
         with contextlib.ExitStack() as unless_used:
             try:
                 sock = unless_used.enter_context(_connected(*target, timeout_s))
@@ -232,13 +225,13 @@ def _dial(known: Knowledge, address: str, patience_s: float, end_s: float) -> tu
                 encryption = None
                 if context is not None:
                     encryption = _encryption_class()(context, wire.parse_address(address)[0])
-                    encryption.shake_hands(sock, min(time.monotonic() + patience_s, end_s))
+                    encryption.shake_hands(sock, min(time.monotonic() + patience_s, end_at))
             except OSError as error:
-                tries.failed(target, error)
+                attempt.failed(target, error)
             else:
                 unless_used.pop_all()
                 return sock, encryption
-    raise tries.failure()
+    raise attempt.failure()
 
 
 @functools.cache
@@ -249,11 +242,11 @@ def _encryption_class() -> type[Encryption]:
     return Encryption
 
 
-def _look_up(address: str, deadline_s: float) -> list[Target]:
+def _look_up(address: str, deadline_at: float) -> list[Target]:
     """The targets of a name. Raises Failed, OSError and UnicodeError."""
     with looking_up(address) as future:
         try:
-            return future.result(deadline_s - time.monotonic())
+            return future.result(deadline_at - time.monotonic())
         except TimeoutError:
             raise unconnected(LOOK_UP_LATE) from None
 
@@ -285,8 +278,8 @@ def ready(sock: socket.socket, writing: bool, timeout_s: float) -> tuple[bool, b
 class Connections:
     """All connections of one client, for any number of threads."""
 
-    def __init__(self, known: Knowledge, timeout_s: float) -> None:
-        self.known = known
+    def __init__(self, cluster: ClusterView, timeout_s: float) -> None:
+        self.cluster = cluster
         self.timeout_s = timeout_s  # for a call that doesn't say otherwise
         self.idle: dict[str, list[Link]] = {}
         self._rng = random.Random()
@@ -298,22 +291,22 @@ class Connections:
         """Send `request` to the leader, or only to the address `at`, until it is served or `timeout_s` is over. Returns
         the reply. Raises a DdbError. A write is sent again after an unknown outcome only if `repeat` allows that."""
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        return self._drive(Call(self.known, request, at, timeout_s, time.monotonic, self._rng, repeat).run())
+        return self._drive(Call(self.cluster, request, at, timeout_s, time.monotonic, self._rng, repeat).run())
 
     def call_many(
         self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None, optional: int = 0
     ) -> list[Outcome]:
         """Send all `requests` together. Returns the outcome of each. The first `optional` ones are never retried."""
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        calls = [Call(self.known, request, None, timeout_s, time.monotonic, self._rng) for request in requests]
+        calls = [Call(self.cluster, request, None, timeout_s, time.monotonic, self._rng) for request in requests]
         return self._drive(run_together(calls, optional))
 
     def close(self) -> None:
         """Close all idle connections, and wait until no interrupted write can begin any more. Calls that other threads
         have under way still end normally."""
-        self.known.closed = True
+        self.cluster.closed = True
         self._forget(list(self.idle))
-        self._drive(outwait_interrupted(self.known, time.monotonic))
+        self._drive(outwait_interrupted(self.cluster, time.monotonic))
 
     def _renew(self) -> None:
         """After a fork, leave all connections to the parent, and pause for other times than it does."""
@@ -338,26 +331,26 @@ class Connections:
 
     def _exchange(self, step: Exchange) -> list[Answer]:
         """Return the answer to each request."""
-        now_s = time.monotonic()
-        timeout_s = step.deadline_s - now_s
-        connect_s = self.known.connecting_s(min(step.connect_s, timeout_s))
+        now = time.monotonic()
+        timeout_s = step.deadline_at - now
+        connect_s = self.cluster.connecting_s(min(step.connect_s, timeout_s))
         link = None
         try:
-            link = self._borrow(step.address, connect_s, step.end_s)
-            if questions := link.handshake.questions(step.check, step.expiry is not None, now_s):
-                if step.ride:
-                    return link.shake_hands(questions, step.payloads, connect_s, step.end_s)
-                link.shake_hands(questions, (), connect_s, step.end_s)
-                now_s = time.monotonic()
-            payloads = link.handshake.dated(step.payloads, step.expiry, now_s)
-            return list(link.exchange(payloads, timeout_s, step.end_s, step.silence_s))
+            link = self._borrow(step.address, connect_s, step.end_at)
+            if questions := link.handshake.questions(step.check_cluster, step.expiry is not None, now):
+                if step.piggyback:
+                    return link.shake_hands(questions, step.payloads, connect_s, step.end_at)
+                link.shake_hands(questions, (), connect_s, step.end_at)
+                now = time.monotonic()
+            payloads = link.handshake.with_deadline(step.payloads, step.expiry, now)
+            return list(link.exchange(payloads, timeout_s, step.end_at, step.silence_s))
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
         finally:
             if link is not None:
                 self._give_back(step.address, link)
 
-    def _borrow(self, address: str, patience_s: float, end_s: float) -> Link:
+    def _borrow(self, address: str, patience_s: float, end_at: float) -> Link:
         """Take an idle connection to `address`, or open one. `list.pop` is atomic and needs no lock."""
         idle = self.idle.get(address)
         while idle:
@@ -368,9 +361,9 @@ class Connections:
             if link.usable():
                 return link
             link.close()
-            self.known.learn_due = self.known.discover  # the node may be back from a restore
-        self._forget([other for other in list(self.idle) if not self.known.is_known(other)])
-        return Link(self.known, address, patience_s, end_s)
+            self.cluster.learn_due = self.cluster.discover  # the node may be back from a restore
+        self._forget([other for other in list(self.idle) if not self.cluster.is_known(other)])
+        return Link(self.cluster, address, patience_s, end_at)
 
     def _give_back(self, address: str, link: Link) -> None:
         """Keep `link` for the next call, unless a reply is missing on it, as after an error or Ctrl-C."""
@@ -379,7 +372,7 @@ class Connections:
             idle.append(link)
         else:
             link.close()
-        if self.known.closed:
+        if self.cluster.closed:
             self._forget(list(self.idle))
 
     def _forget(self, addresses: Sequence[str]) -> None:

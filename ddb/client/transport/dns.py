@@ -50,7 +50,7 @@ class LookUp:
     def __init__(self, host: str, port: int) -> None:
         self.future: Future[list[Target]] = _future_class()()
         self.future.set_running_or_notify_cancel()  # so that one who gives up does not cancel it for the others
-        self.useful_until_s = float("inf")
+        self.expires_at = float("inf")
         if sys.is_finalizing():  # Python 3.11 would wait for ever for a new thread
             self._ask(host, port)
             return
@@ -65,7 +65,7 @@ class LookUp:
             self.future.set_result(list(dict.fromkeys(Target(one[0], one[4]) for one in found)))
         except Exception as error:
             self.future.set_exception(error)
-        self.useful_until_s = time.monotonic() + KEPT_S
+        self.expires_at = time.monotonic() + KEPT_S
 
 
 _look_ups: Final[dict[tuple[int, str], LookUp]] = {}  # by process and address: a fork takes no thread along
@@ -87,7 +87,7 @@ def looking_up(address: str) -> Iterator[Future[list[Target]]]:
     """A block that waits for the targets of `address`. If they have not come by its end, the look-up goes on."""
     key = os.getpid(), address
     look_up = _look_ups.get(key)
-    if look_up is None or look_up.useful_until_s < time.monotonic():
+    if look_up is None or look_up.expires_at < time.monotonic():
         look_up = _look_ups[key] = LookUp(*wire.parse_address(address))
     try:
         yield look_up.future

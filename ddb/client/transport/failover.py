@@ -6,7 +6,7 @@ jitter).
 
 A call leaves a node that is silent, and waits for one that is busy. Heartbeats tell them apart (handshake.py). A call
 that may be repeated leaves after READ_ATTEMPT_S, and allows twice as much in each further round. Any other write is
-lost by leaving, so it waits for `Knowledge.silence_s`, or until its deadline if there is no other node. The measured
+lost by leaving, so it waits for `ClusterView.silence_s`, or until its deadline if there is no other node. The measured
 round trip is added to each of these limits.
 
 Nothing here does I/O or reads a clock. A call is a generator: it yields an `Exchange` or a `Sleep`, and gets the
@@ -22,7 +22,7 @@ Invariants:
 - The writes of a session that are sent together take effect in their order, because each names the one before it.
 - A write that can't be repeated only goes to a server that has answered before. A new one is first asked something
   harmless.
-- A request goes to a learnt address only in an `Exchange` with `check` (servers.py says why).
+- A request goes to a learnt address only in an `Exchange` with `check_cluster` (servers.py says why).
 - Every call ends by its deadline, if each of its steps does.
 """
 
@@ -31,18 +31,27 @@ from __future__ import annotations
 import contextlib
 import math
 import random
-from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
 from ddb import wire
-from ddb.client.requests import with_advice
 from ddb.client.transport.deadlines import SMALL_BYTES, Expiry
-from ddb.client.transport.servers import Knowledge, is_local
+from ddb.client.transport.servers import ClusterView, is_local
+from ddb.client.transport.steps import (
+    CLOSED,
+    Answer,
+    Exchange,
+    Failed,
+    Outcome,
+    Sleep,
+    Steps,
+    decoded,
+    error_of,
+    is_success,
+)
 from ddb.errors import (
-    BY_CODE,
     BadRequest,
     DdbError,
-    Internal,
     NoLeader,
     OutcomeUnknown,
     Overloaded,
@@ -58,87 +67,21 @@ from ddb.protocol.operations import Action, Retry, properties
 T = TypeVar("T")
 
 READ_ATTEMPT_S: Final = 1.0
-ASIDE_S: Final = 1.0
-DOUBTFUL_S: Final = 0.2
-EACH_MORE_S: Final = 0.002
+PROBE_TIMEOUT_S: Final = 1.0
+UNVERIFIED_TIMEOUT_S: Final = 0.2
+PER_EXTRA_CALL_S: Final = 0.002
 SLOW_BYTES_PER_S: Final = 1_000_000  # an attempt gets time for a large request, because nobody sees how it travels
-RIDING_BYTES_MAX: Final = 4096  # of a read that travels with the handshake, before the node knows the user
+PIGGYBACK_BYTES_MAX: Final = 4096  # of a read that travels with the handshake, before the node knows the user
 SWITCH_ROUND_TRIPS: Final = 6  # to connect with TLS, shake hands, and have a write committed
-LOOK_S: Final = 0.005  # between two looks whether an interrupted write has been answered
+POLL_S: Final = 0.005  # between two looks whether an interrupted write has been answered
 BACKOFF_FIRST_S: Final = 0.01
 BACKOFF_MAX_S: Final = 0.5
-CLOSED: Final = "This client is closed; connect again."
-LATE: Final = "no answer in time"
 ANSWER_S: Final = 0.1  # that a server's answer gets to arrive, at least
-LAST_S: Final = 0.5  # before its deadline, a write that was refused is not sent again
-SERVERS_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
+LAST_ATTEMPT_S: Final = 0.5  # before its deadline, a write that was refused is not sent again
+SERVER_TIMEOUT_MAX_S: Final = 3600.0  # what docs/protocol.md allows of `timeout`
 # Each call looks at these, and looking up a member of an enum is slow.
 _HARMLESS, _IDEMPOTENT, _IN_SESSION = Retry.HARMLESS, Retry.IDEMPOTENT, Retry.IN_SESSION
 _QUERY, _ADMINISTER = Action.QUERY, Action.ADMINISTER
-
-
-class Exchange(NamedTuple):
-    """Send `payloads` to `address`, one behind the other on one connection. Give back a list with an `Answer` to each.
-
-    If a reply has not come by `deadline_s`, close the connection, so that a late reply is never taken for another
-    request's. While bytes come or go, the deadline moves on, at most until `end_s`. An open connection may be
-    used again if no reply is missing on it. Each step of opening a new one (TCP, TLS, handshake) may take `connect_s`.
-
-    If the node sends heartbeats, `silence_s` replaces `deadline_s`: give up when nothing has come for so long.
-
-    With `check`, the node must say in the handshake that it is of the client's cluster. Send the payloads only after
-    the handshake, unless they may `ride` along with it. If there are writes among them, they have an `expiry`.
-    """
-
-    address: str
-    payloads: Sequence[bytes]
-    deadline_s: float
-    end_s: float
-    check: bool = False
-    silence_s: float | None = None
-    connect_s: float = math.inf
-    ride: bool = False
-    expiry: Expiry | None = None
-
-
-class Sleep(NamedTuple):
-    """Pause for `seconds`."""
-
-    seconds: float
-
-
-class Failed(Exception):
-    """There is no reply. `reason` says why in a few words, as in "connection refused".
-
-    `sent` is False only if the server surely did not receive the whole request. `connected` tells whether there was a
-    connection at all.
-    """
-
-    def __init__(self, reason: str, *, sent: bool, connected: bool = True) -> None:
-        super().__init__(reason)
-        self.reason = reason
-        self.sent = sent
-        self.connected = connected
-
-    @property
-    def late(self) -> bool:
-        """Whether only the time ran out."""
-        return self.reason == LATE
-
-
-def unconnected(reason: str) -> Failed:
-    """The failure of a request that had no connection."""
-    return Failed(reason, sent=False, connected=False)
-
-
-Answer = bytes | Failed | DdbError
-"""The payload of a reply, why there is none, or how the server refused the connection."""
-
-Steps = Generator[Exchange | Sleep, Any, T]
-"""The steps to a result of type T."""
-
-Outcome = dict[str, Any] | DdbError
-"""The outcome of one request among several: its reply, or the error."""
 
 
 class Call:
@@ -151,7 +94,7 @@ class Call:
 
     def __init__(
         self,
-        knowledge: Knowledge,
+        cluster: ClusterView,
         request: Mapping[str, Any],
         at: str | None,
         timeout_s: float,
@@ -159,29 +102,33 @@ class Call:
         rng: random.Random,
         repeat: bool = False,
     ) -> None:
-        self.knowledge = knowledge
+        self.cluster = cluster
         self.request = dict(request)
-        self.at = at or next(filter(is_local, knowledge.given), None)
-        self.tells_state = at is None  # its outcome sets the client's state
+        self.at = at or next(filter(is_local, cluster.given), None)
+        self.sets_state = at is None  # its outcome sets the client's state
         self.now = now
         self.rng = rng
-        self.began_s = now()
-        self.deadline_s = self.began_s + timeout_s
+        self.began_at = now()
+        self.deadline_at = self.began_at + timeout_s
         operation = properties(self.request.get("op"))
         self._is_idempotent = operation.retry is _IDEMPOTENT
         self.is_query = operation.action is _QUERY
         self.is_in_session = operation.retry is _IN_SESSION and "client" in self.request and "seq" in self.request
-        self.harmless = operation.retry is _HARMLESS
-        self.repeatable = repeat or self._is_idempotent or self.is_in_session
-        self.again = self.harmless or self.repeatable  # whether it may be sent again after an unknown outcome
+        self.is_harmless = operation.retry is _HARMLESS
+        self.is_repeatable_write = repeat or self._is_idempotent or self.is_in_session
+        self.may_resend = (
+            self.is_harmless or self.is_repeatable_write
+        )  # whether it may be sent again after an unknown outcome
         # At a node without deadlines, only a write that does no harm if it is begun late may wait for a busy leader.
-        self.may_linger = self.is_in_session or (self.harmless and not self.is_query)
-        self.local = operation.local or self.request.get("read") == "stale"
+        self.may_linger = self.is_in_session or (self.is_harmless and not self.is_query)
+        self.is_node_local = operation.local or self.request.get("read") == "stale"
         self.tried: set[str] = set()  # in this round
         self.failures: dict[str, DdbError] = {}  # the last one of each server
         self.refused_at = 0.0  # when a server last answered with an error
         self.registry_failure: DdbError | None = None
-        self.doubt: DdbError | None = None  # what first left it open whether a write that is repeated was done
+        self.first_unknown_outcome: DdbError | None = (
+            None  # what first left it open whether a write that is repeated was done
+        )
         self.served_by: str | None = None
         self.gave_up = False  # no server has served it in time
         self.pause_s = BACKOFF_FIRST_S
@@ -197,21 +144,21 @@ class Call:
         return self._attempts() if self.is_query else _leaving_nothing_behind([self], self._attempts())
 
     def _attempts(self) -> Steps[dict[str, Any]]:
-        knowledge = self.knowledge
-        if knowledge.registry_due or not (knowledge.given or knowledge.learnt):
+        cluster = self.cluster
+        if cluster.registry_due or not (cluster.given or cluster.learnt):
             yield from self._ask_registry()
         while True:
-            if knowledge.closed:
-                raise self.doubt or BadRequest(CLOSED)
+            if cluster.closed:
+                raise self.first_unknown_outcome or BadRequest(CLOSED)
             address = self._next()
             if address is None:
                 yield from self._rest()
                 continue
             try:
-                if self.at is None and knowledge.is_doubtful(address):
-                    yield from self._greet(address, doubtful_s(self.now() - self.began_s))
-                elif address not in knowledge.answering and self._greets:
-                    yield from self._greet(address, max(ASIDE_S, self.attempt_s))
+                if self.at is None and cluster.is_unverified(address):
+                    yield from self._greet(address, unverified_timeout_s(self.now() - self.began_at))
+                elif address not in cluster.answering and self._greets:
+                    yield from self._greet(address, max(PROBE_TIMEOUT_S, self.attempt_s))
                 (answer,) = yield from self.exchange(together(address, [self]))
                 reply = self.judge(address, answer)
             except DdbError as error:
@@ -220,13 +167,13 @@ class Call:
                 if not self.is_in_session:
                     # Let this attempt expire first, so that the next one's reply covers both. But that must not take
                     # the time of the next one, which a large write's might.
-                    yield from _outwait(self, self.unanswered, (self.now() + self.deadline_s) / 2)
+                    yield from _outwait(self, self.unanswered, (self.now() + self.deadline_at) / 2)
                 continue
             self.served_by = address
-            if knowledge.learn_due and self.at is None:
+            if cluster.learn_due and self.at is None:
                 with contextlib.suppress(Failed, DdbError):  # it is useful, but not needed
-                    yield from self._learn(address, ASIDE_S)
-            if self.doubt is not None and self.request["op"] == "delete_range":
+                    yield from self._learn(address, PROBE_TIMEOUT_S)
+            if self.first_unknown_outcome is not None and self.request["op"] == "delete_range":
                 reply["repeated"] = True  # the attempt before may have deleted keys that `deleted` does not count
             return reply
 
@@ -234,47 +181,47 @@ class Call:
     def _greets(self) -> bool:
         """Whether to ask a new server something harmless first. A write waits for the handshake anyway, so the question
         for the other members costs nothing there."""
-        return not self.again or (not self.is_query and self.knowledge.learn_due and self.at is None)
+        return not self.may_resend or (not self.is_query and self.cluster.learn_due and self.at is None)
 
     def _next(self) -> str | None:
         """Return the next server of this round, or None: first the only possible one, the leader or the last one used.
         Servers that didn't serve lately come last."""
-        left_s = (self._last_attempt_at() if self.failures else self.deadline_s) - self.now()
+        left_s = (self._last_attempt_at() if self.failures else self.deadline_at) - self.now()
         if left_s <= 0:
             return None
-        knowledge = self.knowledge
-        preferred = self.at or (knowledge.home if self.local else knowledge.leader)
-        may_stay = preferred not in knowledge.answering and self.at is None and knowledge.home in knowledge.answering
-        if may_stay and left_s < SWITCH_ROUND_TRIPS * knowledge.round_trip_s():
-            preferred = knowledge.home  # it passes the request on, and there is no time to connect to the leader
+        cluster = self.cluster
+        preferred = self.at or (cluster.sticky_node if self.is_node_local else cluster.leader)
+        may_stay = preferred not in cluster.answering and self.at is None and cluster.sticky_node in cluster.answering
+        if may_stay and left_s < SWITCH_ROUND_TRIPS * cluster.round_trip_s():
+            preferred = cluster.sticky_node  # it passes the request on, and there is no time to connect to the leader
         if preferred is not None and preferred not in self.tried:
             return preferred
-        others = () if self.at is not None else (knowledge.home, *knowledge.servers)
+        others = () if self.at is not None else (cluster.sticky_node, *cluster.servers)
         left = [address for address in others if address is not None and address not in self.tried]
-        if self.now() < self.began_s + ASIDE_S and any(map(_has_answered, self.failures.values())):
+        if self.now() < self.began_at + PROBE_TIMEOUT_S and any(map(_has_answered, self.failures.values())):
             # A server can be reached, and most refusals pass quickly.
-            left = [one for one in left if not (knowledge.is_learnt(one) and knowledge.is_shunned(one, self.now()))]
-        return min(left, key=lambda address: knowledge.failed_s.get(address, 0.0), default=None)
+            left = [one for one in left if not (cluster.is_learnt(one) and cluster.should_back_off(one, self.now()))]
+        return min(left, key=lambda address: cluster.failed_at.get(address, 0.0), default=None)
 
     def _last_attempt_at(self) -> float:
         """When it is too late to try again. Without time for an answer, nobody would know whether a write was done, and
         a node would look dead."""
-        if self.again and self.request.get("op") != "status":
-            return self.deadline_s
+        if self.may_resend and self.request.get("op") != "status":
+            return self.deadline_at
         answer_s = 0.0 if self.expiry is None or not self.expiry.sent_at else 2 * ANSWER_S
-        answer_s += self.knowledge.round_trip_s()
-        return self.deadline_s - max(min(LAST_S, (self.deadline_s - self.began_s) / 10), answer_s)
+        answer_s += self.cluster.round_trip_s()
+        return self.deadline_at - max(min(LAST_ATTEMPT_S, (self.deadline_at - self.began_at) / 10), answer_s)
 
     def must_check(self, address: str) -> bool:
         """Whether another cluster may answer at `address`."""
-        is_chosen = self.at is not None and self.at not in self.knowledge.learnt  # and not taken from `servers`
-        return not is_chosen and self.knowledge.is_learnt(address)
+        is_chosen = self.at is not None and self.at not in self.cluster.learnt  # and not taken from `servers`
+        return not is_chosen and self.cluster.is_learnt(address)
 
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
         """Carry out `step`. If no answer comes, or the program gives up before, the next call asks another server."""
         answers: list[Answer] = []
         expiry = step.expiry
-        pace = self.knowledge.pace
+        pace = self.cluster.pace
         try:
             if expiry is not None and expiry.size >= SMALL_BYTES:
                 pace.under_way.add(expiry)
@@ -285,36 +232,36 @@ class Call:
         finally:
             if expiry is not None:
                 pace.under_way.discard(expiry)
-                if not answers and not (self.harmless and len(step.payloads) == 1):  # it was interrupted
+                if not answers and not (self.is_harmless and len(step.payloads) == 1):  # it was interrupted
                     self.unanswered.append(expiry)
             if not answers or isinstance(answers[-1], Failed):
                 late = any(isinstance(answer, Failed) and answer.late for answer in answers)
-                self.knowledge.missed(step.address, self.now(), late)
+                self.cluster.missed(step.address, self.now(), late)
 
     def _rest(self) -> Steps[None]:
         """After a round in which nobody served: pause, and learn new addresses. Raises the error of the call if there
         is no time left."""
         pause_s = self.rng.uniform(0, self.pause_s)
-        end_s = self._last_attempt_at()
+        end_at = self._last_attempt_at()
         if not any(_has_answered(self.failures[address]) for address in self.tried):
-            end_s = min(end_s, self.began_s + (0 if self.at is not None else self.knowledge.unreachable_s))
-        self.gave_up = self.now() + pause_s >= end_s
-        if self.tells_state:
-            self.knowledge.turn("lost" if self.gave_up else "suspended")
-            self.knowledge.registry_due = bool(self.tried)  # a silent registry must not take the time of all calls
+            end_at = min(end_at, self.began_at + (0 if self.at is not None else self.cluster.unreachable_s))
+        self.gave_up = self.now() + pause_s >= end_at
+        if self.sets_state:
+            self.cluster.set_state("lost" if self.gave_up else "suspended")
+            self.cluster.registry_due = bool(self.tried)  # a silent registry must not take the time of all calls
         if self.gave_up:
-            raise self.doubt or self.verdict()
+            raise self.first_unknown_outcome or self.verdict()
         yield Sleep(pause_s)
         self.pause_s = min(2 * self.pause_s, BACKOFF_MAX_S)
         # Quick refusals are no reason for more patience. Else one silent node could later take all the time.
-        self.attempt_s = min(2 * self.attempt_s, max(READ_ATTEMPT_S, 2 * (self.now() - self.began_s)))
+        self.attempt_s = min(2 * self.attempt_s, max(READ_ATTEMPT_S, 2 * (self.now() - self.began_at)))
         self.tried.clear()
         yield from self._ask_registry()
 
     def verdict(self) -> DdbError:
         """Why no server has served the call: the error that says most, first the answer of a server."""
-        known = self.tried.union(self.knowledge.servers)
-        failures = [error for address, error in self.failures.items() if address in known]
+        candidates = self.tried.union(self.cluster.servers)
+        failures = [error for address, error in self.failures.items() if address in candidates]
         reached = [error for error in failures if _has_answered(error) or "silent" in error.fields]
         reached.sort(key=lambda error: "resend" in error.fields)  # "it came too late" says nothing about the cluster
         reasons = "; ".join(error.message for error in failures if error not in reached)
@@ -331,19 +278,19 @@ class Call:
             return Unreachable(f"No server answered: {'; '.join(error.message for error in failures)}.")
         if self.registry_failure is not None:
             return Unreachable(f"No node is known: {self.registry_failure.message}.")
-        if self.at is None and not self.knowledge.servers:
-            return Unreachable(f"The registry at {self.knowledge.registry} names no node; are the nodes running?")
+        if self.at is None and not self.cluster.servers:
+            return Unreachable(f"The registry at {self.cluster.registry} names no node; are the nodes running?")
         return Unreachable("Time ran out before any server was asked; allow more of it.")
 
     # -------------------------------------------------- what came of an attempt
 
     def judge(self, address: str, answer: Answer) -> dict[str, Any]:
         """Return the reply if it is a success, and learn from it where to send the next request. Raises a DdbError."""
-        knowledge = self.knowledge
+        cluster = self.cluster
         try:
             reply = decoded(answer)
         except Failed as failure:
-            if failure.sent and not self.harmless:
+            if failure.sent and not self.is_harmless:
                 raise OutcomeUnknown(
                     f"The write was sent to {address}, but no answer came ({failure.reason}): it may or may not have "
                     "happened. Wait a moment and read before you write again."
@@ -351,21 +298,21 @@ class Call:
             raise _unreachable(address, failure) from None
         if not isinstance(reply, dict) or reply.get("ok") is not True:
             error = error_of(address, reply)
-            if self.harmless and isinstance(error, Timeout):
+            if self.is_harmless and isinstance(error, Timeout):
                 reason = error.message.rstrip(".")
                 raise Unreachable(f"{address} could not answer in time ({reason})", reached=True)
             raise error
-        knowledge.heard(address)
-        knowledge.failed_s.pop(address, None)
-        now_s = self.now()
-        knowledge.answered(address, now_s - self.began_s)
+        cluster.heard(address)
+        cluster.failed_at.pop(address, None)
+        now = self.now()
+        cluster.answered(address, now - self.began_at)
         if self.is_in_session:
             self.unanswered.clear()  # they would be repetitions now, which do nothing
-        if self.tells_state:
-            knowledge.turn("connected")
-            knowledge.home = knowledge.home or address
-            if not self.local:
-                knowledge.follow(reply.get("leader"), address, now_s)
+        if self.sets_state:
+            cluster.set_state("connected")
+            cluster.sticky_node = cluster.sticky_node or address
+            if not self.is_node_local:
+                cluster.follow(reply.get("leader"), address, now)
         return reply
 
     def fail(self, address: str, error: DdbError) -> DdbError | None:
@@ -373,9 +320,9 @@ class Call:
         be tried again."""
         if self.expiry is not None and not error.definite:
             self.unanswered.append(self.expiry)
-        if self.repeatable and not error.definite:
-            self.doubt = self.doubt or error
-        elif self.doubt is not None:
+        if self.is_repeatable_write and not error.definite:
+            self.first_unknown_outcome = self.first_unknown_outcome or error
+        elif self.first_unknown_outcome is not None:
             if isinstance(error, SessionExpired):
                 return SessionLost(f"{error.message} An earlier attempt at this write may have been done before that.")
             if isinstance(error, BadRequest | TooLarge):  # the write was answered so at first, or would have been
@@ -384,20 +331,20 @@ class Call:
                 return error
         elif not error.retry:
             if isinstance(error, Timeout):  # the node may be cut off from its cluster
-                self.knowledge.avoid(address, self.now())
-            if isinstance(error, OutcomeUnknown) and self.tells_state:
-                self.knowledge.turn("suspended")
+                self.cluster.avoid(address, self.now())
+            if isinstance(error, OutcomeUnknown) and self.sets_state:
+                self.cluster.set_state("suspended")
             return error
-        knowledge = self.knowledge
+        cluster = self.cluster
         self.failures[address] = self._clearer(self.failures.get(address), error)
         if _has_answered(error):
             self.refused_at = self.now()
         if error.fields.get("resend") and self._allow_more_time():
             return None  # nothing is wrong with the node
         self.tried.add(address)
-        knowledge.learn_due = knowledge.discover
-        knowledge.avoid(address, self.now())
-        knowledge.follow(error.fields.get("leader"), knowledge.leader, self.now())
+        cluster.learn_due = cluster.discover
+        cluster.avoid(address, self.now())
+        cluster.follow(error.fields.get("leader"), cluster.leader, self.now())
         return None
 
     def _allow_more_time(self) -> bool:
@@ -405,7 +352,7 @@ class Call:
         expiry = self.expiry
         if expiry is None or not expiry.sent_at:
             return False
-        self.knowledge.refused_late_at = self.now()
+        self.cluster.refused_late_at = self.now()
         self.window_min_s = 2 * max(expiry.window_s, self.now() - expiry.sent_at)
         return expiry.at < expiry.latest_at
 
@@ -413,29 +360,31 @@ class Call:
         """Which of two failures of a server to tell. The last attempt has little time, and must not hide the cause."""
         if earlier is not None and "resend" in latest.fields:
             return earlier
-        cut_short = "late" in latest.fields and self.deadline_s - self.now() < ASIDE_S
+        cut_short = "late" in latest.fields and self.deadline_at - self.now() < PROBE_TIMEOUT_S
         if not cut_short or earlier is None or "resend" in earlier.fields:
             return latest
-        is_outdated = _has_answered(earlier) and self.now() > self.refused_at + 2 * ASIDE_S  # it has hung since
+        is_outdated = _has_answered(earlier) and self.now() > self.refused_at + 2 * PROBE_TIMEOUT_S  # it has hung since
         return latest if is_outdated else earlier
 
     # ------------------------------------------------- questions of its own
 
     def _ask(self, address: str, op: str, timeout_s: float) -> Steps[Answer]:
         """Ask something that the call itself does not need. The server may be silent for `timeout_s`."""
-        silence_s = min((self.deadline_s - self.now()) / 2, timeout_s + 2 * self.knowledge.round_trip_s(address))
+        silence_s = min((self.deadline_at - self.now()) / 2, timeout_s + 2 * self.cluster.round_trip_s(address))
         payloads = [wire.encode({"op": op})]  # it tells a stranger nothing, so it need not wait for the check
-        step = Exchange(address, payloads, self.now() + silence_s, self.deadline_s, self.must_check(address), ride=True)
+        step = Exchange(
+            address, payloads, self.now() + silence_s, self.deadline_at, self.must_check(address), piggyback=True
+        )
         (answer,) = yield from self.exchange(step)
         return answer
 
     def _greet(self, address: str, timeout_s: float) -> Steps[None]:
         """Find out whether the server at `address` answers at all. Raises Unreachable, or the error of a server that
         refuses the connection: it closes it, and a write would get no answer."""
-        if address in self.knowledge.answering:
+        if address in self.cluster.answering:
             return
         try:
-            if self.knowledge.learn_due and self.at is None:
+            if self.cluster.learn_due and self.at is None:
                 reply = yield from self._learn(address, timeout_s)
             else:
                 reply = decoded((yield from self._ask(address, "ping", timeout_s)))
@@ -443,90 +392,94 @@ class Call:
             raise _unreachable(address, failure) from None
         if isinstance(reply, dict) and reply.get("error") in (Unauthorized.code, Overloaded.code):
             raise error_of(address, reply)
-        self.knowledge.heard(address)
+        self.cluster.heard(address)
 
     def _learn(self, address: str, timeout_s: float) -> Steps[Any]:
         """Ask the node at `address` for the other members. Returns its reply. Raises Failed or a DdbError."""
-        knowledge = self.knowledge
-        knowledge.learn_due = False  # so that of the calls that overlap, one asks
+        cluster = self.cluster
+        cluster.learn_due = False  # so that of the calls that overlap, one asks
         try:
             answer = yield from self._ask(address, "status", timeout_s)
         except BaseException:  # the call is given up
-            knowledge.learn_due = True
+            cluster.learn_due = True
             raise
         status = decoded(answer)
         if isinstance(status, dict):
-            knowledge.learn(status.get("cluster"), status.get("members"))
+            cluster.learn(status.get("cluster"), status.get("members"))
             leader = status.get("leader")
             if isinstance(leader, dict):
-                knowledge.follow(leader.get("address"), address, self.now())
+                cluster.follow(leader.get("address"), address, self.now())
         return status
 
     def _ask_registry(self) -> Steps[None]:
         """Ask the registry for the nodes, if there is one. Raises BadRequest if it is none, and Unauthorized if it
         refuses this client, which knows no node."""
-        knowledge = self.knowledge
-        if knowledge.registry is None or self.at is not None:
+        cluster = self.cluster
+        if cluster.registry is None or self.at is not None:
             return
-        knowledge.registry_due = False
-        name = f"the registry at {knowledge.registry}"
+        cluster.registry_due = False
+        name = f"the registry at {cluster.registry}"
         try:
-            reply = decoded((yield from self._ask(knowledge.registry, "nodes", max(ASIDE_S, self.attempt_s))))
+            reply = decoded((yield from self._ask(cluster.registry, "nodes", max(PROBE_TIMEOUT_S, self.attempt_s))))
         except Failed as failure:
             self.registry_failure = self._clearer(self.registry_failure, _unreachable(name, failure))
             return
         if isinstance(reply, dict) and reply.get("ok") is True:
             self.registry_failure = None
-            knowledge.learn(reply.get("cluster"), reply.get("nodes"))
+            cluster.learn(reply.get("cluster"), reply.get("nodes"))
             return
-        error = error_of(knowledge.registry, reply)
+        error = error_of(cluster.registry, reply)
         if isinstance(error, BadRequest):
-            raise BadRequest(f"{knowledge.registry} is no registry. If it is a node, give it as a server.")
-        if isinstance(error, Unauthorized) and not knowledge.servers:
+            raise BadRequest(f"{cluster.registry} is no registry. If it is a node, give it as a server.")
+        if isinstance(error, Unauthorized) and not cluster.servers:
             raise error
         self.registry_failure = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
 
 
-def doubtful_s(waited_s: float) -> float:
+def unverified_timeout_s(waited_s: float) -> float:
     """How long a doubtful address may take to answer a caller that has `waited_s`. It may only be far away, so the time
     grows."""
-    return min(max(waited_s / 3, DOUBTFUL_S), ASIDE_S)
+    return min(max(waited_s / 3, UNVERIFIED_TIMEOUT_S), PROBE_TIMEOUT_S)
 
 
 def together(address: str, calls: Sequence[Call]) -> Exchange:
     """The next attempt of `calls`, which began together, at one server."""
     first = calls[0]
-    knowledge = first.knowledge
-    now_s = first.now()
-    round_trip_s = knowledge.round_trip_s(address)
-    left_s = max(first.deadline_s - now_s - round_trip_s, (first.deadline_s - now_s) / 2)  # for the server's work
+    cluster = first.cluster
+    now = first.now()
+    round_trip_s = cluster.round_trip_s(address)
+    left_s = max(first.deadline_at - now - round_trip_s, (first.deadline_at - now) / 2)  # for the server's work
     patience_s = first.attempt_s + round_trip_s
     writes = [call for call in calls if not call.is_query]
     attempt_s = left_s
     silence_s = None
-    if first.again and (len(calls) == 1 or all(call.again for call in calls)):
+    if first.may_resend and (len(calls) == 1 or all(call.may_resend for call in calls)):
         # A follower passes the request on, which takes as long again as it took to come, or as recent writes took.
-        passing_s = max(2 * round_trip_s, 2 * knowledge.pace.write_s - first.attempt_s if writes else 0.0)
-        attempt_s = min(left_s, first.attempt_s + passing_s + EACH_MORE_S * (len(calls) - 1))
+        passing_s = max(2 * round_trip_s, 2 * cluster.pace.write_s - first.attempt_s if writes else 0.0)
+        attempt_s = min(left_s, first.attempt_s + passing_s + PER_EXTRA_CALL_S * (len(calls) - 1))
         silence_s = patience_s
-    elif first.at is None and knowledge.has_choice:
-        silence_s = knowledge.silence_s + round_trip_s
-    payloads = _encoded(calls, _servers_s(attempt_s), left_s)
+    elif first.at is None and cluster.has_choice:
+        silence_s = cluster.silence_s + round_trip_s
+    payloads = _encoded(calls, _server_timeout_s(attempt_s), left_s)
     size = sum(map(len, payloads))
-    until_s = first.deadline_s
+    deadline_at = first.deadline_at
     if attempt_s < left_s:
-        until_s = min(until_s, now_s + attempt_s + round_trip_s + size // SLOW_BYTES_PER_S)
-    check = first.must_check(address)
+        deadline_at = min(deadline_at, now + attempt_s + round_trip_s + size // SLOW_BYTES_PER_S)
+    check_cluster = first.must_check(address)
     if not writes:
-        ride = first.harmless and not check and len(calls) == 1 and size < RIDING_BYTES_MAX
-        return Exchange(address, payloads, until_s, first.deadline_s, check, silence_s, patience_s, ride)
-    expiry = knowledge.pace.expiry(len(calls), size, round_trip_s, min(first.deadline_s, now_s + SERVERS_MAX_S))
+        piggyback = first.is_harmless and not check_cluster and len(calls) == 1 and size < PIGGYBACK_BYTES_MAX
+        return Exchange(
+            address, payloads, deadline_at, first.deadline_at, check_cluster, silence_s, patience_s, piggyback
+        )
+    expiry = cluster.pace.expiry(len(calls), size, round_trip_s, min(first.deadline_at, now + SERVER_TIMEOUT_MAX_S))
     expiry.window_s = max(expiry.window_s, first.window_min_s)
     if attempt_s < left_s and not first.may_linger:
-        expiry.fields = b',"timeout_max":%r' % _servers_s(left_s)
+        expiry.fields = b',"timeout_max":%r' % _server_timeout_s(left_s)
     for call in writes:
         call.expiry = expiry
-    return Exchange(address, payloads, until_s, first.deadline_s, check, silence_s, patience_s, False, expiry)
+    return Exchange(
+        address, payloads, deadline_at, first.deadline_at, check_cluster, silence_s, patience_s, False, expiry
+    )
 
 
 def _encoded(calls: Sequence[Call], timeout_s: float, left_s: float) -> list[bytes]:
@@ -537,7 +490,7 @@ def _encoded(calls: Sequence[Call], timeout_s: float, left_s: float) -> list[byt
         request = call.request
         request["timeout"] = timeout_s
         if call.may_linger:
-            request["timeout_max"] = _servers_s(left_s)
+            request["timeout_max"] = _server_timeout_s(left_s)
         if call.is_in_session:
             if before is not None:
                 request = {**request, "after": (before["client"], before["seq"])}
@@ -563,14 +516,14 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
     served_by = None  # who served the call that went ahead: a follower, if there was no time to reach the leader
     while left:
         first = left[0]
-        knowledge = first.knowledge
-        address = first.at or (knowledge.leader if knowledge.leader in knowledge.answering else served_by)
-        if address in knowledge.answering and not knowledge.closed and first.now() < first.deadline_s:
+        cluster = first.cluster
+        address = first.at or (cluster.leader if cluster.leader in cluster.answering else served_by)
+        if address in cluster.answering and not cluster.closed and first.now() < first.deadline_at:
             sent = left
             answers = yield from first.exchange(together(address, sent))
             left = _settle(address, dict(zip(sent, answers, strict=True)), outcomes)
             # A write that is not repeated must not come after the later ones, which go to another node now.
-            yield from _outwait(first, [one for call in sent if not call.again for one in call.unanswered])
+            yield from _outwait(first, [one for call in sent if not call.may_resend for one in call.unanswered])
         while left and left[0] in calls[:optional]:
             outcomes.setdefault(left.pop(0), Unreachable("No leader is known, so this was not sent."))
         if left:
@@ -589,23 +542,23 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
 
 def _settle(address: str, answers: Mapping[Call, Answer], outcomes: dict[Call, Outcome]) -> list[Call]:
     """Note the outcome of each call that was sent to `address`. Returns those that may be sent again."""
-    again: list[Call] = []
+    to_resend: list[Call] = []
     for call, answer in answers.items():
         try:
             outcomes[call] = call.judge(address, answer)
-            if again and call.is_query and call.harmless:  # it has to see what the calls before it will do
-                again.append(call)
+            if to_resend and call.is_query and call.is_harmless:  # it has to see what the calls before it will do
+                to_resend.append(call)
                 continue
         except DdbError as error:
             last = call.fail(address, error)
-            outcomes[call] = last or call.doubt or error
+            outcomes[call] = last or call.first_unknown_outcome or error
             if last is None:
-                again.append(call)
+                to_resend.append(call)
             if last is None or last.definite:
                 continue
         # It took effect, or may have. So nothing before it may come after it, unless that is in doubt, too.
-        again = [early for early in again if early.doubt is not None]
-    return again
+        to_resend = [early for early in to_resend if early.first_unknown_outcome is not None]
+    return to_resend
 
 
 # ----------------------------------------- writes that were given up (deadlines.py)
@@ -615,8 +568,8 @@ def _leaving_nothing_behind(calls: Sequence[Call], steps: Steps[T]) -> Steps[T]:
     """Carry out the `steps` of `calls`, and end only when their unanswered attempts have expired. An interrupt must end
     them at once, so it leaves that wait to the client's next writes, and to its `close`."""
     first = calls[0]
-    if first.knowledge.interrupted:
-        yield from outwait_interrupted(first.knowledge, first.now, first.deadline_s)
+    if first.cluster.interrupted:
+        yield from outwait_interrupted(first.cluster, first.now, first.deadline_at)
     try:
         try:
             result = yield from steps
@@ -627,7 +580,7 @@ def _leaving_nothing_behind(calls: Sequence[Call], steps: Steps[T]) -> Steps[T]:
             yield from _outwait(first, unanswered)
         return result
     except BaseException:
-        first.knowledge.interrupted.update([one for one in _unanswered(calls) if one.at > first.now()])
+        first.cluster.interrupted.update([one for one in _unanswered(calls) if one.at > first.now()])
         raise
 
 
@@ -642,26 +595,16 @@ def _outwait(call: Call, expiries: Sequence[Expiry], unless_after: float = math.
         yield Sleep(at - call.now())
 
 
-def outwait_interrupted(knowledge: Knowledge, now: Callable[[], float], end_at: float = math.inf) -> Steps[None]:
+def outwait_interrupted(cluster: ClusterView, now: Callable[[], float], end_at: float = math.inf) -> Steps[None]:
     """Wait until the writes that were interrupted so far have expired, or have been answered after all. Raises
     Overloaded if that takes until `end_at`."""
-    interrupted = knowledge.interrupted
+    interrupted = cluster.interrupted
     for expiry in list(interrupted):
         while now() < expiry.at:
-            if now() + LOOK_S >= end_at:
+            if now() + POLL_S >= end_at:
                 raise Overloaded("An interrupted write may still be on its way, so this one was not sent; try again.")
-            yield Sleep(LOOK_S)
+            yield Sleep(POLL_S)
         interrupted.discard(expiry)
-
-
-def error_of(address: str, reply: Any) -> DdbError:
-    """The error that the reply of the server at `address` stands for."""
-    if not isinstance(reply, dict):
-        return Internal(f"{address} answered something that is no reply; is it a ddb server?")
-    message = str(reply.get("message") or f"{address} answered {reply.get('error')!r} without a reason.")
-    error = BY_CODE.get(str(reply.get("error")), Internal)(with_advice(message))
-    error.fields = {name: value for name, value in reply.items() if name not in ("ok", "error", "message", "id")}
-    return error
 
 
 def _unreachable(address: str, failure: Failed) -> Unreachable:
@@ -675,25 +618,10 @@ def _has_answered(error: DdbError) -> bool:
     return not isinstance(error, Unreachable) or "reached" in error.fields
 
 
-def _servers_s(timeout_s: float) -> float:
+def _server_timeout_s(timeout_s: float) -> float:
     """The `timeout` that the server gets if the client waits for `timeout_s`. It is shorter, so that the server's
     answer still arrives."""
-    if 10 * ANSWER_S <= timeout_s <= SERVERS_MAX_S:  # as nearly always
+    if 10 * ANSWER_S <= timeout_s <= SERVER_TIMEOUT_MAX_S:  # as nearly always
         return round(900 * timeout_s) / 1000
     left_s = max(timeout_s / 10, min(ANSWER_S, timeout_s / 2))
-    return min(max(round(timeout_s - left_s, 3), 0.001), SERVERS_MAX_S)
-
-
-def is_success(answer: Answer) -> bool:
-    """Whether `answer` is a reply that says "ok". It need not be decoded for that."""
-    return isinstance(answer, bytes) and answer.startswith(b'{"ok":true')
-
-
-def decoded(answer: Answer) -> Any:
-    """Decode a reply. Raises Failed if it is not JSON, and the error if there is none."""
-    if not isinstance(answer, bytes):
-        raise answer
-    try:
-        return wire.decode_trusted(answer)
-    except BadRequest as error:
-        raise Failed(str(error), sent=True) from None
+    return min(max(round(timeout_s - left_s, 3), 0.001), SERVER_TIMEOUT_MAX_S)

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.transport.deadlines import Expiry
-from ddb.client.transport.failover import Answer, Failed, decoded, error_of, unconnected
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
 from ddb.errors import Overloaded, Unauthorized
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
@@ -32,26 +32,26 @@ SLOWEST_MS_PER_S: Final = 999  # a node's clock is taken to advance at least so 
 class Handshake:
     """The handshake of one connection to `address`, and the answers that the client keeps from it."""
 
-    def __init__(self, known: Knowledge, address: str) -> None:
+    def __init__(self, cluster: ClusterView, address: str) -> None:
         self.has_heartbeats = False
-        self._known = known
+        self._cluster = cluster
         self._address = address
-        self._cluster: object = UNKNOWN
+        self._cluster_id: object = UNKNOWN
         self._clock_ms: int | None = None
         self._read_at = 0.0  # by then, the node's clock had shown `_clock_ms`
         self._unanswered = [PING]
-        credentials = known.credentials_for(address)
+        credentials = cluster.credentials_for(address)
         if credentials is not None:  # only users may ping
             self._unanswered = [credentials.introduction, PING] if credentials.token else []
 
-    def questions(self, check: bool, writes: bool, now: float) -> list[bytes]:
-        """The requests whose answers `learn` must have first. Nearly always there are none. With `check`, the node must
-        be of the client's cluster. `writes` need its clock."""
+    def questions(self, check_cluster: bool, writes: bool, now: float) -> list[bytes]:
+        """The requests whose answers `learn` must have first. Nearly always there are none. With `check_cluster`, the
+        node must be of the client's cluster. `writes` need its clock."""
         questions = self._unanswered
         has_clock = writes and self._clock_ms is not None
-        if has_clock and (self._read_at < now - READING_FRESH_S or self._read_at < self._known.refused_late_at):
+        if has_clock and (self._read_at < now - READING_FRESH_S or self._read_at < self._cluster.refused_late_at):
             questions = [PING]
-        if check and self._cluster not in self._known.ids:
+        if check_cluster and self._cluster_id not in self._cluster.ids:
             questions = [*questions, WHICH_CLUSTER]
         return questions
 
@@ -66,11 +66,11 @@ class Handshake:
             if question is PING:
                 self._read_pong(reply if isinstance(reply, dict) else {}, now)
             elif question is WHICH_CLUSTER:
-                self._cluster = self._read_status(reply, is_ok)
+                self._cluster_id = self._read_status(reply, is_ok)
             elif not is_ok:
                 raise error_of(self._address, reply)
         if self._unanswered:  # on a new connection, the questions have waited behind no other request
-            self._known.round_trips_s[self._address] = now - asked_at
+            self._cluster.round_trips_s[self._address] = now - asked_at
             self._unanswered = []
 
     def _read_pong(self, reply: dict[str, Any], now: float) -> None:
@@ -78,7 +78,7 @@ class Handshake:
             raise error_of(self._address, reply)
         if reply.get("heartbeats") is True:
             self.has_heartbeats = True
-            self._known.introduce(self._address, reply)
+            self._cluster.introduce(self._address, reply)
         if type(reply.get("clock")) is int:
             self._clock_ms = reply["clock"]
             self._read_at = now
@@ -91,13 +91,13 @@ class Handshake:
             if error.retry:
                 raise error
             raise unconnected(f"it does not say which cluster it is of: {error.message.rstrip('.')}")
-        cluster = reply.get("cluster")
-        id: object = cluster or reply.get("id")
-        if id not in self._known.ids:
-            raise unconnected("a node of another cluster answers there" if cluster else "it is in no cluster")
+        cluster_id = reply.get("cluster")
+        id: object = cluster_id or reply.get("id")
+        if id not in self._cluster.ids:
+            raise unconnected("a node of another cluster answers there" if cluster_id else "it is in no cluster")
         return id
 
-    def dated(self, payloads: Sequence[bytes], expiry: Expiry | None, now: float) -> Sequence[bytes]:
+    def with_deadline(self, payloads: Sequence[bytes], expiry: Expiry | None, now: float) -> Sequence[bytes]:
         """`payloads`, which are sent `now`, with their deadline.
 
         The node's clock had shown its reading before that arrived here. So the deadline passes there a little earlier

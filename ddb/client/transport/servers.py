@@ -30,8 +30,8 @@ VARIABLE: Final = "DDB_CREDENTIALS"
 """The environment variable with the path of the credentials file."""
 OF_REGISTRY: Final = "registry="
 FIRST_CONTACT: Final = 1.2
-SHUN_FIRST_S: Final = 5.0
-SHUN_MAX_S: Final = 120.0
+SILENT_BACK_OFF_FIRST_S: Final = 5.0
+SILENT_BACK_OFF_MAX_S: Final = 120.0
 NO_HEARTBEAT_S: Final = 1.6
 """A node counts as silent after so long, or after twice its election timeout if that is more. The cluster has replaced
 a silent leader by then, and bears with a shorter pause."""
@@ -42,7 +42,7 @@ State = Literal["connected", "suspended", "lost"]
 
 
 @dataclass(slots=True)
-class Knowledge:
+class ClusterView:
     """The cluster's addresses and its leader, as far as a client knows them. Calls share and change this.
 
     `given` are the first addresses. With `discover`, the others are learnt from the members, or from the `registry`. If
@@ -57,12 +57,12 @@ class Knowledge:
     learnt: Sequence[str] = ()
     ids: Sequence[Any] = field(default=(), repr=False)  # of the cluster and its nodes
     leader: str | None = None  # where writes and linearizable reads go
-    home: str | None = None  # where requests about "the node that is asked" go
+    sticky_node: str | None = None  # where requests about "the node that is asked" go
     answering: set[str] = field(default_factory=set, repr=False)  # servers that answered when they were last asked
-    failed_s: dict[str, float] = field(default_factory=dict, repr=False)  # when each server last didn't serve
-    silent_s: dict[str, float] = field(default_factory=dict, repr=False)  # since when a server has not answered
+    failed_at: dict[str, float] = field(default_factory=dict, repr=False)  # when each server last didn't serve
+    fell_silent_at: dict[str, float] = field(default_factory=dict, repr=False)  # since when a server has not answered
     dialed: dict[str, str] = field(default_factory=dict, repr=False)  # for a name of several addresses, the last one
-    late_s: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
+    timed_out_at: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
     own_addresses: dict[str, str] = field(default_factory=dict, repr=False)  # what the node at an address calls itself
     round_trips_s: dict[str, float] = field(default_factory=dict, repr=False)  # to each server, as measured
     pace: Pace = field(default_factory=Pace, repr=False)
@@ -79,7 +79,7 @@ class Knowledge:
     def __post_init__(self) -> None:
         self.learn_due = self.discover
 
-    def turn(self, state: State) -> None:
+    def set_state(self, state: State) -> None:
         """Change `state`, and tell the callbacks in `on_state` if it is new. Their exceptions are logged."""
         if state == self.state:
             return
@@ -97,10 +97,10 @@ class Knowledge:
 
     def is_known(self, address: str) -> bool:
         """Whether an open connection to `address` is still useful."""
-        return address in (self.leader, self.home) or address in self.servers
+        return address in (self.leader, self.sticky_node) or address in self.servers
 
     @property
-    def cluster(self) -> object:
+    def cluster_id(self) -> object:
         """The id of the cluster, or the given addresses if no node has told it."""
         return self.ids[0] if self.ids else tuple(self.given)
 
@@ -108,14 +108,16 @@ class Knowledge:
         """Whether the user did not give `address`, so that another cluster may answer there."""
         return address not in self.given and address != self.registry
 
-    def learn(self, cluster: Any, nodes: Any) -> None:
-        """Take the `cluster` and its `nodes` from a reply of a member or the registry. Ignores what is malformed."""
+    def learn(self, cluster_id: Any, nodes: Any) -> None:
+        """Take the `cluster_id` and its `nodes` from a reply of a member or the registry. Ignores what is malformed."""
         listed = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
         addresses = _addresses(node.get("address") for node in listed)
         if addresses:
-            if cluster not in self.ids:  # it is a new one, and its nodes may have been taken for non-members
-                self.silent_s = {address: s for address, s in list(self.silent_s.items()) if address in self.given}
-            self.ids = [cluster, *(node.get("id") for node in listed)]
+            if cluster_id not in self.ids:  # it is a new one, and its nodes may have been taken for non-members
+                self.fell_silent_at = {
+                    address: s for address, s in list(self.fell_silent_at.items()) if address in self.given
+                }
+            self.ids = [cluster_id, *(node.get("id") for node in listed)]
             self.learnt = addresses
 
     def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
@@ -147,41 +149,43 @@ class Knowledge:
         """Whether another node may serve if one is silent. A single address may be that of a balancer."""
         return max(self.members, len(self.given), len(self.learnt)) > 1
 
-    def is_doubtful(self, address: str) -> bool:
+    def is_unverified(self, address: str) -> bool:
         """Whether nothing suggests that `address` works, while another one is likely to."""
         return not self._is_likely(address) and any(map(self._is_likely, self.servers))
 
     def _is_likely(self, address: str) -> bool:
-        return address in self.answering or (address in self.given and address not in self.silent_s)
+        return address in self.answering or (address in self.given and address not in self.fell_silent_at)
 
-    def follow(self, named: Any, otherwise: str | None, now_s: float) -> None:
+    def follow(self, named: Any, otherwise: str | None, now: float) -> None:
         """Ask the leader that a server `named` from now on, or the server `otherwise`, which passes requests on.
         Without `discover`, only the known addresses are used, because others may not be reachable from here."""
         if self.leader is not None and named == self.leader:  # as nearly always
             return
         leaders = [address for address in _addresses([named]) if self.discover or address in self.servers]
-        self.leader = leaders[0] if leaders and not self.is_shunned(leaders[0], now_s) else otherwise
+        self.leader = leaders[0] if leaders and not self.should_back_off(leaders[0], now) else otherwise
 
-    def is_shunned(self, address: str, now_s: float) -> bool:
+    def should_back_off(self, address: str, now: float) -> bool:
         """Whether `address` is silent, and was tried lately. The longer it has been silent, the longer the pause."""
-        since_s = self.silent_s.get(address)
-        tried_s = self.failed_s.get(address, 0.0)
-        return since_s is not None and now_s < tried_s + min(max(tried_s - since_s, SHUN_FIRST_S), SHUN_MAX_S)
+        fell_silent_at = self.fell_silent_at.get(address)
+        tried_at = self.failed_at.get(address, 0.0)
+        return fell_silent_at is not None and now < tried_at + min(
+            max(tried_at - fell_silent_at, SILENT_BACK_OFF_FIRST_S), SILENT_BACK_OFF_MAX_S
+        )
 
     def heard(self, address: str) -> None:
         """The server at `address` has answered."""
         self.answering.add(address)
-        self.silent_s.pop(address, None)
+        self.fell_silent_at.pop(address, None)
 
-    def missed(self, address: str, now_s: float, late: bool) -> None:
+    def missed(self, address: str, now: float, late: bool) -> None:
         """No answer came from `address`. One broken connection does not make it silent, but being `late` does."""
         for one in self._aliases(address) if late else [address]:
             if late:
-                self.late_s[one] = now_s
+                self.timed_out_at[one] = now
             if late or one not in self.answering:
-                self.silent_s.setdefault(one, now_s)
+                self.fell_silent_at.setdefault(one, now)
             self.answering.discard(one)
-            self.avoid(one, now_s)
+            self.avoid(one, now)
 
     def _aliases(self, address: str) -> set[str]:
         """All addresses that are known to lead to the node at `address`, such as localhost:8051 and 127.0.0.1:8051."""
@@ -190,12 +194,12 @@ class Knowledge:
             return {address}
         return {own, *(other for other, its in list(self.own_addresses.items()) if its == own)}
 
-    def avoid(self, address: str, now_s: float) -> None:
+    def avoid(self, address: str, now: float) -> None:
         """Ask others before the server at `address`, which didn't serve."""
-        self.failed_s[address] = now_s
-        self.failed_s[self.dialed.get(address, address)] = now_s
-        if self.home == address:
-            self.home = None
+        self.failed_at[address] = now
+        self.failed_at[self.dialed.get(address, address)] = now
+        if self.sticky_node == address:
+            self.sticky_node = None
         if self.leader == address:
             self.leader = None
 
@@ -237,13 +241,13 @@ def using(credentials: str | None) -> Iterator[None]:
                 os.environ[VARIABLE] = before
 
 
-def know(
+def new_cluster_view(
     servers: str | Sequence[str] | None,
     registry: str | None,
     credentials: Credentials | str | os.PathLike[str] | None,
     discover: bool,
     unreachable_s: float,
-) -> Knowledge:
+) -> ClusterView:
     """Make the knowledge of a new client from the arguments of `connect`. Raises BadRequest."""
     if servers is None and registry is None and credentials is None:
         servers = os.environ.get("DDB_SERVER") or None
@@ -268,4 +272,4 @@ def know(
         registry = wire.format_address(*wire.parse_address(registry))
     if not addresses and registry is None:
         raise BadRequest("No server is named; give HOST:PORT of a node, or registry=HOST:PORT, or set DDB_SERVER.")
-    return Knowledge(tuple(addresses), registry, discover, unreachable_s, credentials)
+    return ClusterView(tuple(addresses), registry, discover, unreachable_s, credentials)

@@ -27,8 +27,8 @@ def countdown(timeout_s: float | None) -> Callable[[], float | None]:
     """A function that returns what is left of a `timeout_s` that begins now, for a call of several requests."""
     if timeout_s is None:
         return lambda: None
-    end_s = now() + seconds(timeout_s, "timeout_s")
-    return lambda: max(end_s - now(), 0.0)
+    end_at = now() + seconds(timeout_s, "timeout_s")
+    return lambda: max(end_at - now(), 0.0)
 
 
 def brief_s(round_trip_s: float) -> float:
@@ -44,13 +44,13 @@ class Deadline:
 
     def __init__(self, wait_s: float | None) -> None:
         for_ever = wait_s is None or seconds(wait_s, "wait_s") >= SECONDS_MAX
-        self._until_s = math.inf if for_ever else now() + max(wait_s or 0.0, 0.0)
+        self._end_at = math.inf if for_ever else now() + max(wait_s or 0.0, 0.0)
 
     def end(self) -> None:
         """Wait for others no longer."""
-        self._until_s = now()
+        self._end_at = now()
 
     @property
     def wait_s(self) -> float:
         """How long to wait for others from now on."""
-        return min(max(self._until_s - now(), 0.0), SECONDS_MAX)
+        return min(max(self._end_at - now(), 0.0), SECONDS_MAX)

@@ -23,10 +23,10 @@ class Encryption:
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
 
-    def shake_hands(self, sock: socket.socket, deadline_s: float) -> None:
+    def shake_hands(self, sock: socket.socket, deadline_at: float) -> None:
         """Agree on keys with the server at `sock`, and check its certificate. Raises OSError."""
         while True:
-            sock.settimeout(max(deadline_s - time.monotonic(), 0.001))
+            sock.settimeout(max(deadline_at - time.monotonic(), 0.001))
             try:
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
@@ -38,7 +38,7 @@ class Encryption:
             else:
                 sock.sendall(self._outgoing.read())
                 return
-            if time.monotonic() >= deadline_s:
+            if time.monotonic() >= deadline_at:
                 raise TimeoutError
             if not (data := sock.recv(RECORD_BYTES)):
                 raise ConnectionResetError("it closed the connection")

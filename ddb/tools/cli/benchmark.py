@@ -25,7 +25,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.generated.client import Client, connect
 from ddb.client.transport.aio_connections import dial
-from ddb.client.transport.servers import know
+from ddb.client.transport.servers import new_cluster_view
 from ddb.config import seconds, whole
 from ddb.errors import DdbError, NoLeader, Timeout, Unreachable
 from ddb.tools.admin import cluster_status
@@ -199,7 +199,7 @@ class Load:
         start = self._prefix.encode()
         reader = asyncio.StreamReader(REPLY_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader)
-        credentials = know(address, None, None, False, 0).credentials_for(address)
+        credentials = new_cluster_view(address, None, None, False, 0).credentials_for(address)
         transport = await dial(protocol, address, credentials)
         writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
         try:

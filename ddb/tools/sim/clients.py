@@ -14,9 +14,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ddb import wire
-from ddb.client.transport.failover import Answer, Call, Exchange, Failed, Sleep, Steps
+from ddb.client.transport.failover import Call
 from ddb.client.transport.handshake import PING, Handshake
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Answer, Exchange, Failed, Sleep, Steps
 from ddb.errors import DdbError, OutcomeUnknown, Timeout
 from ddb.tools.sim.host import Host, SimAlarm, SimLoop
 from ddb.tools.verify import hostile_values
@@ -29,10 +30,10 @@ STALE_SHARE: Final = 0.15  # of the reads
 class Caller:
     """Sends one request at a time, over simulated connections."""
 
-    def __init__(self, host: Host, knowledge: Knowledge, rng: random.Random) -> None:
+    def __init__(self, host: Host, cluster: ClusterView, rng: random.Random) -> None:
         self._host = host
         self._loop = SimLoop(host)
-        self._knowledge = knowledge
+        self._cluster = cluster
         self._rng = rng
         self._links: dict[str, _Link] = {}
         self._steps: Steps[Request] | None = None
@@ -43,7 +44,7 @@ class Caller:
     ) -> None:
         """Begin a call. `done` gets the reply or the error."""
         self._done = done
-        self._steps = Call(self._knowledge, request, at, timeout_s, self._host.now, self._rng).run()
+        self._steps = Call(self._cluster, request, at, timeout_s, self._host.now, self._rng).run()
         self._continue(None)
 
     def _continue(self, answer: Answer | None) -> None:
@@ -63,7 +64,7 @@ class Caller:
                 return
             link = self._links.get(step.address)
             if link is None or link.over:
-                link = self._links[step.address] = _Link(self._loop, self._knowledge, step)
+                link = self._links[step.address] = _Link(self._loop, self._cluster, step)
             link.ask(step, self._continue)
 
 
@@ -71,17 +72,17 @@ class _Link:
     """A connection to a server, with one request under way at a time. It asks for no heartbeats, but reads the node's
     clock for the deadlines of writes."""
 
-    def __init__(self, loop: SimLoop, knowledge: Knowledge, step: Exchange) -> None:
+    def __init__(self, loop: SimLoop, cluster: ClusterView, step: Exchange) -> None:
         self.over = False
         self._loop = loop
-        self._handshake = Handshake(knowledge, step.address)
+        self._handshake = Handshake(cluster, step.address)
         self._open = False
         self._sent = False
         self._step: Exchange | None = None  # until it is sent
         self._pinged_at: float | None = None  # while the reply is missing
         self._answer: Callable[[Answer], None] | None = None
         self._alarm: SimAlarm | None = None
-        timeout_s = max(min(step.connect_s, step.deadline_s - loop.now()), 0.001)
+        timeout_s = max(min(step.connect_s, step.deadline_at - loop.now()), 0.001)
         self._channel = loop.connect(wire.parse_address(step.address), timeout_s)
         self._channel.on_open = self._opened
         self._channel.on_close = self._closed
@@ -92,7 +93,7 @@ class _Link:
         self._answer = answer
         self._sent = False
         self._step = step
-        self._alarm = self._loop.call_later(max(step.deadline_s - self._loop.now(), 0.0), self._late)
+        self._alarm = self._loop.call_later(max(step.deadline_at - self._loop.now(), 0.0), self._late)
         if self._open:
             self._begin()
 
@@ -109,7 +110,7 @@ class _Link:
 
     def _send(self) -> None:
         if self._step is not None:
-            (payload,) = self._handshake.dated(self._step.payloads, self._step.expiry, self._loop.now())
+            (payload,) = self._handshake.with_deadline(self._step.payloads, self._step.expiry, self._loop.now())
             self._channel.send(wire.frame(payload))
             self._step = None
             self._sent = True
@@ -172,7 +173,7 @@ class Client:
         self._stays = rng.random() < 0.3  # with the nodes that it knows
         self._timeout_s = rng.choice([0.3, 1.0, 5.0])
         first = rng.sample(addresses, len(addresses))
-        self._caller = Caller(host, Knowledge(first[:2], discover=not self._stays), rng)
+        self._caller = Caller(host, ClusterView(first[:2], discover=not self._stays), rng)
         self._loop = SimLoop(host)
         self._loop.call_later(rng.random() * pace_s, self._next)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
 from ddb.cluster.repair import set_data_aside
 from ddb.cluster.voters import VOTERS_MIN, failures_survived
 from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
@@ -466,7 +466,7 @@ class Cluster:
     ) -> None:
         """Send a request of the operator to the cluster, or to the node `at`."""
         addresses = [f"{name}:{PORT}" for name in self.nodes]
-        caller = Caller(self._operator, Knowledge(addresses), random.Random(self.rng.getrandbits(64)))
+        caller = Caller(self._operator, ClusterView(addresses), random.Random(self.rng.getrandbits(64)))
         caller.call(request, f"{at}:{PORT}" if at else None, timeout_s, done)
 
     # --- clients

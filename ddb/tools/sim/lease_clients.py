@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
 from ddb.errors import DdbError, OutcomeUnknown, SessionExpired, Timeout
 from ddb.tools.sim.clients import Caller, Client, Request
 from ddb.tools.sim.host import Host, SimLoop
@@ -46,7 +46,7 @@ class SessionClient(Client):
         self._invariants = invariants
         self._session = 0
         self._seq = 0
-        self._repeater = Caller(host, Knowledge(list(addresses), discover=False), rng)
+        self._repeater = Caller(host, ClusterView(list(addresses), discover=False), rng)
         self._repeating = False
 
     def _next(self) -> None:
@@ -120,7 +120,7 @@ class LeaseClient:
         self._invariants = invariants
         self._stays = rng.random() < 0.5  # with the node that answered last
         self._served_by: str | None = None
-        self._caller = Caller(host, Knowledge(list(addresses), discover=rng.random() < 0.5), rng)
+        self._caller = Caller(host, ClusterView(list(addresses), discover=rng.random() < 0.5), rng)
         self._loop = SimLoop(host)
         self._lease = 0
         self._ttl_s = 0.0

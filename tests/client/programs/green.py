@@ -74,7 +74,7 @@ with db.lease(600) as lease:
 
 # So is a lock in a series, whose lease gets its thread later.
 ddb.client.generated.leases.KEEPALIVES_PER_TTL = 2000
-ddb.client.runtime.threads.LOOK_S = 0.02
+ddb.client.runtime.threads.POLL_S = 0.02
 for _ in range(3):
     with lock:
         pass

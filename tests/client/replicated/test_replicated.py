@@ -212,7 +212,7 @@ def test_wait_for_reads_once_for_all_changes_that_it_has_been_told(db, monkeypat
         seen.append(len(state.lines))
         if watches and not state.lines:
             add_all(journal(db), "abc")
-            wait(lambda: len(watches[0]._feed.told) >= 3)
+            wait(lambda: len(watches[0]._feed.events) >= 3)
         return state.lines[2:]
 
     assert journal(db).wait_for(has_three) == ["c"] and seen == [0, 0, 3]

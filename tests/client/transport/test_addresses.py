@@ -127,11 +127,11 @@ def test_after_a_restore_the_given_address_names_the_new_cluster(do: Program, le
 def test_a_leader_that_is_named_with_each_reply_and_silent_is_not_tried_with_each_call_or_watch(do: Program) -> None:
     with FakeServer() as nowhere, FakeServer(node_of("ours", nowhere, leader=nowhere)) as balancer:
         nowhere.silent = True
-        db, began_s = do.connect(balancer.address), time.monotonic()
+        db, began_at = do.connect(balancer.address), time.monotonic()
         for n in range(15):
             do(db.put("k", n))
             do(db.watch("k"))
-        assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_s) / 2
+        assert set(nowhere.ops) <= {"status"} and len(nowhere.ops) <= 1 + (time.monotonic() - began_at) / 2
 
 
 # Names

@@ -19,7 +19,7 @@ from ddb.client.aio import client
 from ddb.client.transport import aio_connections
 from ddb.client.transport.aio_connections import Link
 from ddb.client.transport.connections import ready
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
 from ddb.security.credentials import Credentials
 from tests.support.either_client import aio_of, client_of
 from tests.support.fake_server import FakeServer, failure
@@ -210,10 +210,10 @@ def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) ->
     with FakeServer() as other:
         with client_of(server) as db:
             db.ping(at=other.address)
-            db._known.learnt = [other.address]
+            db._cluster.learnt = [other.address]
             db.ping(at=server.address)
             assert {*db._connections.idle} == {server.address, other.address}
-            db._known.learnt = []
+            db._cluster.learnt = []
             server.hang_up()
             db.ping(at=server.address)
             assert {*db._connections.idle} == {server.address}
@@ -221,9 +221,9 @@ def test_connections_to_a_server_that_has_left_are_closed(server: FakeServer) ->
         async def work() -> None:
             async with aio_of(server) as db:
                 await db.ping(at=other.address)
-                db._known.learnt = [other.address]
+                db._cluster.learnt = [other.address]
                 (link,) = db._connections.links[other.address]
-                db._known.learnt = []
+                db._cluster.learnt = []
                 await db.ping(at=server.address)
                 assert {*db._connections.links} == {server.address} and link.retired
 
@@ -354,7 +354,7 @@ def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing_for
 @pytest.mark.parametrize("secured", [False, True])
 def test_with_tls_nobody_knows_how_much_of_a_request_was_sent(secured: bool) -> None:
     async def work() -> Any:
-        link = Link(Knowledge([]), "a:1")
+        link = Link(ClusterView([]), "a:1")
         link._transport = mock.Mock()
         link._transport.get_write_buffer_size.return_value = 100  # after encryption, if there is any
         link._transport.get_extra_info = {"sslcontext": object()}.get if secured else {}.get

@@ -10,9 +10,9 @@ import pytest
 from ddb import errors, wire
 from ddb.client.transport import failover
 from ddb.client.transport.deadlines import WINDOW_MIN_S, Expiry
-from ddb.client.transport.failover import Exchange, Failed
 from ddb.client.transport.handshake import PING, READING_FRESH_S, Handshake
-from ddb.client.transport.servers import NO_HEARTBEAT_S, Knowledge
+from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
+from ddb.client.transport.steps import Exchange, Failed
 from tests.support.scripted_servers import GET, LOST, PUT, REFUSED, A, B, World, knowing, no, ok
 
 RESET = Failed("connection reset by peer", sent=True)
@@ -29,17 +29,17 @@ class Dated(World):
 
     def perform(self, step):
         if isinstance(step, Exchange):
-            handshake = Handshake(Knowledge([A]), A)
-            handshake.learn([PING], [wire.encode(ok(clock=int(1000 * self.now_s)))], self.now_s, self.now_s)
-            step = step._replace(payloads=handshake.dated(step.payloads, step.expiry, self.now_s))
-            self.sent += [(self.now_s, json.loads(payload)) for payload in step.payloads]
+            handshake = Handshake(ClusterView([A]), A)
+            handshake.learn([PING], [wire.encode(ok(clock=int(1000 * self.now)))], self.now, self.now)
+            step = step._replace(payloads=handshake.with_deadline(step.payloads, step.expiry, self.now))
+            self.sent += [(self.now, json.loads(payload)) for payload in step.payloads]
         return super().perform(step)
 
     def deadline_at(self, position):
         return self.sent[position][1]["deadline"] / 1000
 
-    def pipeline(self, knowledge, *requests):
-        calls = [failover.Call(knowledge, request, None, 5.0, lambda: self.now_s, self.rng) for request in requests]
+    def pipeline(self, cluster, *requests):
+        calls = [failover.Call(cluster, request, None, 5.0, lambda: self.now, self.rng) for request in requests]
         return self.drive(failover.run_together(calls))
 
 
@@ -52,7 +52,7 @@ def test_an_unknown_outcome_is_raised_once_the_write_can_not_begin_any_more(fail
     world = Dated(a=[failure])
     with pytest.raises((errors.OutcomeUnknown, errors.Timeout)):
         world.call(knowing(A, B), PUT)
-    assert world.deadline_at(0) <= world.now_s < 100 + WINDOW_MIN_S + 0.01
+    assert world.deadline_at(0) <= world.now < 100 + WINDOW_MIN_S + 0.01
 
 
 def test_a_write_without_a_number_is_repeated_after_its_first_attempt_has_expired():
@@ -65,8 +65,8 @@ def test_a_write_without_a_number_is_repeated_after_its_first_attempt_has_expire
 def test_a_large_write_is_repeated_at_once_and_returns_when_its_first_attempt_has_expired():
     world = Dated(a=[RESET], b=[ok()])
     large = {**PUT, "value": "x" * 400_000}
-    world.drive(failover.Call(knowing(A, B), large, None, 5.0, lambda: world.now_s, world.rng, True).run())
-    assert world.sent[1][0] < 100.01 and 103 < world.deadline_at(0) <= world.now_s
+    world.drive(failover.Call(knowing(A, B), large, None, 5.0, lambda: world.now, world.rng, True).run())
+    assert world.sent[1][0] < 100.01 and 103 < world.deadline_at(0) <= world.now
 
 
 @pytest.mark.parametrize("request_", [GET, numbered(1), {"op": "lease_grant", "ttl": 1}])
@@ -115,37 +115,37 @@ def test_a_node_that_says_only_that_the_write_came_late_does_not_hide_another_no
 
 def test_the_write_after_an_interrupted_one_waits_for_it_and_a_read_does_not():
     world = Dated(a=[ok()])
-    knowledge = knowing(A)
-    steps = world.begin(knowledge, PUT)
+    cluster = knowing(A)
+    steps = world.begin(cluster, PUT)
     world.perform(next(steps))
     steps.close()
-    world.call(knowledge, GET)
+    world.call(cluster, GET)
     assert world.pauses == []
     with pytest.raises(errors.Overloaded, match="interrupted write"):
-        world.call(knowledge, PUT, timeout_s=0.1)
-    world.call(knowledge, PUT)
-    assert world.sent[-1][0] >= world.deadline_at(0) and not knowledge.interrupted
+        world.call(cluster, PUT, timeout_s=0.1)
+    world.call(cluster, PUT)
+    assert world.sent[-1][0] >= world.deadline_at(0) and not cluster.interrupted
 
 
 def test_closing_waits_for_an_interrupted_write():
     world = Dated(a=[ok()])
-    knowledge = knowing(A)
-    steps = world.begin(knowledge, PUT)
+    cluster = knowing(A)
+    steps = world.begin(cluster, PUT)
     world.perform(next(steps))
     steps.close()
-    world.drive(failover.outwait_interrupted(knowledge, lambda: world.now_s))
-    assert world.now_s >= world.deadline_at(0)
+    world.drive(failover.outwait_interrupted(cluster, lambda: world.now))
+    assert world.now >= world.deadline_at(0)
 
 
 def test_large_writes_that_share_the_link_get_time_for_each_other():
     world = Dated(a=[ok()])
-    knowledge = knowing(A)
-    calls = [world.begin(knowledge, {**PUT, "value": "x" * 100_000}, 60.0) for _ in range(3)]
+    cluster = knowing(A)
+    calls = [world.begin(cluster, {**PUT, "value": "x" * 100_000}, 60.0) for _ in range(3)]
     windows_s = [next(steps).expiry.window_s for steps in calls]
     assert windows_s[0] < 1 and min(windows_s[1:]) > 3 * 0.8, "all three take that long at 1 Mbit/s"
     for steps in calls:
         steps.close()
-    assert not knowledge.pace.under_way
+    assert not cluster.pace.under_way
 
 
 def test_each_numbered_write_of_an_attempt_names_the_one_before_it():
@@ -171,18 +171,18 @@ def test_the_rest_of_a_pipeline_waits_until_a_write_of_unknown_outcome_has_expir
 def test_a_node_of_an_earlier_release_gets_no_deadline():
     handshake = Handshake(knowing(A), A)
     handshake.learn([PING], [wire.encode(ok(heartbeats=True))], 0.0, 0.0)
-    assert handshake.dated([b"{}"], Expiry(1.0, 5.0, 2, fields=b',"timeout_max":4'), 0.0) == [b"{}"]
+    assert handshake.with_deadline([b"{}"], Expiry(1.0, 5.0, 2, fields=b',"timeout_max":4'), 0.0) == [b"{}"]
     assert handshake.questions(False, True, 1000.0) == []
 
 
 def test_the_clock_is_read_again_when_it_is_old_or_a_write_came_too_late():
-    knowledge = knowing(A)
-    handshake = Handshake(knowledge, A)
+    cluster = knowing(A)
+    handshake = Handshake(cluster, A)
     handshake.learn([PING], [wire.encode(ok(clock=1))], 0.0, 0.3)
-    assert knowledge.round_trip_s(A) == 0.3
+    assert cluster.round_trip_s(A) == 0.3
     assert handshake.questions(False, True, 1.0) == handshake.questions(False, False, 1000.0) == []
     assert handshake.questions(False, True, READING_FRESH_S + 1) == [PING]
-    knowledge.refused_late_at = 0.5
+    cluster.refused_late_at = 0.5
     assert handshake.questions(False, True, 1.0) == [PING]
 
 
@@ -199,5 +199,5 @@ def test_the_limits_of_an_attempt_follow_the_round_trip(round_trip_s):
 @pytest.mark.parametrize(("timeout_s", "asked"), [(5.0, B), (2.0, A)])
 def test_a_far_client_connects_to_the_leader_only_if_there_is_time(timeout_s, asked):
     world = Dated(a=[ok()], b=[ok()])
-    world.call(knowing(A, B, answering={A}, home=A, leader=B, round_trips_s={A: 0.5}), PUT, timeout_s)
+    world.call(knowing(A, B, answering={A}, sticky_node=A, leader=B, round_trips_s={A: 0.5}), PUT, timeout_s)
     assert world.asked[-1] == (asked, "put")

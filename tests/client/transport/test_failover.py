@@ -261,7 +261,7 @@ async def test_calls_and_watches_leave_a_frozen_leader(sim: Observed, seed: int)
     db = sim.connect(leader, discover=False, timeout_s=600)
     watch = await db.watch("left")
     await db.put("first", 1)
-    db._known.given += tuple(sim.address(node) for node in sim.followers)
+    db._cluster.given += tuple(sim.address(node) for node in sim.followers)
     sim.pause(leader, 600)
     with sim.takes(1.5, 2.0), pytest.raises(errors.OutcomeUnknown):
         await db.put("lost", VALUE)

@@ -17,9 +17,9 @@ import pytest
 
 from ddb import errors, wire
 from ddb.client.transport import aio_connections, connections, failover
-from ddb.client.transport.connecting import Choice
-from ddb.client.transport.failover import Answer, Exchange, Failed
-from ddb.client.transport.servers import NO_HEARTBEAT_S, Knowledge
+from ddb.client.transport.connecting import ChosenServer
+from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
+from ddb.client.transport.steps import Answer, Exchange, Failed
 from ddb.protocol.operations import HEARTBEAT
 from ddb.tools.sim.host import Host
 from ddb.tools.sim.network import Listener
@@ -45,29 +45,29 @@ Script = Sequence[tuple[float, bytes | float]]
 def with_threads(script: Script) -> tuple[Answer, float, bytes]:
     """The answer that the blocking client gets from a node that follows `script`, when, and what it has sent."""
     near, far = socket.socketpair()
-    now_s, left = 0.0, list(script)
+    now, left = 0.0, list(script)
 
     def readable(link: object, timeout_s: float) -> bool:
-        nonlocal now_s
-        until_s = now_s + max(timeout_s, 0)
+        nonlocal now
+        until_s = now + max(timeout_s, 0)
         while left and left[0][0] <= until_s:
             at_s, what = left.pop(0)
-            now_s = max(now_s, at_s)
+            now = max(now, at_s)
             if isinstance(what, bytes):
                 far.sendall(wire.frame(what))
                 return True
-            now_s += what
-        now_s = max(now_s, until_s)
+            now += what
+        now = max(now, until_s)
         return False
 
     with (
         near,
         far,
-        mock.patch.object(time, "monotonic", lambda: now_s),
+        mock.patch.object(time, "monotonic", lambda: now),
         mock.patch.object(connections, "_dial", lambda *_: (near, None)),
         mock.patch.object(connections.Link, "_readable", readable),
     ):
-        return connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))[0], now_s, far.recv(1000)
+        return connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))[0], now, far.recv(1000)
 
 
 def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
@@ -94,8 +94,8 @@ def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
     return play_alone(work())
 
 
-def write(now_s: float) -> Exchange:
-    return failover.together(A, [failover.Call(knowing(A, B), PUT, None, 5.0, lambda: now_s, mock.Mock())])
+def write(now: float) -> Exchange:
+    return failover.together(A, [failover.Call(knowing(A, B), PUT, None, 5.0, lambda: now, mock.Mock())])
 
 
 def beats(first_s: float, last_s: float) -> Script:
@@ -152,19 +152,19 @@ def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
     ],
 )
 def test_a_write_gives_up_early_only_if_another_node_could_serve_the_next(
-    knowledge: Knowledge, at: str | None, silence_s: float | None
+    cluster: ClusterView, at: str | None, silence_s: float | None
 ) -> None:
     world = World(a=[ok()])
-    world.call(knowledge, PUT, at=at)
+    world.call(cluster, PUT, at=at)
     assert world.exchanges[0].silence_s == silence_s
 
 
 @pytest.mark.parametrize(("election_timeout_s", "silence_s"), [(0.1, NO_HEARTBEAT_S), (0.75, NO_HEARTBEAT_S), (5, 10)])
 def test_a_write_bears_a_pause_that_the_cluster_bears(election_timeout_s: float, silence_s: float) -> None:
-    knowledge = knowing(A, B)
-    knowledge.introduce(A, {"election_timeout": election_timeout_s})
+    cluster = knowing(A, B)
+    cluster.introduce(A, {"election_timeout": election_timeout_s})
     world = World(a=[ok()])
-    world.call(knowledge, PUT)
+    world.call(cluster, PUT)
     assert world.exchanges[0].silence_s == silence_s
 
 
@@ -188,36 +188,36 @@ def test_a_busy_leader_may_take_all_the_time_for_a_write_that_can_not_be_done_tw
 
 def test_later_calls_avoid_a_silent_node_under_all_its_names_though_a_follower_names_it() -> None:
     world = World(a=[LOST], b=[LOST], c=[ok(leader=B)])
-    knowledge = knowing(A, B, C, leader=B, home=A)
+    cluster = knowing(A, B, C, leader=B, sticky_node=A)
     for address, own_address in ((A, B), (B, B), (C, C)):
-        knowledge.introduce(address, {"address": own_address, "members": 3})
+        cluster.introduce(address, {"address": own_address, "members": 3})
     with pytest.raises(errors.OutcomeUnknown):
-        world.call(knowledge, PUT)
+        world.call(cluster, PUT)
     for _ in range(3):
-        world.call(knowledge, PUT)
+        world.call(cluster, PUT)
     assert [address for address, _ in world.asked] == [B, C, C, C]
 
 
 def test_an_address_that_leads_nowhere_says_nothing_of_the_tunnel_to_the_same_node() -> None:
-    knowledge = knowing(A, learnt=(B,))
-    knowledge.introduce(A, {"address": B, "members": 3})
-    knowledge.missed(B, 100.0, late=True)
-    assert knowledge.answering == {A} and not knowledge.is_shunned(A, 100.0)
+    cluster = knowing(A, learnt=(B,))
+    cluster.introduce(A, {"address": B, "members": 3})
+    cluster.missed(B, 100.0, late=True)
+    assert cluster.answering == {A} and not cluster.should_back_off(A, 100.0)
 
 
 def test_after_a_silence_no_older_connection_to_that_address_is_used() -> None:
     """Behind a balancer, each of them may lead to the frozen node."""
-    knowledge = knowing(A)
+    cluster = knowing(A)
     with mock.patch.object(time, "monotonic", side_effect=[99.0, 101.0]):
-        older, newer = Choice(knowledge, A), Choice(knowledge, A)
-    knowledge.missed(A, 100.0, late=True)
+        older, newer = ChosenServer(cluster, A), ChosenServer(cluster, A)
+    cluster.missed(A, 100.0, late=True)
     assert older.has_failed and not newer.has_failed
 
 
 def test_the_write_after_a_timeout_goes_to_another_node() -> None:
     world = World(a=[no("timeout")], b=[ok()])
-    knowledge = knowing(A, B, leader=A)
+    cluster = knowing(A, B, leader=A)
     with pytest.raises(errors.Timeout):
-        world.call(knowledge, PUT)
-    world.call(knowledge, PUT)
+        world.call(cluster, PUT)
+    world.call(cluster, PUT)
     assert [exchange.address for exchange in world.exchanges] == [A, B]

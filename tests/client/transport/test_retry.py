@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from ddb import errors
 from ddb.client.transport import failover
-from ddb.client.transport.failover import Exchange, Failed
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Exchange, Failed
 from ddb.service.handlers import TIMEOUT_MAX_S
 from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import examples, size
@@ -110,16 +110,16 @@ def test_in_no_world_is_a_write_sent_after_it_may_have_happened(outcomes: list[A
 
     world = World(a=serve, b=serve, c=serve, registry=serve)
     world.rng = random.Random(seed)
-    knowledge = Knowledge([] if data else [A, B], REGISTRY if data else None)
-    began_s = world.now_s
+    cluster = ClusterView([] if data else [A, B], REGISTRY if data else None)
+    began_at = world.now
     try:
-        world.call(knowledge, PUT, timeout_s=2.0)
+        world.call(cluster, PUT, timeout_s=2.0)
     except errors.DdbError:
         pass
     for outcome in told[:-1]:
         refused = isinstance(outcome, dict) and outcome.get("error") in SURELY_NOTHING
         assert refused or (isinstance(outcome, Failed) and not outcome.sent)
-    assert world.now_s <= began_s + 2.0 + MOMENT_S
+    assert world.now <= began_at + 2.0 + MOMENT_S
 
 
 @pytest.mark.parametrize("lost", [LOST, no("timeout"), CUT])
@@ -142,7 +142,7 @@ def test_an_error_is_not_definite_if_an_earlier_attempt_may_have_changed_somethi
 
 def test_a_refusal_is_not_definite_if_the_lease_may_have_ended_since_the_first_attempt() -> None:
     world = World(a=[LOST, no("bad_request")])
-    call = failover.Call(knowing(A), {**PUT, "lease": 7}, None, 5.0, lambda: world.now_s, world.rng, repeat=True)
+    call = failover.Call(knowing(A), {**PUT, "lease": 7}, None, 5.0, lambda: world.now, world.rng, repeat=True)
     with pytest.raises(errors.BadRequest) as raised:
         world.drive(call.run())
     assert not raised.value.definite
@@ -160,10 +160,10 @@ def test_a_read_goes_on_to_the_next_server(answer: Answer) -> None:
 
 def test_a_server_that_does_not_answer_gets_longer_from_round_to_round() -> None:
     world = World(a=[LOST, LOST, LOST, ok(found=False)])
-    began_s = world.now_s
+    began_at = world.now
     world.call(knowing(A, unreachable_s=60), GET, timeout_s=60)
-    spans = [e.deadline_s for e in world.exchanges]
-    assert spans[0] == began_s + failover.READ_ATTEMPT_S
+    spans = [e.deadline_at for e in world.exchanges]
+    assert spans[0] == began_at + failover.READ_ATTEMPT_S
     given_s = [1, 2, 4, 8]
     assert [json.loads(e.payloads[0])["timeout"] for e in world.exchanges] == [0.9 * s for s in given_s]
 
@@ -212,12 +212,12 @@ def test_a_refusal_that_passes_is_waited_for(code: str) -> None:
 
 def test_the_pauses_double_up_to_a_limit_and_the_last_one_ends_before_the_deadline() -> None:
     world = World(a=[no("no_leader")])
-    began_s = world.now_s
+    began_at = world.now
     with pytest.raises(errors.NoLeader):
         world.call(knowing(A), PUT, timeout_s=3.0)
     doubling = [0.01, 0.02, 0.04, 0.08, 0.16, 0.32]
     assert world.pauses[:6] == doubling and set(world.pauses[6:]) == {failover.BACKOFF_MAX_S}
-    assert began_s + 3.0 - failover.BACKOFF_MAX_S - MOMENT_S < world.now_s < began_s + 3.0
+    assert began_at + 3.0 - failover.BACKOFF_MAX_S - MOMENT_S < world.now < began_at + 3.0
 
 
 def test_each_pause_is_drawn_from_all_that_is_below_its_bound() -> None:
@@ -234,7 +234,7 @@ def test_each_pause_is_drawn_from_all_that_is_below_its_bound() -> None:
 def test_a_refused_write_is_not_sent_again_if_there_is_no_time_for_an_answer() -> None:
     def late(request: dict[str, Any]) -> Answer:
         if request["op"] == "put":
-            world.now_s += 4.6
+            world.now += 4.6
         return no("no_leader")
 
     world = World(a=late)
@@ -245,29 +245,29 @@ def test_a_refused_write_is_not_sent_again_if_there_is_no_time_for_an_answer() -
 
 def test_the_time_runs_from_the_call_not_from_its_first_step() -> None:
     world = World(a=[ok(rev=1)])
-    began_s = world.now_s
+    began_at = world.now
     steps = world.begin(knowing(A), PUT, timeout_s=2.0)
-    world.now_s += 1.5
+    world.now += 1.5
     effect = next(steps)
-    assert isinstance(effect, Exchange) and effect.deadline_s == began_s + 2.0
+    assert isinstance(effect, Exchange) and effect.deadline_at == began_at + 2.0
     assert json.loads(effect.payloads[0])["timeout"] == 0.4
 
 
 def test_an_attempt_gets_time_for_a_large_request_to_travel() -> None:
     world = World(a=[ok(rev=1)])
-    began_s = world.now_s
+    began_at = world.now
     world.call(knowing(A), {**PUT, "value": "x" * 8_000_000, "client": 7, "seq": 1}, timeout_s=30.0)
     (exchange,) = world.exchanges
-    assert exchange.deadline_s == began_s + failover.READ_ATTEMPT_S + 8 and exchange.end_s == began_s + 30
+    assert exchange.deadline_at == began_at + failover.READ_ATTEMPT_S + 8 and exchange.end_at == began_at + 30
     assert b'"timeout":0.9' in exchange.payloads[0][-40:], "which begins when the server has read it"
 
 
 def test_a_server_is_given_less_time_than_the_client_takes() -> None:
     world = World(a=[ok(rev=1)])
-    began_s = world.now_s
+    began_at = world.now
     world.call(knowing(A), PUT, timeout_s=2.0)
     (exchange,) = world.exchanges
-    assert exchange[:4] == (A, [b'{"op":"put","key":"k","value":1,"timeout":1.8}'], began_s + 2.0, began_s + 2.0)
+    assert exchange[:4] == (A, [b'{"op":"put","key":"k","value":1,"timeout":1.8}'], began_at + 2.0, began_at + 2.0)
 
 
 def test_what_the_request_says_of_time_is_the_calls_to_say_and_the_callers_object_is_left_alone() -> None:
@@ -293,18 +293,18 @@ def test_once_time_is_up_no_other_server_is_asked() -> None:
 
 def test_where_nobody_can_be_reached_patience_is_shorter() -> None:
     world = World(a=[REFUSED], b=[CUT])
-    began_s = world.now_s
+    began_at = world.now
     with pytest.raises(errors.Unreachable):
         world.call(knowing(A, B, unreachable_s=0.3), PUT, timeout_s=60)
-    assert world.now_s < began_s + 0.3 and len(world.exchanges) > 4
+    assert world.now < began_at + 0.3 and len(world.exchanges) > 4
 
 
 def test_where_one_answers_and_can_not_serve_patience_is_not_shorter() -> None:
     world = World(a=[REFUSED], b=[no("no_leader")])
-    began_s = world.now_s
+    began_at = world.now
     with pytest.raises(errors.NoLeader):
         world.call(knowing(A, B, unreachable_s=0.3), PUT, timeout_s=20)
-    assert world.now_s > began_s + 19
+    assert world.now > began_at + 19
 
 
 # Where it goes
@@ -312,27 +312,27 @@ def test_where_one_answers_and_can_not_serve_patience_is_not_shorter() -> None:
 
 def test_the_leader_that_a_reply_names_gets_the_next_request() -> None:
     world = World(a=[ok(rev=1, leader=B)], b=[ok(rev=2)])
-    knowledge = knowing(A, B)
-    world.call(knowledge, PUT)
-    world.call(knowledge, GET)
-    world.call(knowledge, PUT)
+    cluster = knowing(A, B)
+    world.call(cluster, PUT)
+    world.call(cluster, GET)
+    world.call(cluster, PUT)
     assert world.asked == [(A, "put"), (B, "get"), (B, "put")]
 
 
 def test_without_discover_a_leader_with_another_address_is_not_followed() -> None:
     world = World(a=[ok(leader=B), no("not_leader", leader=B), ok()], b=[ok()])
-    knowledge = knowing(A)
+    cluster = knowing(A)
     for _ in range(2):
-        world.call(knowledge, PUT)
-    assert world.asked == [(A, "put")] * 3 and knowledge.leader == A
+        world.call(cluster, PUT)
+    assert world.asked == [(A, "put")] * 3 and cluster.leader == A
 
 
 def test_the_leader_that_a_refusal_names_is_asked_at_once() -> None:
     world = World(a=[no("not_leader", leader=C)], b=[ok(rev=1)], c=[ok(rev=2)])
-    knowledge = knowing(A, B, C)
-    assert world.call(knowledge, PUT)["rev"] == 2
+    cluster = knowing(A, B, C)
+    assert world.call(cluster, PUT)["rev"] == 2
     assert world.asked == [(A, "put"), (C, "put")] and world.pauses == []
-    assert knowledge.leader == C
+    assert cluster.leader == C
 
 
 def test_two_servers_that_name_one_another_are_asked_once_a_round() -> None:
@@ -344,24 +344,24 @@ def test_two_servers_that_name_one_another_are_asked_once_a_round() -> None:
 
 def test_a_leader_that_fails_is_forgotten() -> None:
     world = World(a=[ok(rev=1, leader=B), ok(rev=2)], b=[REFUSED])
-    knowledge = knowing(A, B)
-    world.call(knowledge, PUT)
-    assert knowledge.leader == B
-    assert world.call(knowledge, PUT)["rev"] == 2
-    assert knowledge.leader == A and knowledge.home == A
+    cluster = knowing(A, B)
+    world.call(cluster, PUT)
+    assert cluster.leader == B
+    assert world.call(cluster, PUT)["rev"] == 2
+    assert cluster.leader == A and cluster.sticky_node == A
 
 
 @pytest.mark.parametrize("request_", [PUT, GET, STALE])
 def test_a_server_that_is_silent_until_the_program_gives_up_is_asked_last(request_: dict[str, Any]) -> None:
-    world, knowledge = World(a=[ok()], b=[ok(leader=A)]), knowing(A, B, C, leader=A, home=A)
+    world, cluster = World(a=[ok()], b=[ok(leader=A)]), knowing(A, B, C, leader=A, sticky_node=A)
     asked = []
     for _ in range(4):
-        call = failover.Call(knowledge, request_, None, 5.0, lambda: world.now_s, world.rng)
+        call = failover.Call(cluster, request_, None, 5.0, lambda: world.now, world.rng)
         steps = failover.run_together([call]) if len(asked) % 2 else call.run()
         step = next(steps)
         assert isinstance(step, Exchange)
         asked.append(step.address)
-        world.now_s += 1
+        world.now += 1
         steps.close()
     assert asked == [A, B, C, A]
 
@@ -370,64 +370,64 @@ def test_a_server_that_is_silent_until_the_program_gives_up_is_asked_last(reques
 def test_a_silent_server_that_takes_all_the_time_of_a_call_does_not_take_that_of_the_next(
     request_: dict[str, Any],
 ) -> None:
-    world, knowledge = World(a=[LOST], b=[ok()]), knowing(A, B, answering=set())
+    world, cluster = World(a=[LOST], b=[ok()]), knowing(A, B, answering=set())
     with contextlib.suppress(errors.Unreachable):  # a write asks first whether the server is there
-        world.call(knowledge, request_, timeout_s=0.5)
-    assert world.call(knowledge, request_, timeout_s=0.5) == ok()
+        world.call(cluster, request_, timeout_s=0.5)
+    assert world.call(cluster, request_, timeout_s=0.5) == ok()
 
 
 @pytest.mark.parametrize("hint", ["nonsense", "host:99999", "", 7, None, ["a:1"], {"address": B}])
 def test_a_hint_that_is_no_address_is_no_hint(hint: Any) -> None:
     world = World(a=[no("no_leader", leader=hint), ok(rev=1, leader=hint)])
-    knowledge = knowing(A)
-    world.call(knowledge, PUT)
-    assert knowledge.leader == A
+    cluster = knowing(A)
+    world.call(cluster, PUT)
+    assert cluster.leader == A
 
 
 @pytest.mark.parametrize("request_", [STALE, {"op": "ping"}, {"op": "status"}, {"op": "log"}, {"op": "snapshot"}])
 def test_stale_reads_and_questions_about_a_node_stay_at_home(request_: dict[str, Any]) -> None:
     world = World(a=[ok(leader=B)], b=[ok()])
-    knowledge = knowing(A, B)
-    world.call(knowledge, PUT)
-    world.call(knowledge, request_)
-    world.call(knowledge, PUT)
+    cluster = knowing(A, B)
+    world.call(cluster, PUT)
+    world.call(cluster, request_)
+    world.call(cluster, PUT)
     assert [address for address, _ in world.asked] == [A, A, B]
-    assert (knowledge.home, knowledge.leader) == (A, B)
+    assert (cluster.sticky_node, cluster.leader) == (A, B)
 
 
 def test_a_home_that_fails_is_left_for_good() -> None:
     world = World(a=[ok(), CUT, ok()], b=[ok()])
-    knowledge = knowing(A, B)
-    world.call(knowledge, STALE)
-    world.call(knowledge, STALE)
-    world.call(knowledge, STALE)
+    cluster = knowing(A, B)
+    world.call(cluster, STALE)
+    world.call(cluster, STALE)
+    world.call(cluster, STALE)
     assert [address for address, _ in world.asked] == [A, A, B, B]
 
 
 def test_a_home_that_fails_a_write_is_left_for_good() -> None:
     world = World(a=[ok(), CUT, ok()], b=[ok()])
-    knowledge = knowing(A, B)
-    world.call(knowledge, PUT)
-    world.call(knowledge, PUT)
-    world.call(knowledge, STALE)
+    cluster = knowing(A, B)
+    world.call(cluster, PUT)
+    world.call(cluster, PUT)
+    world.call(cluster, STALE)
     assert [address for address, _ in world.asked] == [A, A, B, B]
 
 
 def test_a_leader_that_fails_a_question_of_another_kind_is_forgotten() -> None:
     world = World(a=[ok(), CUT, ok()], b=[ok()])
-    knowledge = knowing(A, B)
-    world.call(knowledge, PUT)
-    world.call(knowledge, STALE)
-    world.call(knowledge, PUT)
+    cluster = knowing(A, B)
+    world.call(cluster, PUT)
+    world.call(cluster, STALE)
+    world.call(cluster, PUT)
     assert [address for address, _ in world.asked] == [A, A, B, B]
 
 
 def test_a_question_at_an_address_goes_there_and_teaches_nothing() -> None:
     world = World(a=[ok()], c=[ok(leader=B)])
-    knowledge = Knowledge([A], REGISTRY)
-    world.call(knowledge, {"op": "status"}, at=C)
+    cluster = ClusterView([A], REGISTRY)
+    world.call(cluster, {"op": "status"}, at=C)
     assert world.asked == [(C, "status")]
-    assert (knowledge.home, knowledge.leader, knowledge.servers) == (None, None, (A,))
+    assert (cluster.sticky_node, cluster.leader, cluster.servers) == (None, None, (A,))
 
 
 def test_a_question_at_an_address_that_can_not_be_reached_is_over_at_once() -> None:
@@ -439,7 +439,7 @@ def test_a_question_at_an_address_that_can_not_be_reached_is_over_at_once() -> N
 
 def test_a_question_at_an_address_waits_for_that_server_alone() -> None:
     world = World(c=[no("no_leader"), no("no_leader", leader=A), ok()], a=[ok()], registry=[ok(nodes=[])])
-    world.call(Knowledge([A], REGISTRY), GET, at=C)
+    world.call(ClusterView([A], REGISTRY), GET, at=C)
     assert world.asked == [(C, "get")] * 3
 
 
@@ -449,45 +449,45 @@ def test_a_question_at_an_address_waits_for_that_server_alone() -> None:
 def test_the_first_server_that_serves_is_asked_who_the_others_are_once() -> None:
     members = [{"address": A}, {"address": "http://b:2/"}, {"address": "nonsense"}, {"address": None}, 7]
     world = World(a=lambda r: ok(members=members, leader={"address": B}) if r["op"] == "status" else ok(), b=[ok()])
-    knowledge = Knowledge([A])
-    world.call(knowledge, GET)
-    world.call(knowledge, GET)
+    cluster = ClusterView([A])
+    world.call(cluster, GET)
+    world.call(cluster, GET)
     assert world.asked == [(A, "get"), (A, "status"), (B, "ping"), (B, "get")]
-    assert knowledge.servers == (A, B) and knowledge.is_known(B)
+    assert cluster.servers == (A, B) and cluster.is_known(B)
 
 
 def test_after_a_failure_it_learns_again_and_lets_go_of_who_left() -> None:
     members = in_turn([ok(members=[{"address": A}, {"address": B}]), ok(members=[{"address": A}, {"address": C}])])
     world = World(a=lambda r: members(r) if r["op"] == "status" else ok(leader=B), b=[CUT])
-    knowledge = Knowledge([A])
-    world.call(knowledge, GET)
-    assert knowledge.servers == (A, B)
-    world.call(knowledge, GET)
+    cluster = ClusterView([A])
+    world.call(cluster, GET)
+    assert cluster.servers == (A, B)
+    world.call(cluster, GET)
     assert world.asked[2:] == [(B, "ping"), (A, "get"), (A, "status")]
-    assert knowledge.servers == (A, C)
+    assert cluster.servers == (A, C)
 
 
 def test_a_connection_to_the_leader_is_kept_whether_or_not_it_is_a_known_member() -> None:
     world = World(a=lambda r: ok(members=[{"address": A}]) if r["op"] == "status" else ok(leader=B))
-    knowledge = Knowledge([A])
-    world.call(knowledge, GET)
-    assert knowledge.is_known(A) and knowledge.is_known(B) and not knowledge.is_known(C)
+    cluster = ClusterView([A])
+    world.call(cluster, GET)
+    assert cluster.is_known(A) and cluster.is_known(B) and not cluster.is_known(C)
 
 
 @pytest.mark.parametrize("status", [REFUSED, LOST, b"nonsense", b"[1]", no("internal"), ok(members=7), ok(members=[])])
 def test_what_can_not_be_learnt_spoils_no_reply_and_no_knowledge(status: Answer) -> None:
     world = World(a=lambda r: status if r["op"] == "status" else ok(rev=1))
-    knowledge = Knowledge([A], learnt=(B,))
-    began_s = world.now_s
-    assert world.call(knowledge, GET, timeout_s=9) == ok(rev=1)
-    assert knowledge.servers == (A, B)
-    assert world.now_s <= began_s + failover.ASIDE_S + MOMENT_S
+    cluster = ClusterView([A], learnt=(B,))
+    began_at = world.now
+    assert world.call(cluster, GET, timeout_s=9) == ok(rev=1)
+    assert cluster.servers == (A, B)
+    assert world.now <= began_at + failover.PROBE_TIMEOUT_S + MOMENT_S
 
 
 def test_one_of_the_calls_that_overlap_asks_who_the_others_are() -> None:
     world = World(a=[ok(members=[])])
-    knowledge = Knowledge([A])
-    first, second = world.begin(knowledge, GET), world.begin(knowledge, GET)
+    cluster = ClusterView([A])
+    first, second = world.begin(cluster, GET), world.begin(cluster, GET)
     assert [op(next(first)), op(next(second))] == ["get", "get"]
     assert op(first.send([b'{"ok":true}'])) == "status"
     with pytest.raises(StopIteration):
@@ -496,10 +496,10 @@ def test_one_of_the_calls_that_overlap_asks_who_the_others_are() -> None:
 
 def test_the_registry_is_asked_where_no_server_is_known() -> None:
     world = World(registry=[ok(nodes=[{"address": B}, {"address": A}])], b=[ok(rev=1)])
-    knowledge = knowing(registry=REGISTRY, answering={A, B})
-    assert world.call(knowledge, PUT)["rev"] == 1
+    cluster = knowing(registry=REGISTRY, answering={A, B})
+    assert world.call(cluster, PUT)["rev"] == 1
     assert world.asked == [(REGISTRY, "nodes"), (B, "put")]
-    world.call(knowledge, PUT)
+    world.call(cluster, PUT)
     assert world.asked[2:] == [(B, "put")]
 
 
@@ -512,11 +512,11 @@ def test_the_registry_is_asked_again_after_each_round_that_failed() -> None:
 
 def test_a_call_after_one_that_found_no_server_begins_with_the_registry() -> None:
     world = World(registry=[LOST, ok(nodes=[{"address": B}])], a=[LOST], b=[ok(rev=1)])
-    knowledge = knowing(learnt=(A,), registry=REGISTRY)
+    cluster = knowing(learnt=(A,), registry=REGISTRY)
     for _ in range(2):  # the second one has time left for the server, though the registry is silent, too
         with pytest.raises(errors.Unreachable):
-            world.call(knowledge, GET, timeout_s=1)
-    world.call(knowledge, GET, timeout_s=1)
+            world.call(cluster, GET, timeout_s=1)
+    world.call(cluster, GET, timeout_s=1)
     registry, a, b = (REGISTRY, "nodes"), (A, "get"), (B, "get")
     assert world.asked == [a, registry, a, registry, b]
 
@@ -537,10 +537,10 @@ def test_a_registry_that_names_nobody_is_asked_until_time_is_up_and_the_error_sa
     nodes: Answer, cause: str
 ) -> None:
     world = World(registry=[nodes])
-    began_s = world.now_s
+    began_at = world.now
     with pytest.raises(errors.Unreachable, match=cause):
         world.call(knowing(registry=REGISTRY), PUT, timeout_s=4)
-    assert len(world.exchanges) > 2 and world.now_s <= began_s + 4 + MOMENT_S
+    assert len(world.exchanges) > 2 and world.now <= began_at + 4 + MOMENT_S
 
 
 def test_a_registry_that_refuses_the_client_says_so_at_once() -> None:
@@ -553,23 +553,28 @@ def test_a_registry_that_refuses_the_client_says_so_at_once() -> None:
 @pytest.mark.parametrize("registry", [None, REGISTRY])
 def test_a_last_attempt_that_had_no_time_does_not_hide_the_cause(registry: str | None) -> None:
     def answer(request: dict[str, Any]) -> Answer:
-        return REFUSED if world.now_s < 104.1 else LOST
+        return REFUSED if world.now < 104.1 else LOST
 
     world = World(a=answer, registry=answer)
     with pytest.raises(errors.Unreachable, match="connection refused"):
         world.call(knowing(*([] if registry else [A]), registry=registry), GET)
-    assert world.now_s > 104.1
+    assert world.now > 104.1
 
 
 def test_only_learnt_addresses_must_show_their_cluster() -> None:
     world = World(a=[no("not_leader", leader=B)], b=[ok()], c=[ok()], registry=[ok(nodes=[{"address": C}])])
-    knowledge = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
-    world.call(knowledge, PUT)
-    world.drive(failover.run_together([failover.Call(knowledge, PUT, None, 5, lambda: world.now_s, world.rng)]))
-    world.call(knowledge, GET, at=C)  # the caller has it from `servers`
-    assert {(e.address, e.check) for e in world.exchanges} == {(REGISTRY, False), (A, False), (B, True), (C, True)}
-    knowledge.learnt = ()
-    world.call(knowledge, GET, at=C)  # the caller gives it
+    cluster = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
+    world.call(cluster, PUT)
+    world.drive(failover.run_together([failover.Call(cluster, PUT, None, 5, lambda: world.now, world.rng)]))
+    world.call(cluster, GET, at=C)  # the caller has it from `servers`
+    assert {(e.address, e.check_cluster) for e in world.exchanges} == {
+        (REGISTRY, False),
+        (A, False),
+        (B, True),
+        (C, True),
+    }
+    cluster.learnt = ()
+    world.call(cluster, GET, at=C)  # the caller gives it
     assert (world.exchanges[-1].address, world.exchanges[-1].check) == (C, False)
 
 
@@ -584,53 +589,53 @@ def balanced(*answers: Answer) -> World:
 
 @pytest.mark.parametrize("request_", [PUT, GET])
 def test_a_leader_that_drops_packets_costs_a_moment_and_ever_more_rarely(request_: dict[str, Any]) -> None:
-    world, knowledge = balanced(), Knowledge([A])
+    world, cluster = balanced(), ClusterView([A])
     for _ in range(600):
-        world.now_s += 1
-        began_s = world.now_s
-        world.call(knowledge, request_)
-        assert world.now_s - began_s < 0.25
+        world.now += 1
+        began_at = world.now
+        world.call(cluster, request_)
+        assert world.now - began_at < 0.25
     assert {address for address, _ in world.asked} == {A, B} and world.asked.count((B, "ping")) <= 10
     world.servers[B] = in_turn([ok()])
-    world.now_s += 120
+    world.now += 120
     for _ in range(2):
-        world.call(knowledge, request_)
+        world.call(cluster, request_)
     assert world.asked[-1] == (B, request_["op"]), "it is followed when it can be reached"
 
 
 @pytest.mark.parametrize("hiccup", [CUT, no("no_leader"), no("shutting_down")])
 def test_after_a_hiccup_a_call_is_soon_back_at_the_address_that_works(hiccup: Answer) -> None:
-    world, knowledge = balanced(hiccup), Knowledge([A])
-    world.call(knowledge, PUT)
-    assert world.now_s < 100.5
+    world, cluster = balanced(hiccup), ClusterView([A])
+    world.call(cluster, PUT)
+    assert world.now < 100.5
 
 
 def test_refusals_that_pass_quickly_send_no_call_to_silent_addresses_again() -> None:
-    world, knowledge = balanced(*[no("overloaded")] * 5), Knowledge([A])
-    world.call(knowledge, PUT)
-    assert [address for address, _ in world.asked if address != A] == [B, C] and world.now_s < 101
+    world, cluster = balanced(*[no("overloaded")] * 5), ClusterView([A])
+    world.call(cluster, PUT)
+    assert [address for address, _ in world.asked if address != A] == [B, C] and world.now < 101
 
 
 def test_a_silent_address_gets_more_time_while_the_one_that_works_goes_on_refusing() -> None:
     def far(request: dict[str, Any]) -> Answer:
-        return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.5 else LOST
+        return ok() if world.exchanges[-1].deadline_at - world.now > 0.5 else LOST
 
     world = World(a=[no("no_leader")], b=far)
-    assert world.call(Knowledge([A], learnt=[B]), PUT) == ok()
+    assert world.call(ClusterView([A], learnt=[B]), PUT) == ok()
 
 
 def test_a_learnt_address_gets_all_the_time_if_nothing_else_works() -> None:
     def far(request: dict[str, Any]) -> Answer:
-        return ok() if world.exchanges[-1].deadline_s - world.now_s > 0.9 else LOST
+        return ok() if world.exchanges[-1].deadline_at - world.now > 0.9 else LOST
 
     world = World(a=[LOST], b=far)
-    world.call(Knowledge([A], learnt=[B]), GET)
+    world.call(ClusterView([A], learnt=[B]), GET)
     assert world.pauses == []
 
 
 def test_what_the_registry_does_not_know_is_not_forgotten() -> None:
     world = World(registry=[ok(nodes=[])], a=[REFUSED, ok(rev=1)])
-    assert world.call(Knowledge([], REGISTRY, discover=False, learnt=(A,)), PUT)["rev"] == 1
+    assert world.call(ClusterView([], REGISTRY, discover=False, learnt=(A,)), PUT)["rev"] == 1
 
 
 def test_an_answers_fields_are_the_errors_whatever_they_are_called() -> None:
@@ -650,11 +655,12 @@ def op(effect: Step) -> str:
 
 def test_before_its_first_write_to_a_server_it_asks_something_harmless() -> None:
     world = World(a=[LOST], b=[ok()])
-    knowledge = knowing(A, B, answering=set())
+    cluster = knowing(A, B, answering=set())
     for _ in range(2):
-        assert world.call(knowledge, PUT) == ok()
+        assert world.call(cluster, PUT) == ok()
     assert (
-        world.asked == [(A, "ping"), (B, "ping"), (B, "put"), (B, "put")] and world.now_s < 100 + failover.ASIDE_S + 1
+        world.asked == [(A, "ping"), (B, "ping"), (B, "put"), (B, "put")]
+        and world.now < 100 + failover.PROBE_TIMEOUT_S + 1
     )
 
 
@@ -665,31 +671,31 @@ def test_nothing_is_written_to_a_server_that_refuses_the_connection(discover: bo
     world = World(a=[no("unauthorized")], b=[no("overloaded")])
     with pytest.raises(errors.Unauthorized):
         world.call(knowing(B, A, answering=set(), discover=discover), PUT)
-    knowledge = knowing(A, answering=set(), discover=discover)
-    calls = [failover.Call(knowledge, PUT, None, 5, lambda: 0.0, world.rng) for _ in range(2)]
+    cluster = knowing(A, answering=set(), discover=discover)
+    calls = [failover.Call(cluster, PUT, None, 5, lambda: 0.0, world.rng) for _ in range(2)]
     assert [type(outcome) for outcome in world.drive(failover.run_together(calls))] == [errors.Unauthorized] * 2
     assert world.asked == [(B, harmless), (A, harmless), (A, harmless)]
 
 
 def test_a_server_that_fell_silent_is_asked_something_harmless_again() -> None:
-    world = World(a=lambda r: LOST if world.now_s < 101 and r["op"] == "put" else ok())
-    knowledge = knowing(A)
+    world = World(a=lambda r: LOST if world.now < 101 and r["op"] == "put" else ok())
+    cluster = knowing(A)
     with pytest.raises(errors.OutcomeUnknown):
-        world.call(knowledge, PUT, timeout_s=2)
-    world.call(knowledge, PUT)
+        world.call(cluster, PUT, timeout_s=2)
+    world.call(cluster, PUT)
     assert world.asked == [(A, "put"), (A, "ping"), (A, "put")]
 
 
-def steps_of(world: World, knowledge: Knowledge) -> int:
-    world.call(knowledge, PUT)
+def steps_of(world: World, cluster: ClusterView) -> int:
+    world.call(cluster, PUT)
     return len(world.effects)
 
 
 @pytest.mark.parametrize("interrupt", [KeyboardInterrupt, asyncio.CancelledError, GeneratorExit])
 @pytest.mark.parametrize("at", range(steps_of(*eventful())))
 def test_a_call_given_up_at_any_step_leaves_nothing_behind(at: int, interrupt: type[BaseException]) -> None:
-    world, knowledge = eventful()
-    steps = world.begin(knowledge, PUT)
+    world, cluster = eventful()
+    steps = world.begin(cluster, PUT)
     effect = next(steps)
     for _ in range(at):
         effect = steps.send(world.perform(effect))
@@ -697,21 +703,21 @@ def test_a_call_given_up_at_any_step_leaves_nothing_behind(at: int, interrupt: t
         steps.throw(interrupt())
     assert steps.gi_frame is None  # type: ignore[attr-defined]  # it wants nothing any more
     world.effects.clear()
-    assert world.call(knowledge, PUT)["rev"] in (1, 2)
-    assert knowledge.servers == (A, B), "what was to be learnt is learnt the next time"
+    assert world.call(cluster, PUT)["rev"] in (1, 2)
+    assert cluster.servers == (A, B), "what was to be learnt is learnt the next time"
 
 
 def test_a_server_is_given_less_time_than_the_client_takes_and_no_more_than_it_takes_on() -> None:
     for patience_s, given_s in ((10.0, 9.0), (1e-9, 0.001), (1e6, TIMEOUT_MAX_S)):
         world = World(a=[ok()])
-        world.now_s = 0.0
+        world.now = 0.0
         world.call(knowing(A), PUT, patience_s)
         assert json.loads(world.exchanges[0].payloads[0])["timeout"] == given_s
 
 
 def test_closing_a_call_that_waits_makes_no_further_step() -> None:
     world = World(a=[ok()])
-    steps = world.begin(Knowledge([A]), PUT)
+    steps = world.begin(ClusterView([A]), PUT)
     next(steps)
     steps.close()
     with pytest.raises(StopIteration):

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from ddb import errors
 from ddb.client.transport import failover
-from ddb.client.transport.failover import Exchange, Failed, Outcome
-from ddb.client.transport.servers import Knowledge
+from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.steps import Exchange, Failed, Outcome
 from tests.support.proving import examples
 from tests.support.scripted_servers import CUT, LOST, REFUSED, A, Answer, B, World, in_turn, knowing, no, ok
 
@@ -95,20 +95,20 @@ def test_no_error_of_a_numbered_write_is_definite_after_an_attempt_that_may_have
 
     world = World(a=serve, b=serve)
     world.rng = random.Random(seed)
-    began_s = world.now_s
+    began_at = world.now
     try:
         world.call(knowing(A, B), INCR, timeout_s=2.0)
         assert told[-1] == ok(value=1)
     except errors.BadRequest:
         assert told[-1] == no("bad_request")
     except errors.DdbError as error:
-        surely = all(
+        interrupt_safe_exit = all(
             (isinstance(o, Failed) and not o.sent) or (isinstance(o, dict) and o.get("error") in NOTHING)
             for o in told
             if o != no("session_expired")
         )
-        assert error.definite == surely
-    assert world.now_s <= began_s + 2.0 + 1.0
+        assert error.definite == interrupt_safe_exit
+    assert world.now <= began_at + 2.0 + 1.0
 
 
 # Several calls at once
@@ -127,7 +127,7 @@ class Together(World):
         self.told: dict[int, list[Answer]] = {}  # the answers for each value
 
     def perform(self, step: Any) -> Any:
-        now_s = self.now_s
+        now = self.now
         self.servers = dict.fromkeys([A, B], lambda request: ok())
         if isinstance(step, Exchange) and b'"put"' in step.payloads[0]:
             values = [json.loads(payload)["value"] for payload in step.payloads]
@@ -137,12 +137,12 @@ class Together(World):
                 self.told.setdefault(value, []).append(answer)
             self.servers[step.address] = in_turn(answers[: len(values)])
         done = super().perform(step)
-        self.now_s = min(self.now_s, now_s + 0.5)  # lost ones are noticed soon
+        self.now = min(self.now, now + 0.5)  # lost ones are noticed soon
         return done
 
     def fire(self, requests: list[dict[str, Any]], timeout_s: float = 2.0) -> list[Outcome]:
         known = knowing(A, B, leader=A)
-        calls = [failover.Call(known, request, None, timeout_s, lambda: self.now_s, self.rng) for request in requests]
+        calls = [failover.Call(known, request, None, timeout_s, lambda: self.now, self.rng) for request in requests]
         return list(self.drive(failover.run_together(calls)))
 
 
@@ -218,7 +218,7 @@ def test_a_client_is_connected_suspended_or_lost_as_its_calls_go(address: str) -
         return world
 
     told: list[str] = []
-    known = Knowledge((address,), discover=False, on_state=[told.append])
+    known = ClusterView((address,), discover=False, on_state=[told.append])
     assert known.state == "suspended"
     answering([ok(rev=1)]).call(known, {"op": "put"})
     answering([no("no_leader"), ok(rev=1)]).call(known, {"op": "put"})
@@ -231,7 +231,7 @@ def test_a_client_is_connected_suspended_or_lost_as_its_calls_go(address: str) -
 
 
 def test_a_question_at_one_address_says_nothing_about_the_cluster() -> None:
-    known = Knowledge((A,), discover=False)
+    known = ClusterView((A,), discover=False)
     with pytest.raises(errors.Unreachable):
         World(b=[REFUSED]).call(known, {"op": "status"}, at=B, timeout_s=0.2)
     assert known.state == "suspended"

@@ -51,7 +51,7 @@ def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majorit
 def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.generated.watch.HEAD_FIRST_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.generated.watch.FIRST_REPLY_S", HOUR_S)
     server.answer = lambda request: {"ok": True, "watch": True, "rev": 7}
     with ddb.connect(server.address, discover=False, timeout_s=HOUR_S) as db, db.watch("k") as watch:
         server.silent = True

@@ -34,7 +34,7 @@ MENDED = dict(
         _mended(
             "no-deadline", 80, keys.IN_ORDER,
             "a write has no deadline, so one that was given up arrives later",
-            "ddb.client.transport.handshake:Handshake.dated", "if expiry is None or self._clock_ms is None:", "if True:",
+            "ddb.client.transport.handshake:Handshake.with_deadline", "if expiry is None or self._clock_ms is None:", "if True:",
         ),
         _mended(
             "ends-early", 240, keys.IN_ORDER,
@@ -44,13 +44,13 @@ MENDED = dict(
         _mended(
             "write-after-cancel", 390, keys.IN_ORDER,
             "the next write does not wait for a cancelled one",
-            RETRY + "_leaving_nothing_behind", "if first.knowledge.interrupted:", "if False:",
+            RETRY + "_leaving_nothing_behind", "if first.cluster.interrupted:", "if False:",
         ),
         _mended(
             "close-after-cancel", 250, keys.IN_ORDER,
             "`close` does not wait for a cancelled write",
             "ddb.client.transport.aio_connections:Connections.close",
-            "await self._drive(outwait_interrupted(self.known, time.monotonic))", "pass",
+            "await self._drive(outwait_interrupted(self.cluster, time.monotonic))", "pass",
         ),
         _mended(
             "pipeline-order", 411, keys.SEEN,
@@ -60,7 +60,7 @@ MENDED = dict(
         _mended(
             "pipeline-read", 281, program.SUCCEEDS,
             "writes that a node has refused are not sent again if a read behind them was answered",
-            RETRY + "_settle", "if again and call.is_query and call.harmless:", "if False:",
+            RETRY + "_settle", "if to_resend and call.is_query and call.is_harmless:", "if False:",
         ),
         _mended(
             "overloaded-after-pause", 411, program.SUCCEEDS,
@@ -75,7 +75,7 @@ MENDED = dict(
         _mended(
             "fixed-limits", 220, program.SUCCEEDS,
             "the first question to a node has one second, however far that is, so a far client never writes",
-            RETRY + "Call._ask", "silence_s, self.deadline_s,", "silence_s, min(self.now() + 1.0, self.deadline_s),",
+            RETRY + "Call._ask", "silence_s, self.deadline_at,", "silence_s, min(self.now() + 1.0, self.deadline_at),",
         ),
         _mended(
             "shared-line", 0, keys.SENT_ONCE,
@@ -111,7 +111,7 @@ MENDED = dict(
         _mended(
             "close-loses-item", 48, recipes.ONCE,
             "`close` does not wait until the item of a failed `get` is put back",
-            CORE + "close", "await finish_undos(self._connections, pending(self._known))", "pass",
+            CORE + "close", "await finish_undos(self._connections, pending(self._cluster))", "pass",
         ),
         _mended(
             "one-try-to-put-back", 48, recipes.ONCE,
