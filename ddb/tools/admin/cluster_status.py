@@ -19,14 +19,16 @@ from ddb.util.plural import plural
 
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
-CELL_COLUMNS_MAX: Final = 60  # a wider cell doesn't push what follows out of sight on other rows
+# A column is padded to at most this width, so that one very wide cell does not push the other rows off the screen.
+CELL_COLUMNS_MAX: Final = 60
 
 _BOLD_GREEN: Final = "\x1b[1;32m"
 _RED: Final = "\x1b[31m"
 _DIM: Final = "\x1b[2m"
 _PLAIN: Final = "\x1b[0m"
 _ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
-_NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")  # or a dash, where there is none
+# Matches a cell that is aligned to the right: a number like 1,024.5, or the dash that stands for a missing value.
+_NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,29 +45,30 @@ class View:
 
     @property
     def leads(self) -> bool:
-        """Whether it says that it is the leader."""
+        """Whether this member reports that it is the leader."""
         return self.status is not None and self.status.get("role") == "leader"
 
     @property
     def lacks_leader(self) -> bool:
-        """Whether it is running, but can't check our credentials without a leader."""
+        """Whether the member is running, but refused our request because it can't check credentials without a
+        leader."""
         return self.error is not None and "unchecked" in self.error.fields
 
     @property
     def wants_credentials(self) -> bool:
-        """Whether it is running, but does not show its status to unauthenticated clients."""
+        """Whether the member is running, but shows its status only to clients with valid credentials."""
         return isinstance(self.error, Unauthorized)
 
     @property
     def is_hidden(self) -> bool:
-        """Whether it is running, but known only from the status of other members."""
+        """Whether the member is running, but we have no status from it: it was not asked, or it wants credentials."""
         return self.status is None and (self.error is None or self.wants_credentials)
 
 
 def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S, credentials: str | None = None) -> View:
-    """The status of the node at `address`. `name` is its name in case it does not answer.
+    """Ask the node at `address` for its status. If it does not answer, the result has the error and the given `name`.
 
-    `credentials` are those of `connect`: None means the environment's, and an empty string none.
+    `credentials` works as in `connect`: None takes them from the environment, and an empty string sends none.
     """
     with connect(address, credentials=credentials, discover=False, unreachable_s=0) as client:
         try:
@@ -76,7 +79,11 @@ def ask(address: str, name: str = "?", timeout_s: float = TIMEOUT_S, credentials
 
 
 def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float, credentials: str | None) -> View:
-    """`ask` at a discovered address. From this host, it may lead to a node that is in none of the `clusters`."""
+    """Like `ask`, but report WrongCluster if the node that answers belongs to none of the `clusters`.
+
+    This is for addresses that the user did not give. A member's address, such as 127.0.0.1:8050, may lead to a quite
+    different node when it is used from this host.
+    """
     view = ask(address, name, timeout_s, credentials)
     if view.status is not None and view.status.get("cluster") not in (None, *clusters):
         return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
@@ -84,7 +91,7 @@ def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float
 
 
 def ask_all_of(client: Client, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
-    """`ask_all` for the cluster of `client`, at the addresses that it was given and at those that it has learnt."""
+    """Run `ask_all` on all addresses that `client` knows: those from the user, and those that it has discovered."""
     learnt = {address: known_ids(client) for address in client.servers if address not in client.given}
     return ask_all(client.servers, timeout_s, discover, learnt)
 
@@ -96,11 +103,13 @@ def ask_all(
     learnt: Mapping[str, Collection[Any]] | None = None,
     credentials: str | None = None,
 ) -> list[View]:
-    """The status of every member of the cluster that any of `servers` belongs to, once each, sorted by name.
+    """Ask every member of the cluster for its status, and return one View for each, sorted by name.
 
-    Asks `servers`, then with `discover` the other members that they know, for `timeout_s` each. A server that belongs
-    to no cluster yet is included. One that does not answer is left out if members do and don't know its address: it may
-    be a removed member. Those servers that were `learnt` count only if they are in the cluster that is named for them.
+    It first asks `servers`. With `discover`, it then asks the other members that those replies list. Each request may
+    take `timeout_s`. A server that belongs to no cluster yet is included. A server that does not answer is left out if
+    the members that do answer don't list its address, because it is probably a removed member.
+
+    `learnt` maps each address that the user did not give to the ids of the cluster that is expected there.
     """
     from concurrent.futures import ThreadPoolExecutor  # slow to load, and most commands never come here
 
@@ -114,7 +123,8 @@ def ask_all(
         answers = [view.status for view in first if view.status is not None]
         members = [member for status in answers for member in status.get("members") or ()]
         names = {member["address"]: member["name"] for member in members}
-        # A node may answer through a tunnel, a balancer or its Unix socket. Then its own address is of no interest.
+        # A node that we reached through a tunnel, a balancer or its Unix socket has an address other than the one we
+        # used. It has answered already, so it is not asked again at that address.
         answered = {status.get("address") for status in answers}
         silent = [view for view in first if view.status is None and view.address not in answered]
         silent = [replace(v, name=names.get(v.address, "?")) for v in silent if v.address in names or not names]
@@ -141,7 +151,7 @@ def leader_of(views: Sequence[View]) -> View | None:
 
 
 def unreached_leader(views: Sequence[View]) -> View | None:
-    """The leader that other members are connected to, if it does not answer here."""
+    """The leader, if it does not answer us although the other members report a connection to it. Otherwise None."""
     followers = [view.status for view in views if view.status is not None and view.status.get("leader")]
     if not followers or leader_of(views) is not None:
         return None
@@ -158,12 +168,15 @@ def survives(leader: View | None) -> int | None:
 
 
 def trouble(views: Sequence[View]) -> str:
-    """Say why the cluster takes no writes, and what to do. Returns an empty string if it does, or if nobody answers."""
+    """Explain why the cluster accepts no writes, and what to do about it.
+
+    Returns an empty string if it does accept writes, or if no member has answered.
+    """
     return _why_no_leader(views) or _why_no_saves(views)
 
 
 def _why_no_saves(views: Sequence[View]) -> str:
-    """Say so if stalled disks keep the leader from getting a majority."""
+    """An explanation if so many disks have stalled that no majority can save a write. Otherwise an empty string."""
     leader = leader_of(views)
     members = (leader.status or {}).get("members") or () if leader else ()
     voters = [m for m in members if m.get("role") == "voter"]
@@ -193,8 +206,8 @@ def _why_no_leader(views: Sequence[View]) -> str:
             "data. If those nodes are gone, create a new cluster: stop the registry, empty its data directory and "
             "start it again. A secured node then needs a new join code."
         )
-    there = {status.get("id") for status in answers}
-    missing = [m for m in voters if m["id"] not in there and m["address"] not in {*hidden, *running}]
+    answering_ids = {status.get("id") for status in answers}
+    missing = [m for m in voters if m["id"] not in answering_ids and m["address"] not in {*hidden, *running}]
     if 2 * len(missing) < len(voters) or not voters:
         return "There is no leader now. The cluster is electing one, so try again in a moment."
     used = {view.address for view in views if view.status is not None}
@@ -210,7 +223,8 @@ def _why_no_leader(views: Sequence[View]) -> str:
 
 
 def warnings(views: Sequence[View]) -> list[str]:
-    """The warnings of all members, and those about several clusters, equal names and missing credentials."""
+    """Collect the warnings that the members report, and add those that show only when their answers are compared: nodes
+    of several clusters, members with the same name, and members that we can't ask."""
     clusters: dict[str, list[str]] = {}
     namesakes: dict[tuple[str, str], list[str]] = {}
     found: dict[str, None] = {}
@@ -261,8 +275,8 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
             continue
         disk = paint(", disk stalled", _RED, colour) if view.name in stalled else ""
         if view.status is None:
-            told = known.get(view.address) if view.is_hidden else None
-            role = told or paint("unreachable", _RED, colour)
+            known_role = known.get(view.address) if view.is_hidden else None
+            role = known_role or paint("unreachable", _RED, colour)
             rows.append([view.name, role + disk, "-", view.address, "-", "-", "-"])
             continue
         applied = (view.status.get("log") or {}).get("applied", 0)
@@ -274,21 +288,23 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
     failures = survives(leader)
     if failures is not None:
         lines.append(paint(f"The cluster {outlook(failures)}.", "" if failures else _RED, colour))
-    newest_levels = [(view.status or {}).get("newest_level", 0) for view in views]  # that each member knows
+    # The highest feature level that each member supports.
+    newest_levels = [(view.status or {}).get("newest_level", 0) for view in views]
     if leader and leader.status and min(newest_levels) > leader.status.get("level", 1):
         lines.append("All nodes run the new version. Once you are sure that you won't roll back, run `ddb upgrade`.")
     return lines
 
 
 def outlook(failures: int) -> str:
-    """The end of a sentence about a cluster that survives so many more `failures`."""
+    """The words that complete "The cluster …", such as "survives 2 more failures"."""
     if failures < 1:
         return "cannot survive another failure"
     return f"survives {plural(failures, 'more failure')}"
 
 
 def _role(view: View, leader: View | None, colour: bool) -> str:
-    """The role of a member. A learner that could vote at once is a spare, which only the leader knows."""
+    """The text of a member's ROLE cell. It says "spare" for a learner that is up to date and could become a voter at
+    once. Only the leader's status has that information."""
     status = view.status or {}
     members = (leader.status or {}).get("members") or () if leader else ()
     is_spare = any(m.get("spare") and m["id"] == status.get("id") for m in members)
@@ -297,7 +313,8 @@ def _role(view: View, leader: View | None, colour: bool) -> str:
 
 
 def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool = False) -> list[str]:
-    """`rows` as lines with aligned columns, those of numbers to the right. The first row may be a `heading`."""
+    """Format `rows` as lines with aligned columns. Columns of numbers are aligned to the right. With `heading`, the
+    first row holds the titles."""
     lines = [""] * len(rows)
     for column in zip(*rows, strict=True):
         width = min(max(map(width_of, column)), CELL_COLUMNS_MAX)
@@ -310,12 +327,12 @@ def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool =
 
 
 def paint(text: str, style: str, colour: bool) -> str:
-    """`text` in a terminal's `style` if `colour` is set."""
+    """Wrap `text` in the terminal escape sequence `style`, if `colour` is true."""
     return f"{style}{text}{_PLAIN}" if colour and style else text
 
 
 def dimmed(text: str, colour: bool) -> str:
-    """`text` in the style of headings if `colour` is set."""
+    """Make `text` faint, as headings are shown, if `colour` is true."""
     return paint(text, _DIM, colour)
 
 

@@ -20,8 +20,9 @@ from ddb.tools.admin.cluster_status import View
 
 CLOCKS_S: Final = 1.0  # how far the clocks of two members may differ
 FSYNC_S: Final = 0.1  # a longer fsync of the log is slow
-FSYNCS_SLOW: Final = 10  # so many slow fsyncs are tolerated, or 1 in 100 if that is more
-FREE_BYTES: Final = 256 << 20  # the free space that a disk should have, besides that for a copy of the snapshot
+# A disk is reported as slow if more than this many fsyncs were slow, and also more than 1 in 100.
+FSYNCS_SLOW: Final = 10
+FREE_BYTES: Final = 256 << 20  # a disk should have this much free space, plus room for a copy of the snapshot
 BACKUP_S: Final = 48 * 3600.0  # how old the last backup may be
 
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
@@ -33,9 +34,9 @@ class Member:
 
     name: str
     status: Mapping[str, Any]
-    metrics: Mapping[str, float]  # by name and labels
-    ahead_s: float  # how far its clock is ahead of this host's
-    refusal: str = ""  # why it has not shown its metrics
+    metrics: Mapping[str, float]  # keyed by the metric's name with its labels, as in `name{label="x"}`
+    ahead_s: float  # how far the member's clock is ahead of this host's
+    refusal: str = ""  # the error message, if the request for the metrics failed
 
 
 Finding = tuple[str, str]
@@ -50,7 +51,7 @@ def examine(views: Sequence[View]) -> list[Finding]:
 
 
 def findings(views: Sequence[View], members: Sequence[Member]) -> list[Finding]:
-    """The findings of all checks in these answers."""
+    """Run all checks on the answers that were collected, and return what they find."""
     found = [("quorum", sentence) for sentence in _quorum(views)]
     found += [(name, sentence) for name, check in CHECKS.items() for sentence in check(members)]
     return found + [("warnings", sentence) for sentence in cluster_status.warnings(views)]
@@ -60,21 +61,23 @@ def ask(view: View) -> Member:
     """Ask a member for its metrics."""
     text = ""
     refusal = ""
-    began_s = time.time()
+    began_at = time.time()
     with connect(view.address, discover=False) as client:
         try:
             text = client.call({"op": "metrics"}, timeout_s=cluster_status.TIMEOUT_S)["text"]
         except Forbidden:
-            pass  # `_metrics` says that an administrator sees more
+            pass  # these credentials may not read metrics, and the check `_metrics` tells the user so
         except DdbError as error:
             refusal = error.message
-    here_s = (began_s + time.time()) / 2
+    local_time = (began_at + time.time()) / 2
     metrics = samples(text)
-    return Member(view.name, view.status or {}, metrics, metrics.get("ddb_time_seconds", here_s) - here_s, refusal)
+    return Member(
+        view.name, view.status or {}, metrics, metrics.get("ddb_time_seconds", local_time) - local_time, refusal
+    )
 
 
 def samples(text: str) -> dict[str, float]:
-    """The numbers in a text of `GET /metrics`, by name and labels."""
+    """Parse the output of `GET /metrics`. Returns each value under the metric's name with its labels."""
     return {name: float(value) for name, value in _SAMPLE.findall(text)}
 
 
@@ -87,7 +90,7 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         return
     reached = {m["address"] for view in views for m in (view.status or {}).get("members") or () if m.get("reached")}
     for view in views:
-        if view.is_hidden or isinstance(view.error, WrongCluster):  # a warning covers this
+        if view.is_hidden or isinstance(view.error, WrongCluster):  # `cluster_status.warnings` reports these
             continue
         if view.lacks_leader:
             yield f"{view.name} at {view.address} is running, but has no leader. Its log says why."
@@ -166,9 +169,9 @@ def _space(members: Sequence[Member]) -> Iterator[str]:
 
 
 def _backup(members: Sequence[Member]) -> Iterator[str]:
-    last_s = max(((member.status.get("backup") or {"at": 0})["at"] / 1000 for member in members), default=0.0)
-    age_s = time.time() - last_s
-    if not last_s:
+    last_at = max(((member.status.get("backup") or {"at": 0})["at"] / 1000 for member in members), default=0.0)
+    age_s = time.time() - last_at
+    if not last_at:
         yield "No reachable member has a record of a backup. Take one each day with `ddb backup`."
     elif age_s > BACKUP_S:
         yield f"The last backup is {age_s / 86400:.0f} days old. Make one each day with `ddb backup`."

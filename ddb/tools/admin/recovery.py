@@ -38,12 +38,13 @@ from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
 from ddb.wire import parse_address
 
-COPIED_BYTES: Final = 1 << 20  # in one step
-EARLIEST_US: Final = 1_700_000_000_000_000  # a clock that shows an earlier time is wrong
+COPIED_BYTES: Final = 1 << 20  # a backup is copied in chunks of this size
+EARLIEST_US: Final = 1_700_000_000_000_000  # November 2023; a clock that shows an earlier time must be wrong
 
 
 class OwnersDisk(Disk):
-    """Gives the files and folders that root creates to the owner of their directory, who runs the node."""
+    """A disk for commands that may run as root. It gives each new file or folder to the owner of its parent directory,
+    so that the user who runs the node can still use it."""
 
     def open(self, path: Path) -> int:
         """Open `path`, as `Disk.open` does."""
@@ -141,13 +142,13 @@ class Recovery:
 
     def others(self) -> Iterator[dict[str, Any]]:
         """Yield the status of each other running member. Raises StartupError if they have a majority."""
-        if self._is_quarantined:  # its cluster is running without it
+        if self._is_quarantined:  # the node set this data aside and rejoined, so a running cluster is expected
             return
         for member in self.configuration.members:
             if member.id == self._data.identity.id:
                 continue
             address = parse_address(member.address)
-            status = ask(self._data.path, address, "status")  # which is not shown to a removed node
+            status = ask(self._data.path, address, "status")  # the members refuse this request if our node was removed
             if status.get("id", member.id) == member.id and ask(self._data.path, address, "ready"):
                 raise StartupError(
                     f"The cluster has a majority, or has already been recovered: {member.name} at {member.address} is "
@@ -172,7 +173,8 @@ class Recovery:
 
 
 def _begin_cluster(data: DataDirectory, old: Configuration, last: int) -> None:
-    """Make the next start found a new cluster from `data`, which is from the `old` one and ends at revision `last`."""
+    """Prepare `data` so that the node founds a new cluster at its next start. `old` is the configuration of the cluster
+    that the data came from, and `last` is the data's last revision."""
     at_us = time.time_ns() // 1000
     if at_us <= max(last, EARLIEST_US):
         raise StartupError("This machine's clock is behind: the data is newer than its time. Set the clock first.")

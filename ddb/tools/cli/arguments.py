@@ -30,14 +30,15 @@ NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 
 
 class Argument:
-    """An argument or an option of a command. `usage` is how people write it, and says all about its form:
+    """A positional argument or an option of a command. Its form is parsed from `usage`, the text that the help shows:
 
-    `KEY`, `[PREFIX]`, `KEY …` (several), `--stale`, `--limit N`, `--allow RIGHT …` (may be repeated),
-    `-t, --type text|json` (one of these), `--faults [LIST]` (`()` if no value follows) and `[-- COMMAND …]` (another
-    program's command line).
+    `KEY`, `[PREFIX]`, `KEY …` (several), `--stale`, `--limit N`, `--allow RIGHT …` (may be repeated), `-t, --type
+    text|json` (one of these), `--faults [LIST]` (`()` if no value follows) and `[-- COMMAND …]` (another program's
+    command line).
 
-    The command finds it in `args` under its name, like `args.if_rev`, or as `args.choice`. `kind` checks and converts a
-    text. A flag also `sets` these other arguments.
+    The command finds the value in `args`: `--if-rev` as `args.if_rev`, and a positional like `add|remove` as
+    `args.choice`. `kind` is a function that checks and converts the typed string. `sets` gives values to other
+    arguments when this flag is used.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Argument:
         self._kind = kind
 
     def convert(self, text: str) -> Any:
-        """The value that `text` stands for. Raises UsageError."""
+        """Check the string that the user typed, and convert it to the argument's value. Raises UsageError."""
         try:
             if self.choices and text not in self.choices:
                 raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")
@@ -101,12 +102,12 @@ class Command:
 
     @property
     def name(self) -> str:
-        """What people type."""
+        """The name that users type: the function's name without underscores, so `del_` is `del`."""
         return self.run.__name__.strip("_")
 
     @property
     def help(self) -> str:
-        """What it does. The first line is the summary."""
+        """The command's help text, which is its function's docstring. The first line is the summary."""
         return re.sub(r"^ {4}", "", (self.run.__doc__ or "").strip(), flags=re.MULTILINE)
 
     @property
@@ -116,10 +117,12 @@ class Command:
 
     @property
     def options(self) -> list[Argument]:
-        """Its own options, and those that every command has."""
+        """The command's own options, plus the common ones for connecting (--server, …) and printing (--json, …)."""
         timeout = f"give up if the cluster does not answer for S seconds (default: {self.timeout_s:g})"
         given = [
-            Argument("--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", some),
+            Argument(
+                "--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty
+            ),
             NO_DISCOVER,
             CREDENTIALS,
             Argument("--timeout S", timeout, seconds(0.001, 1e6)),
@@ -133,11 +136,12 @@ class Command:
 
     @property
     def positionals(self) -> list[Argument]:
-        """Its arguments that have no flag."""
+        """The command's positional arguments, such as KEY and VALUE."""
         return [one for one in self.arguments if not one.flags]
 
     def option(self, flag: str) -> Argument | None:
-        """The option `flag`. An argument that may be left out can be given by its name as well: `--prefix a`."""
+        """Find the option called `flag`, or return None. An optional positional argument can be given as an option,
+        too: `ddb scan --prefix a` means `ddb scan a`."""
         named = (one for one in self.positionals if one.is_optional and not one.is_many and flag == f"--{one.name}")
         return next((one for one in self.options if flag in one.flags), next(named, None))
 
@@ -161,7 +165,7 @@ GROUPS: Final = (
     {"benchmark": ("bench",), "testing": ("verify", "sim")},
     {"shell": ("shell",), "completion": ("completion",)},
 )
-"""All commands as the help groups them, each under the file that has it."""
+"""All commands, in the groups in which `ddb --help` lists them. Each group maps a module to the commands in it."""
 
 COMMANDS: Final = {name: file for group in GROUPS for file, names in group.items() for name in names}
 UNIX_ONLY: Final = ("lock", "elect", "backup", "restore", "recover", "up", "invite", "verify", "sim", "consul")
@@ -175,7 +179,7 @@ def runs_here(name: str) -> bool:
 
 
 def find(name: str) -> Command:
-    """The command `name`. Its file is imported only now, so that no command waits for what the others need."""
+    """Load the command `name`. Its module is imported only on demand, which keeps the start of each command fast."""
     if not runs_here(name):
         return _unavailable(name)
     if name not in _LOADED:
@@ -184,7 +188,7 @@ def find(name: str) -> Command:
 
 
 def _unavailable(name: str) -> Command:
-    """The stand-in for a command whose file this system can't even import."""
+    """A placeholder for a command that needs Unix, whose module can't be imported here. Running it raises an error."""
 
     def run(client: None, args: argparse.Namespace) -> int:
         raise DdbError(f"`ddb {name}` {NEEDS_UNIX}.")
@@ -211,7 +215,7 @@ def default_server() -> str:
 
 @contextlib.contextmanager
 def switched_on(variable: str) -> Iterator[None]:
-    """Within it, the environment `variable` is 1, for this process and the programs that it runs."""
+    """Set the environment `variable` to 1 during the `with` block, for this process and the programs that it starts."""
     before = os.environ.get(variable)
     os.environ[variable] = "1"
     try:
@@ -222,7 +226,8 @@ def switched_on(variable: str) -> Iterator[None]:
 
 
 def servers_in(credentials: str | None) -> str:
-    """The servers in the file `credentials`, if there is one. Raises BadRequest."""
+    """The comma-separated servers that the file `credentials` lists, or an empty string if no file is given. Raises
+    BadRequest."""
     return ",".join(Credentials.load(credentials).servers) if credentials else ""
 
 
@@ -230,21 +235,21 @@ def servers_in(credentials: str | None) -> str:
 
 
 def utf8(text: str) -> str:
-    """A `kind` for keys and prefixes."""
+    """Check that a key or prefix from the command line is valid UTF-8. Use it as an Argument's `kind`."""
     if not is_utf8(text):
         raise argparse.ArgumentTypeError(f"{os.fsencode(text)!r} is not UTF-8")
     return text
 
 
-def some(text: str) -> str:
-    """A `kind` for texts that can't be empty, as those of unset variables are."""
+def non_empty(text: str) -> str:
+    """Refuse an empty argument, which is often an unset shell variable. Use it as an Argument's `kind`."""
     if not text:
         raise argparse.ArgumentTypeError("the value is empty")
     return text
 
 
 def integer(text: str) -> int:
-    """A `kind` for any whole number."""
+    """Parse a whole number of any size or sign. Use it as an Argument's `kind`."""
     try:
         return int(text)
     except ValueError:
@@ -262,7 +267,7 @@ QUIET: Final = Argument("-q, --quiet", "print only errors")
 
 
 def key_range(args: argparse.Namespace) -> dict[str, str]:
-    """The fields of a request for the keys that PREFIX, START and END name. Raises UsageError."""
+    """Turn the arguments PREFIX, --start and --end into the fields of a scan request. Raises UsageError."""
     if args.prefix is not None and (args.start is not None or args.end is not None):
         raise UsageError("Give a PREFIX, or --start and --end, not both.")
     return {name: getattr(args, name) for name in ("prefix", "start", "end") if getattr(args, name) is not None}
@@ -284,8 +289,8 @@ def split(argv: Sequence[str]) -> tuple[str, list[str]]:
 
 
 def _without_server(options: Sequence[str]) -> list[str]:
-    """`options` without --server, --timeout and --no-discover, for a command that makes its own cluster. So the alias
-    `ddb --server HOST:PORT` works for it, too."""
+    """Remove --server, --timeout and --no-discover from `options`. `ddb up` and `ddb sim` start their own cluster and
+    lack these options, but should still work for a user whose shell has `alias ddb='ddb --server HOST:PORT'`."""
     kept, left = [], deque(options)
     while left:
         word = left.popleft()
@@ -295,7 +300,7 @@ def _without_server(options: Sequence[str]) -> list[str]:
         if flag not in ("--server", "--timeout"):
             kept.append(word)
         elif left and not equals:
-            left.popleft()  # its value
+            left.popleft()  # drop the option's value, too
     return kept
 
 
@@ -311,11 +316,13 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
     while left:
         word = left.popleft()
         if word == "--":
-            if not given and any("[--" in one.usage for one in command.positionals):  # what follows is a command
+            # In `ddb lock -- COMMAND`, the first word of COMMAND must not be mistaken for the missing name of the lock.
+            if not given and any("[--" in one.usage for one in command.positionals):
                 raise UsageError(f"{command.positionals[0].value} is missing. Try: ddb {command.name} --help")
             given += left
             break
-        pasted = re.match(r"-?[‐-―−]-?([a-z][a-z-]*)", word)  # editors and web pages make one long dash of two
+        # Editors and web pages often turn `--` into one long dash, which then gets pasted into the command line.
+        pasted = re.match(r"-?[‐-―−]-?([a-z][a-z-]*)", word)
         if pasted and command.option(f"--{pasted[1]}"):
             raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_dashes(command, word)}")
         if not re.match(r"--?[A-Za-z]", word):
@@ -323,7 +330,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             continue
         flag, equals, text = _parts(command, word)
         option = command.option(flag)
-        if option is None and " " in word:  # no flag has a blank
+        if option is None and " " in word:  # a word with a space is no option, but a value that begins with a dash
             given.append(word)
             continue
         if option is None:
@@ -352,7 +359,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
 
 
 def _parts(command: Command, word: str) -> tuple[str, str, str]:
-    """The flag in `word`, an equals sign if its value follows, and the value. A short flag needs no sign: `-ojson`."""
+    """Split an option into its flag, "=" and its value: `--limit=5` gives ("--limit", "=", "5"), and `-ojson` gives
+    ("-o", "=", "json"). If no value is attached, the last two are empty."""
     short = command.option(word[:2])
     if short is not None and word[2:] in short.choices:
         return word[:2], "=", word[2:]
@@ -366,7 +374,7 @@ def _dashes(command: Command, word: str) -> str:
 
 
 def _place(command: Command, given: list[str], args: argparse.Namespace) -> None:
-    """Give each argument without a flag its words."""
+    """Assign the `given` words to the command's positional arguments, and store them in `args`. Raises UsageError."""
     for argument in command.positionals:
         if not given and not argument.is_optional:
             raise UsageError(f"{argument.value} is missing. Try: ddb {command.name} --help")
@@ -386,8 +394,9 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:
-    """Ask whether `word` is a misspelt one of `known`. Returns an empty text if none is close."""
-    import difflib  # slow to load, and only for mistakes
+    """Return "Did you mean …?" with the entry of `known` that is closest to `word`, or an empty string if none is
+    close."""
+    import difflib  # imported here because it is slow to load, and needed only after a typo
 
     names = {one.strip("-"): one for one in known}
     close = difflib.get_close_matches(word.strip("-"), names, 1, 0.6)

@@ -3,9 +3,10 @@
 A backup is the snapshot that a node keeps anyway (engine/backup_copy.py).
 
 Invariants:
-- FILE appears when it is complete, verified and on disk. Until then it is FILE.part, from which the same command
-  resumes.
-- All pieces of FILE are from one copy. FILE.part has the number of its copy in the header.
+- FILE appears only when it is complete, verified and on disk. Until then the data is in FILE.part, and running the same
+  command again resumes from there.
+- All pieces of FILE come from the same copy of a node's snapshot. Each copy has a number, which is stored in its SQLite
+  header, so FILE.part tells from which copy to resume.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from ddb.util.plural import plural
 
 ANSWER_S: Final = 5.0
 PAUSE_S: Final = 0.1
-NUMBER_AT: Final = 60  # where SQLite keeps `user_version`, four bytes
+COPY_NUMBER_OFFSET: Final = 60  # of the four bytes of `user_version` in an SQLite file, which hold the copy's number
 
 
 @command(
@@ -60,7 +61,8 @@ def backup(client: Client, args: argparse.Namespace) -> int:
 
 
 def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: Disk | None = None) -> dict[str, Any]:
-    """Fetch a backup, verify it and call it `target`. Returns what it holds. Raises DdbError and OSError."""
+    """Download a backup, verify it, and rename it to `target`. Returns its revision, size and checksums. Raises
+    DdbError and OSError."""
     sqlite_snapshot.expect_version()
     disk = disk or Disk()
     part = target.with_name(f"{target.name}.part")
@@ -69,17 +71,19 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
     except BlockingIOError:
         raise UsageError(f"Another backup is writing to {part}.") from None
     try:
-        disk.make_private(part)  # it has everything that the cluster knows
-        number, offset = int.from_bytes(disk.pread(handle, 4, NUMBER_AT), "big"), disk.size(handle)
+        disk.make_private(part)  # the backup has all data of the cluster, so other users must not read it
+        number, offset = int.from_bytes(disk.pread(handle, 4, COPY_NUMBER_OFFSET), "big"), disk.size(handle)
         for _ in range(2):
-            node, request, said = _fetch(client, disk, handle, number, offset, patience_s, show)
+            node, request, reply = _fetch(client, disk, handle, number, offset, patience_s, show)
             disk.fdatasync(handle)
             if offset and request["copy"] == number:
                 complain(f"Resuming an earlier backup, which lacks later writes. To start over, remove {part} first.")
             show("verifying")
-            if sqlite_snapshot.size_and_hash(disk, part) == (said["size"], said["sha256"]):
+            if sqlite_snapshot.size_and_hash(disk, part) == (reply["size"], reply["sha256"]):
                 break
-            number, offset = request["copy"], 0  # a power cut may have taken what an earlier attempt wrote
+            # The checksum is wrong. A power cut may have damaged the part that an earlier run wrote, so download the
+            # same copy once more from its start.
+            number, offset = request["copy"], 0
         else:
             raise CorruptStore(f"{part} does not match what {node} sent. Check this disk and try again.")
         meta = sqlite_snapshot.verify(disk, part)
@@ -93,17 +97,20 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
         if not disk.size(handle):
             disk.remove(part)
         disk.close(handle)
-    with contextlib.suppress(DdbError):  # the node removes its copy later, too
+    with contextlib.suppress(DdbError):  # if this fails, the node deletes its copy by itself later
         client.call({**request, "done": True}, at=node, timeout_s=ANSWER_S)
     about = {"cluster": meta.configuration.cluster if meta.configuration else None, "digest": f"{meta.digest:016x}"}
-    return {"rev": meta.applied, "keys": meta.count, **about, "size": said["size"], "sha256": said["sha256"]}
+    return {"rev": meta.applied, "keys": meta.count, **about, "size": reply["size"], "sha256": reply["sha256"]}
 
 
 def _fetch(
     client: Client, disk: Disk, handle: int, number: int, offset: int, patience_s: float, show: Show
 ) -> tuple[str, dict[str, Any], dict[str, Any]]:
-    """Write the pieces of the copy `number` from `offset` on, or those of another copy if no node has this one. Returns
-    the address of the node, the request for the copy, and the node's last reply."""
+    """Download the snapshot copy with this `number` into the file `handle`, from `offset` on. If `number` is 0, or no
+    node has that copy any more, start over with a new copy.
+
+    Returns the address of the node, the request that names the copy, and the node's last reply.
+    """
     node = None
     while True:
         if not number:
@@ -160,7 +167,7 @@ def restore(_: None, args: argparse.Namespace) -> int:
     separate from the old one, whose members can't join it, and its revisions are higher than all earlier ones. In a
     secured cluster, every node needs a new join code (`ddb invite`), including the first.
     """
-    from ddb.tools.admin import recovery  # it needs all that a node needs
+    from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
 
     meta = recovery.restore(Path(args.file), _directory(args))
     if args.json:
@@ -185,7 +192,7 @@ def recover(_: None, args: argparse.Namespace) -> int:
     one with the highest term, then the highest revision. Start that node as before, and start the others with empty
     data directories so that they join as new members.
     """
-    from ddb.tools.admin import recovery  # it needs all that a node needs
+    from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
 
     with recovery.Recovery(_directory(args)) as found:
         written = datetime.fromtimestamp(found.at_ms / 1000, UTC).strftime(" The last write was made at %F %T UTC.")

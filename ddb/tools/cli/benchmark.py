@@ -1,7 +1,8 @@
 """`ddb bench`: how fast a cluster is, and whether its disks are as fast as they should be.
 
-A `put` of a single client takes a round trip, some work, and the time until a majority's disks have it. A `ping` needs
-no disk, so the difference shows how fast the disks are. `bench/` in the repository measures more.
+A single client's `put` costs a network round trip, some processing, and the time until a majority has the write on
+disk. A `ping` needs no disk, so the difference between the two shows how fast the disks are. `bench/` in the repository
+has more benchmarks.
 
 Invariants:
 - All keys have a new prefix and are deleted at the end, also after Ctrl-C.
@@ -35,13 +36,13 @@ from ddb.tools.cli.progress import Progress
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
 
-FILL_BYTES: Final = 1 << 20  # in one batch
+FILL_BYTES: Final = 1 << 20  # the keys are first written in batches of at most this size
 FILL_KEYS: Final = 100
-LOOK_S: Final = 0.1
 REPLY_BYTES_MAX: Final = 32 << 20
 QUANTILES: Final = {"p50_ms": 0.5, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
 
-# What a durable write took beyond a ping, at most, in ms; what to call it; what to say of it.
+# Ratings of the disks. Each row has an upper limit for how many milliseconds a put takes longer than a ping, the
+# rating, and its explanation.
 VERDICTS: Final = (
     (2.0, "good", "typical of an SSD"),
     (8.0, "fair", "like a slow SSD or network storage"),
@@ -61,7 +62,7 @@ class Figures:
     errors: Counter[str] = field(default_factory=Counter)
 
     def to_json(self) -> dict[str, Any]:
-        """For programs. Latencies are None if nothing succeeded."""
+        """The figures as JSON, for `--json`. The latencies are None if no operation succeeded."""
         ordered = sorted(self.latencies_s)
         quantiles = {
             name: round(1000 * ordered[min(int(quantile * len(ordered)), len(ordered) - 1)], 3) if ordered else None
@@ -126,14 +127,15 @@ def _nodes(client: Client, args: argparse.Namespace) -> tuple[cluster_status.Vie
     leader = cluster_status.leader_of(views)
     for view in views:
         if leader is None and view.status and view.status.get("leader"):
-            leader = replace(view, name=view.status["leader"]["name"])  # this node passes the requests on
+            # The leader is not among the answers, so use a follower, which forwards to it.
+            leader = replace(view, name=view.status["leader"]["name"])
     if leader is None:
         raise next((view.error for view in views if view.error), None) or NoLeader("There is no leader now.")
     return leader, [view.address for view in views if view.status]
 
 
 class Load:
-    """The kinds of load, one after the other, with keys under `prefix`."""
+    """Runs the benchmark's workloads (ping, put, get, stale get) one after the other, on keys under `prefix`."""
 
     def __init__(self, prefix: str, args: argparse.Namespace, leader: str, addresses: Sequence[str]) -> None:
         self.figures: list[Figures] = []
@@ -144,7 +146,7 @@ class Load:
         self._random = random.Random(1)
 
     def run(self, is_over: Callable[[], bool], show: Callable[[str], None]) -> None:
-        """Fill, then each kind in turn. Raises a DdbError."""
+        """Write the keys, then measure each workload in turn. Stops early if `is_over()`. Raises a DdbError."""
         args, total_s = self._args, self._args.seconds
         value = "v" * args.value_size
         size = max(1, min(FILL_KEYS, FILL_BYTES // (args.value_size + 64)))
@@ -165,22 +167,25 @@ class Load:
             if not is_over():
                 self.figures.append(Figures(name, clients))
                 show(f"{name}, {plural(clients, 'client')}")
-                asyncio.run(self._kind(addresses, request, share * total_s, is_over))
+                asyncio.run(self._measure(addresses, request, share * total_s, is_over))
 
     def disk_ms(self) -> float | None:
         """How much longer a put of a single client took than a ping, in the median."""
-        half = {one.name: one.to_json()["p50_ms"] for one in self.figures if one.clients == 1}
-        put, ping = half.get("put"), half.get("ping")
+        medians_ms = {one.name: one.to_json()["p50_ms"] for one in self.figures if one.clients == 1}
+        put, ping = medians_ms.get("put"), medians_ms.get("ping")
         return None if put is None or ping is None else max(0.0, put - ping)
 
-    async def _kind(
+    async def _measure(
         self, addresses: Sequence[str], request: dict[str, Any], seconds: float, is_over: Callable[[], bool]
     ) -> None:
-        """Let all clients send `request`, for `seconds`. Raises Timeout and Unreachable."""
+        """Measure one workload: all clients send `request` again and again for `seconds`. Raises Timeout and
+        Unreachable."""
         figures = self.figures[-1]
-        began_s = time.perf_counter()
-        end_s = began_s + seconds
-        clients = (self._client(addresses[n % len(addresses)], request, end_s, is_over) for n in range(figures.clients))
+        began_at = time.perf_counter()
+        end_at = began_at + seconds
+        clients = (
+            self._client(addresses[n % len(addresses)], request, end_at, is_over) for n in range(figures.clients)
+        )
         try:
             async with asyncio.timeout(seconds + self._args.timeout):
                 await asyncio.gather(*clients)
@@ -189,10 +194,10 @@ class Load:
         except (OSError, EOFError) as error:
             raise Unreachable(f"The connection to a node was lost: {error}.") from None
         finally:
-            figures.seconds = time.perf_counter() - began_s
+            figures.seconds = time.perf_counter() - began_at
 
-    async def _client(self, address: str, request: dict[str, Any], end_s: float, is_over: Callable[[], bool]) -> None:
-        """One client: a request, its reply, and the next request."""
+    async def _client(self, address: str, request: dict[str, Any], end_at: float, is_over: Callable[[], bool]) -> None:
+        """Run one client, which sends each request as soon as it has the reply to the one before, until `end_at`."""
         figures, draw, keys = self.figures[-1], self._random.random, self._args.keys
         needs_key = request["op"] != "ping"
         before, _, behind = wire.encode({**request, "key": "@"} if needs_key else request).partition(b"@")
@@ -207,17 +212,17 @@ class Load:
                 writer.write(wire.frame(credentials.introduction))
                 await reader.readexactly(int(await reader.readline()) + 1)
             while not is_over():
-                sent_s = time.perf_counter()
+                sent_at = time.perf_counter()
                 key = b"%b%d" % (start, draw() * keys) if needs_key else b""
                 writer.write(wire.frame(before + key + behind))
                 if not (head := await reader.readline()):
                     raise EOFError(f"{address} closed it")
                 reply = await reader.readexactly(int(head) + 1)
                 if reply.startswith(b'{"ok":true') or json.loads(reply)["ok"]:
-                    figures.latencies_s.append(time.perf_counter() - sent_s)
+                    figures.latencies_s.append(time.perf_counter() - sent_at)
                 else:
                     figures.errors[json.loads(reply)["error"]] += 1
-                if time.perf_counter() >= end_s:  # only now, so that even a busy machine measures something
+                if time.perf_counter() >= end_at:  # checked last, so that even a very slow run measures one request
                     break
         except (ValueError, KeyError, TypeError):
             raise DdbError(f"The answer of {address} is not ddb's protocol. Is it a ddb server?") from None

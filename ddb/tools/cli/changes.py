@@ -37,7 +37,7 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.formats import ALL_FORMATS, sheet_for
 
 PAGE_CHANGES: Final = 1000
-VARIABLE_BYTES_MAX: Final = 100_000  # Linux takes no longer one than 128 KiB
+VARIABLE_BYTES_MAX: Final = 100_000  # Linux limits an environment variable to 128 KiB
 
 
 # -------------------------------------------------------------------- watch
@@ -64,9 +64,9 @@ def watch(client: Client, args: argparse.Namespace) -> int:
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a PREFIX or --key, not both.")
     program = None if args.exec is None else _words(args.exec)
-    client.call({"op": "ping"})  # a watch would try for longer to reach anybody
+    client.call({"op": "ping"})  # fail fast if the cluster is down, because a watch would keep retrying
     sheet = sheet_for(args, ("rev", "event", "key", "value", "version"), "value")
-    told, failed = 0, False
+    shown, failed = 0, False
     prefix = None if args.key is not None else args.prefix or ""
     with client.watch(args.key, prefix=prefix, from_rev=args.from_) as events:
         for event in events:
@@ -81,14 +81,14 @@ def watch(client: Client, args: argparse.Namespace) -> int:
                 value = [one_line(message["value"])] if event.kind == "put" else []
                 say("\t".join([str(event.rev), event.kind, one_key(event.key), *value]))
             sys.stdout.flush()
-            told += 1
-            if told == args.limit:
+            shown += 1
+            if shown == args.limit:
                 break
     return ERROR if failed else OK
 
 
 def _message(event: Event) -> dict[str, Any]:
-    """An event as the protocol tells it."""
+    """Convert an event back to the JSON object that the protocol uses for it."""
     if event.kind == "delete":
         return {"event": "delete", "key": event.key, "rev": event.rev}
     put = {"event": "put", "key": event.key, "value": to_wire(event.value)}
@@ -127,7 +127,7 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
         named["DDB_VERSION"] = str(message["version"])
     fitting = {}
     for name, text in named.items():
-        with contextlib.suppress(UnicodeEncodeError):  # this locale can't write it
+        with contextlib.suppress(UnicodeEncodeError):  # skip a value that this locale can't encode
             if "\0" not in text and len(os.fsencode(text)) <= VARIABLE_BYTES_MAX:
                 fitting[name] = text
     return fitting
@@ -179,7 +179,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
 
 
 def _clock(at_ms: int) -> str:
-    """The leader's time in this machine's time zone."""
+    """Format a timestamp from the leader's clock in this machine's time zone."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000)) + f".{at_ms % 1000:03}"
     except (OverflowError, ValueError, OSError):
@@ -189,8 +189,10 @@ def _clock(at_ms: int) -> str:
 def history_pages(
     client: Client, fields: dict[str, Any], limit: float = math.inf, timeout_s: float | None = None
 ) -> Iterator[dict[str, Any]]:
-    """The replies to `history` requests with these `fields` (docs/protocol.md). There is at least one. A page never
-    ends within a revision. All have about `limit` changes at most. Raises Compacted if no node has them.
+    """Yield the pages of a `history` request with these `fields` (docs/protocol.md). There is always at least one.
+
+    It stops after about `limit` changes. There may be a few more, because a page never splits the changes of one
+    revision. Raises Compacted if no node has the changes any more.
     """
     request = {"op": "history", **fields}
     while True:
@@ -204,7 +206,8 @@ def history_pages(
 
 
 def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
-    """Send a request to any node that still has the changes that it needs. Raises a DdbError."""
+    """Send a request that needs old revisions. Each node trims its history by itself, so if one answers `compacted`,
+    try all the others. Raises a DdbError."""
     try:
         return client.call(request, timeout_s=timeout_s)
     except Compacted:
@@ -230,7 +233,7 @@ def diff(client: Client, args: argparse.Namespace) -> int:
     """
     if args.r1 > args.r2:
         raise UsageError("Give the older revision first.")
-    touched: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # each key's first change in between, and its last
+    touched: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # key -> its first and last change in the range
     for page in history_pages(client, {"from": args.r1 + 1, "to": args.r2, "prefix": args.prefix or ""}):
         if args.r2 > page["rev"]:
             raise UsageError(f"There is no revision {args.r2} yet; the latest is {page['rev']}.")
@@ -263,7 +266,8 @@ def _say_differences(changes: Sequence[dict[str, Any]]) -> None:
 
 
 def _before(client: Client, key: str, rev: int, first: dict[str, Any]) -> dict[str, Any]:
-    """The `old` value of `key` at `rev`, if it existed. `first` is its first change after that."""
+    """Return {"old": value} with the value that `key` had at `rev`, or {} if it did not exist then. `first` is the
+    key's first change after `rev`: if that created the key, no request is needed."""
     if first.get("version") == 1:
         return {}
     reply = ask_about_the_past(client, {"op": "get", "key": key, "rev": rev})

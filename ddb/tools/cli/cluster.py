@@ -18,7 +18,7 @@ from ddb.config import seconds, whole
 from ddb.errors import DdbError, Unreachable
 from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
-from ddb.tools.cli.arguments import Argument, command, positive, some
+from ddb.tools.cli.arguments import Argument, command, non_empty, positive
 from ddb.tools.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 
@@ -36,11 +36,11 @@ def status(client: Client, args: argparse.Namespace) -> int:
     answered = [view for view in views if view.status is not None or view.lacks_leader]
     if args.output == "json":
         for view in views:
-            say_json(_shown(view))
+            say_json(_member_json(view))
     elif args.json:
         first = cluster_status.leader_of(views) or (answered or views)[0]
-        summary = {"ok": bool(answered) and not trouble, "members": _listed(views), "warnings": warnings}
-        say_json({**_shown(first), **summary})
+        summary = {"ok": bool(answered) and not trouble, "members": _members_json(views), "warnings": warnings}
+        say_json({**_member_json(first), **summary})
     elif args.output:
         _show_logs(args, views)
     elif answered:
@@ -59,7 +59,8 @@ def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     has_registry = any(address.startswith(OF_REGISTRY) for address in client.given)
     if has_registry and not any(view.status or view.lacks_leader for view in views):
-        with contextlib.suppress(DdbError):  # the nodes may have moved, and the client asks the registry
+        # No node has answered. They may have new addresses, and this call makes the client get those from the registry.
+        with contextlib.suppress(DdbError):
             client.status(timeout_s=max(args.timeout - 2 * timeout_s, timeout_s))
             views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     for view in views:
@@ -68,8 +69,8 @@ def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     return views
 
 
-def _shown(view: View) -> dict[str, Any]:
-    """A member for programs: its status, or the error that asking for it raised."""
+def _member_json(view: View) -> dict[str, Any]:
+    """Describe a member for the JSON output: its status, or the error that we got when we asked for it."""
     if view.status is not None:
         return view.status
     if view.error is None:
@@ -78,10 +79,10 @@ def _shown(view: View) -> dict[str, Any]:
     return {**gone, "error": view.error.code, "message": view.error.message}
 
 
-def _listed(views: Sequence[View]) -> list[dict[str, Any]]:
-    """All members for programs. Each has a `name` and an `id`, also if it does not answer."""
+def _members_json(views: Sequence[View]) -> list[dict[str, Any]]:
+    """Describe all members for the JSON output. Each has a `name` and an `id`, even if it did not answer."""
     ids = {m["address"]: m["id"] for view in views for m in (view.status or {}).get("members") or ()}
-    return [{"name": view.name, "id": ids.get(view.address), **_shown(view)} for view in views]
+    return [{"name": view.name, "id": ids.get(view.address), **_member_json(view)} for view in views]
 
 
 def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
@@ -114,7 +115,7 @@ def members(client: Client, args: argparse.Namespace) -> int:
         Sheet("csv", ("name", "role", "address", "alive", "match", "last_heard", "id"), "name").show(known)
     else:
         for member in known:
-            if "alive" in member:  # only the leader knows
+            if "alive" in member:  # only a reply from the leader has this field
                 member["alive"] = "yes" if member["alive"] else "no"
                 member["heard"] = f"{member['last_heard']:.1f} s ago"
         Sheet("table", ("name", "role", "address", "alive", "match", "heard", "id"), "name").show(known)
@@ -124,15 +125,15 @@ def members(client: Client, args: argparse.Namespace) -> int:
 @command(examples=("ddb ping --server 127.0.0.1:8051",), formats=ALL_FORMATS)
 def ping(client: Client, args: argparse.Namespace) -> int:
     """Check whether a node answers, and how quickly."""
-    began_s = time.perf_counter()
+    began_at = time.perf_counter()
     reply = client.call({"op": "ping"})
-    took_ms = (time.perf_counter() - began_s) * 1000
+    took_ms = (time.perf_counter() - began_at) * 1000
     node = reply["node"]
     return show_row(args, reply, f"{node} answered in {took_ms:.1f} ms", "ms", node=node, ms=round(took_ms, 3))
 
 
 @command(
-    Argument("[NAME]", "the voter to hand over to (default: the most up-to-date one)", some),
+    Argument("[NAME]", "the voter to hand over to (default: the most up-to-date one)", non_empty),
     examples=("ddb transfer", "ddb transfer n2"),
     formats=ALL_FORMATS,
 )
@@ -223,7 +224,8 @@ def log(client: Client, args: argparse.Namespace) -> int:
 
 
 def _log_pages(client: Client, first: int | None, limit: int) -> dict[str, Any]:
-    """The reply to `log`, with all pages joined. Large entries end a page before it has `limit` of them."""
+    """Fetch up to `limit` log entries, from the index `first` on, and return them as one reply. A node sends fewer
+    entries if they are large, so this may take several requests."""
     start = {} if first is None else {"from": first}
     reply = client.call({"op": "log", "limit": limit, **start})
     entries = reply["entries"]
@@ -266,7 +268,7 @@ def up(_: None, args: argparse.Namespace) -> int:
 
     With --json, it prints one line when the cluster is ready, and all else goes to standard error.
     """
-    # They need the machinery of processes, which other commands don't.
+    # Imported here, because only this command needs the code that runs child processes.
     from ddb.tools.local import local_cluster
     from ddb.tools.local.child import Child
     from ddb.tools.local.up import description, run, welcome

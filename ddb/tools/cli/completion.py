@@ -30,8 +30,8 @@ from ddb.tools.cli.arguments import (
     command,
     default_server,
     find,
+    non_empty,
     servers_in,
-    some,
     split,
 )
 from ddb.tools.cli.console import OK, say
@@ -61,8 +61,8 @@ compdef _ddb ddb""",
 @command(
     Argument("bash|zsh|keys", "print the script for this shell, or list the completions of a key"),
     Argument("[LINE]", "with keys, the start of a key; with a shell, the command line typed so far"),
-    Argument("--server HOST:PORT", f"the nodes to ask for keys (default: $DDB_SERVER or {DEFAULT_SERVER})", some),
-    NO_DISCOVER,  # it never discovers, but an alias may have the flag
+    Argument("--server HOST:PORT", f"the nodes to ask for keys (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty),
+    NO_DISCOVER,  # has no effect here, but is accepted because a shell alias for ddb may include it
     CREDENTIALS,
     Argument(
         "--timeout S",
@@ -108,21 +108,26 @@ def _for_shell(args: argparse.Namespace) -> Iterator[str]:
     typed = args.line[start:]
     is_quoted = typed[:1] in ("'", '"')
     is_bash = args.choice == "bash"
-    parted = max(typed.rfind(":"), typed.rfind("=")) + 1 if is_bash else 0  # bash leaves alone what stands before these
+    # bash starts a new word after each : or =, and replaces only that last part. So print only the part from there on.
+    parted = max(typed.rfind(":"), typed.rfind("=")) + 1 if is_bash else 0
     values = dict(itertools.pairwise(given))
     with _connected(values.get("--server", args.server), values.get("--credentials", args.credentials)) as client:
         for text, is_whole in offers(client, given, begun, args.timeout):
-            if not re.search(r"""[\n'"$`\\!]""" if is_quoted else r"\n", text):  # the shell runs $(…) within quotes
+            # Skip candidates that are unsafe to insert. For example, the shell would run a $(…) within double quotes.
+            if not re.search(r"""[\n'"$`\\!]""" if is_quoted else r"\n", text):
                 quoted = typed[0] + text if is_quoted else re.sub(r"([^\w@%+=:,./-])", r"\\\1", text)
                 yield quoted[parted:] + " " * is_whole
 
 
 def last_word(line: str) -> tuple[list[str], str, int]:
-    """Split a line that is being typed: the words before the last one, the last one without its quotes, and where it
-    begins. It is empty after a blank."""
+    """Split a command line that is still being typed.
+
+    Returns the finished words, the last word without its quotes, and the position where that word begins. If the line
+    ends with a space, the last word is empty.
+    """
     start = 0
     for blank in re.finditer(r"\s", line):
-        with contextlib.suppress(ValueError):  # a quote is open there
+        with contextlib.suppress(ValueError):  # raised if this space is inside quotes, where it ends no word
             shlex.split(line[: blank.start()])
             start = blank.end()
     for closing in ("x", "x'", 'x"'):
@@ -133,8 +138,9 @@ def last_word(line: str) -> tuple[list[str], str, int]:
 
 
 def offers(client: Client, given: Sequence[str], begun: str, timeout_s: float = COMPLETION_S) -> list[tuple[str, bool]]:
-    """The words that begin with `begun` and may follow those `given`. With each goes whether it is whole, so that
-    another word may follow.
+    """The completions of the partial word `begun`, which follows the words `given`.
+
+    Each comes with a flag that says whether it is a finished word, after which the shell should add a space.
     """
     name, words = split(given)
     if not name or name == "help":
@@ -160,7 +166,7 @@ def offers(client: Client, given: Sequence[str], begun: str, timeout_s: float = 
 
 
 def _positional(one: Command, words: Sequence[str]) -> Argument | None:
-    """The argument that follows the `words` after a command."""
+    """The positional argument that the user will type next, after these `words`. None if the command takes no more."""
     count, skip = 0, False
     for word in words:
         option = one.option(word)
@@ -171,10 +177,13 @@ def _positional(one: Command, words: Sequence[str]) -> Argument | None:
 
 
 def levels(client: Client, prefix: str, timeout_s: float = COMPLETION_S) -> Iterator[str]:
-    """The next level of each key with `prefix`, in order. If there are more than CANDIDATES_MAX, the last one follows,
-    so that the shell completes only what all have in common. Raises DdbError.
+    """Yield the completions of `prefix` in order, each up to the next slash: for `user/`, the keys `user/7/name` and
+    `user/7/age` both give `user/7/`. Raises DdbError.
+
+    If there are more than CANDIDATES_MAX, the rest is skipped except for the very last one. The shell inserts the start
+    that all candidates share, and without the last one it might insert too much.
     """
-    deadline_s = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     start, end = prefix, prefix_end(prefix)
     for number in range(CANDIDATES_MAX + 1):
         page = client.scan(
@@ -184,7 +193,7 @@ def levels(client: Client, prefix: str, timeout_s: float = COMPLETION_S) -> Iter
             keys_only=True,
             read="stale",
             reverse=number == CANDIDATES_MAX,
-            timeout_s=max(deadline_s - time.monotonic(), 0.001),
+            timeout_s=max(deadline - time.monotonic(), 0.001),
         )
         if not page.items:
             return

@@ -1,11 +1,13 @@
-"""How the command line speaks, and what it reads.
+"""Input and output of the command line: printing results and errors, and reading keys and values from arguments.
 
 Invariants:
 - Results go to standard output, everything else to standard error.
-- A failure is one sentence after `ddb: `, never a traceback, and its kind is the exit code.
-- Instead of a key or a value, `-` reads standard input, `@FILE` reads a file, and `@@…` is a text that begins with @.
-  A key that was read this way loses one line end, because editors add one. A text or bytes as a value keep every byte.
-  Keys, JSON and base64 are parsed, so they are read as ddb/util/text.py says.
+- A failure is printed as one sentence after `ddb: `, never as a traceback. The exit code tells the kind of failure.
+- In place of a key or a value, `-` reads standard input and `@FILE` reads a file. `@@x` stands for the string `@x`.
+- A key that was read this way loses one trailing newline, because editors add one. A value of text or bytes keeps every
+  byte.
+- Keys, JSON and base64 may have any encoding that ddb/util/text.py accepts, because they are parsed and not stored as
+  they are.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ OK, ERROR, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE =
 
 INPUT_BYTES_MAX: Final = 256 << 20
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
-CELL_MAX: Final = 60  # characters of a cell in a table, which is for people
+CELL_MAX: Final = 60  # a longer cell of a table is shortened, since tables are only for reading
 
 
 class UsageError(BadRequest):
@@ -39,7 +41,7 @@ class UsageError(BadRequest):
 
 
 class NotFound(DdbError):
-    """There is no such thing."""
+    """The key or lease that the user named does not exist."""
 
     exit_code = NOT_FOUND
 
@@ -47,24 +49,28 @@ class NotFound(DdbError):
 # ------------------------------------------------------------------- out
 
 
-def stand_in() -> None:
-    """Replace standard streams that were closed before the start (`>&-`). Otherwise the next file or connection would
-    get their number, and receive what is written to them. Using them fails with an error, except for standard error.
+def replace_closed_streams() -> None:
+    """Open /dev/null in place of each standard stream that was closed when the program started, as by `>&-`.
+
+    Otherwise the next file or socket would get that descriptor number, and our output would be written into it.
+    Standard input and output are opened in the wrong direction, so using them still fails with an error.
     """
     streams = ((0, os.O_WRONLY, "stdin", "r"), (1, os.O_RDONLY, "stdout", "w"), (2, os.O_WRONLY, "stderr", "w"))
     for number, flags, name, mode in streams:
         if getattr(sys, name) is None:
             opened = os.open(os.devnull, flags)
-            os.dup2(opened, number)  # which a process that is started gets as well
+            os.dup2(opened, number)  # dup2 also makes the descriptor inheritable by child processes
             if opened != number:
                 os.close(opened)
             setattr(sys, name, os.fdopen(number, mode, encoding="utf-8", closefd=False))
 
 
-def speak_utf8() -> None:
-    """Use UTF-8 whatever the locale says. Escape what can't be shown, and let bad input be detected where it is used
-    (PEP 383). Buffer the output also if PYTHONUNBUFFERED is set, because nobody would notice that a full disk or a
-    pipe took only a part.
+def use_utf8() -> None:
+    """Switch the standard streams to UTF-8, whatever the locale is.
+
+    Output that can't be encoded is escaped. Invalid input bytes are kept as surrogates (PEP 383), and reported by the
+    code that uses them. Output is buffered even if PYTHONUNBUFFERED is set, because an unbuffered write to a full disk
+    or a pipe can silently write only a part.
     """
     if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
         sys.stdout = io.TextIOWrapper(io.BufferedWriter(sys.stdout.buffer), line_buffering=True)
@@ -77,12 +83,13 @@ def speak_utf8() -> None:
             stream.reconfigure(encoding="utf-8", errors=errors)
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(newline="\n")  # Windows would change the line ends within values
-    if logging.lastResort is not None:  # what a library warns of, where nobody keeps a log
+    if logging.lastResort is not None:  # this handler prints warnings if logging is not configured
         logging.lastResort.setFormatter(logging.Formatter("ddb: %(message)s"))
 
 
-def give_up(stream: TextIO) -> None:
-    """Discard all further output to `stream`, because nobody reads it."""
+def discard_output(stream: TextIO) -> None:
+    """Redirect `stream` to /dev/null. This is for a broken stream, so that later writes and flushes don't fail
+    again."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
@@ -100,16 +107,16 @@ def complain(sentence: str) -> None:
     except BrokenPipeError:
         raise
     except OSError:
-        give_up(sys.stdout)
+        discard_output(sys.stdout)
     try:
         sys.stderr.write(f"ddb: {sentence}\n")
         sys.stderr.flush()
     except OSError:
-        give_up(sys.stderr)  # the exit code tells it
+        discard_output(sys.stderr)  # the message is lost, but the exit code still shows the failure
 
 
 def agrees(question: str) -> bool:
-    """Ask the user."""
+    """Ask the user a yes/no question, and return whether the answer is yes."""
     sys.stdout.write(f"{question} [y/N] ")
     sys.stdout.flush()
     return sys.stdin.readline().strip().lower() in ("y", "yes")
@@ -121,8 +128,10 @@ def say_json(value: Any) -> None:
 
 
 def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: str) -> None:
-    """Print the `pages` of a reply: a line for each with `--output json`, and otherwise one reply with the list `name`
-    of all. It is printed as it comes, because it may be too long for the memory.
+    """Print the `pages` of a reply as JSON. `name` is the field that holds each page's list, such as "items".
+
+    With `--output json`, each page is one line. With `--json`, the pages are merged into a single reply. That is
+    printed piece by piece, because the whole may not fit into memory.
     """
     if args.output == "json":
         for page in pages:
@@ -140,7 +149,8 @@ def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: s
 
 
 def new_file(args: argparse.Namespace) -> Path:
-    """The FILE to write. Raises UsageError if it exists, unless there is --force."""
+    """The path that the FILE argument names, for a command that writes it. Raises UsageError if it is a directory, or
+    if it exists and --force was not given."""
     target = Path(args.file)
     if target.is_dir():
         raise UsageError(f"{target} is a directory; name a file.")
@@ -162,7 +172,7 @@ def show(args: argparse.Namespace, reply: dict[str, Any], plain: object) -> int:
 
 
 def show_rows(rows: Sequence[Sequence[str]]) -> None:
-    """Print `rows` in columns: aligned for people, and with a tab between them for programs."""
+    """Print `rows` in aligned columns on a terminal, and separated by tabs if the output is a pipe or a file."""
     if sys.stdout.isatty() and rows:
         say("\n".join(aligned(rows)))
     else:
@@ -177,9 +187,8 @@ def show_table(heading: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
 
 
 def one_line(value: Any) -> str:
-    """Format a value on one line: a text as it is, and anything else as JSON. A text that has a line break or the like,
-    or could be taken for JSON, is a JSON string.
-    """
+    """Format a value on one line. A string is shown as it is, and any other value as JSON. A string is quoted as JSON,
+    too, if it has an unprintable character or could be mistaken for JSON, like "42"."""
     if isinstance(value, str) and value.isprintable():
         if not _LIKE_JSON.match(value):
             return value
@@ -191,13 +200,13 @@ def one_line(value: Any) -> str:
 
 
 def one_key(key: str) -> str:
-    """Format a key on one line, so that `keys` reads it back: as it is, or as a JSON string if it has a line break or
-    the like, or begins with a double quote."""
+    """Format a key on one line, in the form that `keys` can read back. A key is quoted as a JSON string if it is empty,
+    has an unprintable character or begins with a double quote."""
     return key if key and key.isprintable() and key[0] != '"' else printable_json(key)
 
 
 def printable_json(value: Any) -> str:
-    """`value` as JSON without any character that a terminal might obey."""
+    """Encode `value` as JSON with all unprintable characters escaped, so that it can't send commands to a terminal."""
     text = wire.encode(value).decode()
     return text if text.isprintable() else "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
@@ -206,7 +215,7 @@ def printable_json(value: Any) -> str:
 
 
 def parse_json(text: str, what: str) -> Any:
-    """Decode the JSON `text`. Raises UsageError, which calls it `what`."""
+    """Decode the JSON `text`. Raises UsageError, whose message begins with `what`, such as "The value"."""
     try:
         return wire.decode_value(text.encode("utf-8", "surrogateescape"))
     except DdbError as error:
@@ -240,14 +249,14 @@ def _from_base64(encoded: str) -> bytes:
 def key(argument: str) -> str:
     """Return the key of an argument, which may be `-` or `@FILE`."""
     found = text_to_parse(argument, keep_ends=True)
-    return found.removesuffix("\n").removesuffix("\r") if _elsewhere(argument) else found
+    return found.removesuffix("\n").removesuffix("\r") if _is_file_or_stdin(argument) else found
 
 
 def keys(arguments: Sequence[str]) -> list[str]:
     """Return the keys of arguments. `-` and `@FILE` have one key in each line, as `one_key` writes it."""
     found: list[str] = []
     for argument in arguments:
-        if _elsewhere(argument):
+        if _is_file_or_stdin(argument):
             lines = [line for line in text_to_parse(argument).split("\n") if line]
             found += [parse_json(line, f"The key {line}") if line.startswith('"') else line for line in lines]
         else:
@@ -255,14 +264,14 @@ def keys(arguments: Sequence[str]) -> list[str]:
     return found
 
 
-def _elsewhere(argument: str) -> bool:
+def _is_file_or_stdin(argument: str) -> bool:
     return argument == "-" or (argument.startswith("@") and not argument.startswith("@@"))
 
 
 def _content(argument: str) -> bytes:
     if argument == "-":
         return _all_of(sys.stdin.buffer, "Standard input")
-    if not _elsewhere(argument):
+    if not _is_file_or_stdin(argument):
         return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
     if argument == "@":
         raise UsageError("Put a file name after @. For text that starts with @, write @@.")
@@ -277,7 +286,7 @@ def is_utf8(argument: str) -> bool:
 
 def text_to_parse(argument: str, keep_ends: bool = False) -> str:
     """Like `text`, but a file or standard input may have any encoding and line ends that ddb/util/text.py knows."""
-    if not _elsewhere(argument):
+    if not _is_file_or_stdin(argument):
         return text(argument)
     try:
         return ddb.util.text.decode(_content(argument), keep_ends=keep_ends)
@@ -288,7 +297,7 @@ def text_to_parse(argument: str, keep_ends: bool = False) -> str:
 
 def text(argument: str) -> str:
     """Return the text of an argument, which may be `-` or `@FILE`."""
-    if not _elsewhere(argument):
+    if not _is_file_or_stdin(argument):
         if not is_utf8(argument):
             raise UsageError(
                 "A key or value on the command line is not UTF-8. To store other bytes as a value, use -t bytes."

@@ -15,20 +15,20 @@ from ddb.client.generated.client import Client
 from ddb.client.transport.servers import VARIABLE, is_local
 from ddb.config import host_names, seconds, whole
 from ddb.security.credentials import new_token
-from ddb.tools.cli.arguments import Argument, command, some
+from ddb.tools.cli.arguments import Argument, command, non_empty
 from ddb.tools.cli.console import OK, UsageError, complain, say
 from ddb.util import text
 
 PORT: Final = 8500
-TIMEOUT_S: Final = 7.0  # Consul waits as long for a leader
+TIMEOUT_S: Final = 7.0  # as long as Consul itself waits for a leader
 TOKEN: Final = re.compile(r"[!-~]{16,1000}")
 
 
 @command(
     Argument("--port N", f"the port on this machine; 0 picks a free one (default: {PORT})", whole(0, 65535), PORT),
     Argument("--token-file FILE", "require the token in FILE from callers; a missing FILE is created", Path),
-    Argument("--node NAME", "the node that sessions belong to (default: this machine's name)", some),
-    Argument("--datacenter NAME", "the datacenter that callers may name (default: dc1)", some, "dc1"),
+    Argument("--node NAME", "the node that sessions belong to (default: this machine's name)", non_empty),
+    Argument("--datacenter NAME", "the datacenter that callers may name (default: dc1)", non_empty, "dc1"),
     Argument("--session-ttl-min S", "the shortest TTL of a session (default: 10)", seconds(1, 86400), 10.0),
     Argument("--allow-host NAME …", "also accept this name in the HTTP headers Host and Origin", host_names),
     examples=("ddb consul", "ddb consul --credentials consul.ddb --token-file consul.token"),
@@ -75,7 +75,8 @@ def consul(client: Client, args: argparse.Namespace) -> int:
 
 
 def _token_in(path: Path) -> str:
-    """The token in the file `path`, which gets a new one if it does not exist. Raises UsageError and OSError."""
+    """Read the access token from the file `path`. If the file is missing, create it with a new token first. Raises
+    UsageError and OSError."""
     if not path.exists():
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as file:
             file.write(f"{new_token()}\n")

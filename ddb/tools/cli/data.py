@@ -18,7 +18,7 @@ from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
 from ddb.tools.cli.progress import Progress
 from ddb.util.plural import plural
 
-PAGE_ITEMS: Final = 1000  # asked for at once
+PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
 _KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
@@ -77,7 +77,7 @@ def _expect_one_input(*arguments: str | None) -> None:
 
 
 def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
-    """The `if` of a put or a delete."""
+    """Turn the --if-… options into the list of conditions for a put or a delete request."""
     conditions: list[dict[str, Any]] = []
     if args.if_rev is not None:
         conditions.append({"rev": args.if_rev})
@@ -93,7 +93,7 @@ def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
-    """Whether a write was done. If not, says why."""
+    """Return whether the write was applied. If its condition did not hold, tell the user."""
     if reply.get("applied", True):
         return True
     if args.json:
@@ -140,7 +140,8 @@ def get(client: Client, args: argparse.Namespace) -> int:
 
 
 def _say_value(value: Any) -> None:
-    """Print a text as it is, and anything else as JSON. Bytes are JSON only on a terminal, which they could confuse."""
+    """Print a string as it is, and any other value as JSON. Bytes are written raw to a pipe or a file, but as JSON to a
+    terminal, which raw bytes could garble."""
     raw = from_wire(value)
     if isinstance(raw, bytes) and not sys.stdout.isatty():
         console.write(raw)
@@ -198,8 +199,8 @@ def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
             deleted, more, repeated = deleted + reply["deleted"], reply["more"], repeated or "repeated" in reply
             progress.show(f"{plural(deleted, 'key')} deleted")
     reply.update({"deleted": deleted, **({"repeated": True} if repeated else {})})
-    said = f"{'at least ' if repeated else ''}{plural(deleted, 'key', commas=False)} deleted"
-    return show_row(args, reply, said, "deleted", rev=reply["rev"], deleted=deleted)
+    message = f"{'at least ' if repeated else ''}{plural(deleted, 'key', commas=False)} deleted"
+    return show_row(args, reply, message, "deleted", rev=reply["rev"], deleted=deleted)
 
 
 @command(
@@ -239,7 +240,7 @@ def scan(client: Client, args: argparse.Namespace) -> int:
 
 
 def _pages(client: Client, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    """The replies to a scan, until the range or `--limit` is exhausted."""
+    """Yield the pages of the scan that `args` describes, until the range ends or --limit is reached."""
     wanted = args.limit
     request = {"op": "scan", **key_range(args), **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
     while True:

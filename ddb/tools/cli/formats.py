@@ -1,9 +1,9 @@
 """The formats of `--output`: a table for people, CSV for spreadsheets, and raw values for programs.
 
 Invariants:
-- In a table, a printable text stands as it is, and any other value is JSON. In CSV, every text stands as it is.
-- Raw is the value and nothing else: the UTF-8 of a text, bytes as they are, and JSON for the rest.
-- Only one page of rows is in memory. A column of a table is as wide as its widest cell so far.
+- A table shows printable strings as they are, and all other values as JSON. CSV shows every string as it is.
+- The raw format has only the value: a string as UTF-8, bytes unchanged, and anything else as JSON.
+- Only one page of rows is in memory. So a table's column is as wide as its widest cell so far, and may widen later.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from ddb.tools.cli.console import OK, printable_json, say, show, write
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
 
 Row = Mapping[str, Any]
-"""The values by column. A column that is missing has no value; None is the value null."""
+"""One row of output, by column name. A missing column means an empty cell, while None means the JSON value null."""
 
 
 class Sheet:
-    """Prints rows under one heading, page by page. `form` is table, csv or raw. The format raw has only the column
-    `raw`."""
+    """Prints rows page by page, under one heading. `form` is "table", "csv" or "raw". The raw format prints only one
+    column, which the argument `raw` names."""
 
     def __init__(self, form: str, columns: Sequence[str], raw: str) -> None:
         self._form = form
@@ -73,7 +73,7 @@ class Sheet:
 
 
 def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> Sheet | None:
-    """The sheet that `--output` asks for. None without that option, and for JSON."""
+    """Create a Sheet for the format in `--output`. Returns None if the option is missing or asks for JSON."""
     return None if args.output in (None, "json") else Sheet(args.output, columns, raw)
 
 
@@ -87,7 +87,7 @@ def show_row(args: argparse.Namespace, reply: dict[str, Any], plain: object, raw
 
 
 def raw_bytes(value: Any) -> bytes:
-    """`value` in the format raw."""
+    """Encode `value` for `--output raw`: bytes unchanged, a string as UTF-8, and anything else as JSON."""
     held = from_wire(value)
     return held if isinstance(held, bytes) else _text(value).encode()
 

@@ -39,7 +39,7 @@ def invite(_: None, args: argparse.Namespace) -> int:
     if args.uses > 1 and args.cluster_of is not None:
         raise UsageError("--cluster-of does not create a code, so it can't be combined with --uses.")
     path = args.data_dir.resolve() / SOCKET
-    for _try in range(20):  # it may be starting
+    for _try in range(20):  # wait up to 2 s, because the registry may still be starting
         if path.exists():
             break
         time.sleep(0.1)
@@ -48,8 +48,8 @@ def invite(_: None, args: argparse.Namespace) -> int:
     with connect(str(path), discover=False) as registry:
         reply = registry.call({"op": "invite", "cluster_of": args.cluster_of, "uses": args.uses})
     if (node := args.cluster_of) is not None:
-        said = f"For the next ten minutes, the registry may switch to the cluster of {node} once the old nodes stop."
-        return show(args, reply, said)
+        message = f"For the next ten minutes, the registry may switch to the cluster of {node} once the old nodes stop."
+        return show(args, reply, message)
     if reply.get("uses", 1) != args.uses:
         raise UsageError("The registry runs an older version, whose codes work only once. Upgrade it first.")
     return show(args, reply, join_command(reply["address"], reply["code"]))

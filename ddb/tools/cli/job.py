@@ -1,9 +1,9 @@
 """Runs the COMMAND of `ddb lock` and `ddb elect`.
 
 Invariants:
-- If the lock may be lost, or this process is killed, COMMAND is killed with all that it has started (job_guard.py). ddb
-  can't do that if COMMAND is another user's, as with sudo.
-- COMMAND gets all signals that this process gets.
+- If the lock may be lost, or this process is killed, COMMAND and all processes that it has started are killed
+  (job_guard.py). That is not possible if COMMAND runs as another user, as with sudo.
+- Signals that this process receives are passed on to COMMAND.
 
 On a terminal, COMMAND stays in the foreground and gets Ctrl-C from the terminal itself. Otherwise it gets its own
 process group.
@@ -24,11 +24,11 @@ from ddb.client.generated.locks import Lock
 from ddb.tools.cli.console import complain
 from ddb.tools.cli.job_guard import MARK, kill_job
 
-NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # as POSIX shells have it
+NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL
 FROM_THE_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
 PASSED_ON: Final = (*FROM_THE_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-LOOK_S: Final = 0.05  # whether the lock is still held
+POLL_S: Final = 0.05  # how often to check that the lock is still held
 _GUARD: Final = "import sys; sys.path.append(sys.argv[1]); from ddb.tools.cli.job_guard import main; main()"
 
 
@@ -36,12 +36,13 @@ def run(words: Sequence[str], lock: Lock) -> int:
     """Run COMMAND while `lock` is held, and pass on all signals. Returns its exit code, as a shell would."""
     env = {**os.environ, "DDB_LOCK": lock.name, "DDB_TOKEN": str(lock.token), "DDB_LOCK_KEY": lock.key}
     at_terminal = sys.stdin.isatty()
-    with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:  # also behind a pipe
+    # Even if standard input is a pipe, this process may be the foreground job of a terminal.
+    with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:
         at_terminal = at_terminal or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
     sys.stdout.flush()
-    with _signals() as came, _guard() as (guard, pipe):
+    with _signals() as received, _guard() as (guard, pipe):
 
-        def tell_guard() -> None:  # between fork and exec, so that COMMAND never runs unguarded
+        def tell_guard() -> None:  # runs in the child between fork and exec, so COMMAND never runs unguarded
             os.write(pipe, b"%d %d" % (os.getpid(), os.getsid(0)))
 
         try:
@@ -51,15 +52,15 @@ def run(words: Sequence[str], lock: Lock) -> int:
         except OSError as error:
             complain(f"{words[0]} can't be run: {error.strerror}.")
             return NOT_THERE if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        except UnicodeEncodeError as error:  # typed into the shell, which is UTF-8 whatever the locale says
+        except UnicodeEncodeError as error:  # `ddb shell` reads UTF-8, but exec encodes with the locale
             complain(f"{words[0]} can't be run: this locale can't encode {error.object[error.start]!r}.")
             return NOT_EXECUTABLE
         is_ours = True
         while True:
             if lock.lost:
-                came.append(signal.SIGKILL)
-            while came:
-                number = came.pop(0)
+                received.append(signal.SIGKILL)
+            while received:
+                number = received.pop(0)
                 try:
                     if number == signal.SIGKILL:
                         kill_job(process.pid, os.getsid(0), guard)
@@ -71,27 +72,31 @@ def run(words: Sequence[str], lock: Lock) -> int:
                     if is_ours:
                         complain(f"{words[0]} runs as another user, so ddb can't signal it. Waiting for it to exit.")
                     is_ours = False
-                if number == signal.SIGTSTP:  # a stopped ddb can't keep the lock
+                # Ctrl-Z: suspend this process, too. It can't renew the lock meanwhile, so when it continues, it kills
+                # COMMAND if the lock may be lost.
+                if number == signal.SIGTSTP:
                     caught = signal.signal(number, signal.SIG_DFL)
-                    signal.raise_signal(number)  # unlike SIGSTOP, it does nothing where no shell could continue ddb
+                    # Unlike SIGSTOP, SIGTSTP is ignored if there is no shell that could resume this process.
+                    signal.raise_signal(number)
                     signal.signal(number, caught)
-                    came.append(signal.SIGKILL if lock.lost else signal.SIGCONT)
+                    received.append(signal.SIGKILL if lock.lost else signal.SIGCONT)
             with contextlib.suppress(subprocess.TimeoutExpired):
-                code = process.wait(LOOK_S)
+                code = process.wait(POLL_S)
                 return code if code >= 0 else OF_SIGNAL - code
 
 
 @contextlib.contextmanager
 def _signals() -> Iterator[list[int]]:
-    """Within it, the signals to pass on gather in a list, also those that come before COMMAND has started."""
-    came: list[int] = []
+    """Catch the signals in PASSED_ON during the `with` block, and append them to the list that this yields. So a signal
+    that arrives before COMMAND has started is not lost."""
+    received: list[int] = []
     before = {
-        number: signal.signal(number, lambda number, frame: came.append(number))
+        number: signal.signal(number, lambda number, frame: received.append(number))
         for number in PASSED_ON
-        if signal.getsignal(number) is not signal.SIG_IGN  # as with nohup
+        if signal.getsignal(number) is not signal.SIG_IGN  # an ignored signal stays ignored, as nohup expects
     }
     try:
-        yield came
+        yield received
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
@@ -99,8 +104,11 @@ def _signals() -> Iterator[list[int]]:
 
 @contextlib.contextmanager
 def _guard() -> Iterator[tuple[int, int]]:
-    """Start the guard, and yield its process id and the pipe to it. It has a session of its own, so signals for this
-    process group don't reach it. Unless the block ends with an exception, the guard ends without killing anything."""
+    """Start the guard process (job_guard.py), and yield its process id and the pipe to it.
+
+    The guard has its own session, so signals for this process group don't reach it. If the `with` block ends normally,
+    the guard is stopped. After an exception, the pipe closes and the guard kills the job.
+    """
     theirs, ours = os.pipe()
     with open(theirs, "rb"), open(ours, "wb") as pipe:
         command = [sys.executable, "-I", "-S", "-c", _GUARD, str(Path(__file__).resolve().parents[3])]

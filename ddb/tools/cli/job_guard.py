@@ -1,11 +1,12 @@
 """The guard of a job: a small process that kills the COMMAND of `ddb lock` if ddb itself is killed.
 
-ddb holds a pipe to the guard open, and the kernel closes it however ddb ends. That works on Linux and macOS alike, and
-reaches further than Linux's PR_SET_PDEATHSIG, which leaves the children of COMMAND running.
+ddb keeps a pipe to the guard open. The kernel closes that pipe however ddb ends, and the guard then kills the job. This
+works on Linux and macOS alike. Linux's PR_SET_PDEATHSIG would not do, because it leaves the children of COMMAND
+running.
 
-A job is COMMAND, and every process whose parent or whose group leader belongs to the job. Linux also shows by MARK
-which orphans in its session are the job's. A daemon, which has left both its parent and its session, is no part of the
-job.
+A *job* is COMMAND, and every process whose parent or group leader belongs to the job. On Linux, it also includes
+orphans in the same session that have the variable MARK in their environment. A daemon has left both its parent and its
+session, so it is not part of the job.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ import sys
 from collections.abc import Iterator
 
 MARK = "DDB_GUARD"
-"""The variable in the environment of a job that has the process id of its guard."""
+"""The name of an environment variable that all processes of a job inherit. Its value is the guard's process id."""
 
 
 def main() -> None:
     """Read the id and the session of COMMAND from standard input, and kill the job when the input ends."""
-    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):  # a job may ignore them, and need SIGKILL later
+    # The guard must survive these signals: the job may ignore them, and still have to be killed later.
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
-    if told := sys.stdin.buffer.read():
-        pid, session = map(int, told.split())
+    if ids := sys.stdin.buffer.read():
+        pid, session = map(int, ids.split())
         with contextlib.suppress(OSError):
             kill_job(pid, session, os.getpid())
 
@@ -33,7 +35,8 @@ def main() -> None:
 def kill_job(pid: int, session: int, guard: int) -> None:
     """Kill the job whose COMMAND is the process `pid` in `session`. Raises OSError if COMMAND itself can't be killed.
 
-    Each process is stopped as soon as it is found, so that none starts another one unseen, or leaves orphans.
+    Each process is stopped with SIGSTOP as soon as it is found. So it can't start children that the search would miss,
+    or exit and leave its children as orphans.
     """
     found = {pid}
     _send(pid, signal.SIGSTOP)
@@ -45,10 +48,11 @@ def kill_job(pid: int, session: int, guard: int) -> None:
                 if one not in found and (parent in found or leader in found or _has_mark(one, session, guard))
             }
             found |= new
-            if not sum(_send(one, signal.SIGSTOP) for one in new):  # another user's may go on starting new ones
+            # End when no further process was stopped. Another user's process can't be stopped, and might fork for ever.
+            if not sum(_send(one, signal.SIGSTOP) for one in new):
                 break
     finally:
-        _send(-pid, signal.SIGKILL)  # its group, if it has one: even if the system does not list its processes
+        _send(-pid, signal.SIGKILL)  # kill COMMAND's process group, which works even if listing processes failed
         for one in found - {pid}:
             _send(one, signal.SIGKILL)
         os.kill(pid, signal.SIGKILL)
@@ -64,26 +68,27 @@ def _send(pid: int, number: int) -> bool:
 
 
 def _processes() -> Iterator[tuple[int, ...]]:
-    """The id, the parent and the group of every process."""
-    if not os.path.exists("/proc/self/stat"):  # macOS. Many containers have /proc and no ps
+    """Yield the process id, the parent's id and the process group of every process."""
+    if not os.path.exists("/proc/self/stat"):  # as on macOS; /proc is preferred, because many containers have no ps
         import subprocess  # slow to load
 
         listed = subprocess.run(["/bin/ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="], capture_output=True)
         yield from (tuple(map(int, line.split())) for line in listed.stdout.splitlines())
         return
     for name in filter(str.isdigit, os.listdir("/proc")):
-        if fields := _read(f"/proc/{name}/stat").rpartition(b")")[2].split():  # the name before it may have anything
+        # Parse from the last ")" on, because the process's name before it may contain spaces and parentheses.
+        if fields := _read(f"/proc/{name}/stat").rpartition(b")")[2].split():
             yield int(name), int(fields[1]), int(fields[2])
 
 
 def _has_mark(pid: int, session: int, guard: int) -> bool:
-    with contextlib.suppress(OSError):  # it has ended
+    with contextlib.suppress(OSError):  # the process may have ended meanwhile
         return os.getsid(pid) == session and f"{MARK}={guard}".encode() in _read(f"/proc/{pid}/environ").split(b"\0")
     return False
 
 
 def _read(path: str) -> bytes:
-    """The file in /proc, or nothing if its process has ended or is another user's."""
+    """Read a file in /proc. Returns no bytes if its process has ended or belongs to another user."""
     try:
         with open(path, "rb") as file:
             return file.read()

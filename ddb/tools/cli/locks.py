@@ -42,7 +42,7 @@ from ddb.util.plural import plural
 
 L = TypeVar("L", bound=Lock)
 
-LOOK_S: Final = 0.05  # whether it is still held
+POLL_S: Final = 0.05  # how often to check that the lock is still held
 
 
 # -------------------------------------------------------------- lock, elect
@@ -74,7 +74,7 @@ def lock(client: Client, args: argparse.Namespace) -> int:
     the lock may be lost, ddb kills COMMAND and its children. They are also killed if ddb is. See docs/recipes.md for
     what a lock can't guarantee.
     """
-    return _hold(_judged(client.lock, args), args)
+    return _hold(_named_lock(client.lock, args), args)
 
 
 @command(
@@ -94,12 +94,13 @@ def elect(client: Client, args: argparse.Namespace) -> int:
     """
     if args.observe and (args.command or args.value is not None):
         raise UsageError("--observe only shows the leader. Leave out --value and COMMAND.")
-    election = _judged(client.election, args)
+    election = _named_lock(client.election, args)
     return _observe(election, args) if args.observe else _hold(election, args)
 
 
-def _judged(make: Callable[..., L], args: argparse.Namespace) -> L:
-    """Return the lock that the arguments name. Raises BadRequest or TooLarge."""
+def _named_lock(make: Callable[..., L], args: argparse.Namespace) -> L:
+    """Check the arguments, and create the lock or election that they name with `make`. Raises BadRequest or
+    TooLarge."""
     name = args.election if "election" in args else args.lock
     if any("\0" in text for text in (name, *args.command)):
         raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
@@ -108,7 +109,7 @@ def _judged(make: Callable[..., L], args: argparse.Namespace) -> L:
 
 def _hold(lock: Lock, args: argparse.Namespace) -> int:
     """Wait for the lock, run COMMAND or wait for Ctrl-C, and release the lock."""
-    from ddb.tools.cli import job  # Windows can't load it, and has `ddb lease` all the same
+    from ddb.tools.cli import job  # imported here because it needs Unix, while `ddb lease` also runs on Windows
 
     with Interrupts():
         try:
@@ -131,12 +132,12 @@ def _wait(lock: Lock, args: argparse.Namespace) -> int:
     """Hold the lock until Ctrl-C."""
     verb = "leading" if isinstance(lock, Election) else "held"
     reply = {"ok": True, "name": lock.name, "token": lock.token, "key": lock.key}
-    said = f"{verb}, token {lock.token}; press Ctrl-C to stop"
-    show_row(args, reply, said, "token", name=lock.name, token=lock.token)
+    message = f"{verb}, token {lock.token}; press Ctrl-C to stop"
+    show_row(args, reply, message, "token", name=lock.name, token=lock.token)
     sys.stdout.flush()
     try:
         while not lock.lost:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
     except KeyboardInterrupt:
         if sys.stdin.isatty():
             sys.stderr.write("\n")  # so that the next prompt does not stand behind the terminal's ^C
@@ -144,9 +145,9 @@ def _wait(lock: Lock, args: argparse.Namespace) -> int:
 
 
 def _observe(election: Election, args: argparse.Namespace) -> int:
-    """Show who leads, now and after each change."""
+    """Print the election's current leader, and then each new one."""
     sheet = sheet_for(args, ("token", "value"), "value")
-    for told, leader in enumerate(election.observe(), 1):
+    for shown, leader in enumerate(election.observe(), 1):
         value = None if leader is None else to_wire(leader.value)
         if args.json:
             say_json({"token": None if leader is None else leader.token, "value": value})
@@ -155,7 +156,7 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
         else:
             say("nobody leads" if leader is None else f"{one_line(value)} leads, token {leader.token}")
         sys.stdout.flush()
-        if told == args.limit:
+        if shown == args.limit:
             break
     return OK
 
@@ -196,8 +197,8 @@ def lease(client: Client, args: argparse.Namespace) -> int:
         return _keep_alive(client, args, id)
     reply = client.call({"op": "lease_revoke", "lease": id})
     rev, deleted = reply["rev"], reply.get("deleted", 0)
-    said = f"revoked at revision {rev}, {plural(deleted, 'key', commas=False)} deleted"
-    return show_row(args, reply, said, "rev", lease=id, deleted=deleted, rev=rev)
+    message = f"revoked at revision {rev}, {plural(deleted, 'key', commas=False)} deleted"
+    return show_row(args, reply, message, "rev", lease=id, deleted=deleted, rev=rev)
 
 
 def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
@@ -205,19 +206,19 @@ def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
     if args.once:
         reply = client.call({"op": "lease_keepalive", "lease": id})
         return show_row(args, reply, f"lease {id} renewed for {reply['ttl']:g} s", "ttl", lease=id, ttl=reply["ttl"])
-    ttl_s, last_s = 0.0, time.monotonic()
+    ttl_s, renewed_at = 0.0, time.monotonic()
     with Interrupts(), contextlib.suppress(KeyboardInterrupt):
         while True:
             try:
                 reply = client.call({"op": "lease_keepalive", "lease": id})
-                last_s = time.monotonic()
+                renewed_at = time.monotonic()
                 if not ttl_s:
-                    said = f"keeping lease {id} alive, {reply['ttl']:g} s at a time; press Ctrl-C to stop"
-                    show_row(args, reply, said, "ttl", lease=id, ttl=reply["ttl"])
+                    message = f"keeping lease {id} alive, {reply['ttl']:g} s at a time; press Ctrl-C to stop"
+                    show_row(args, reply, message, "ttl", lease=id, ttl=reply["ttl"])
                     sys.stdout.flush()
                 ttl_s = float(reply["ttl"])
             except DdbError as error:
-                if isinstance(error, BadRequest) or not ttl_s or time.monotonic() - last_s > ttl_s:
+                if isinstance(error, BadRequest) or not ttl_s or time.monotonic() - renewed_at > ttl_s:
                     raise
             time.sleep(ttl_s / 3)
     return OK
@@ -237,7 +238,8 @@ def _show_leases(client: Client, args: argparse.Namespace) -> int:
 
 
 def _list(client: Client) -> Iterator[dict[str, Any]]:
-    """The replies that list all leases. Only the leader knows how long they still live."""
+    """Yield the pages of the list of leases. They should come from the leader, because only it knows the time that each
+    lease has left."""
     request: dict[str, Any] = {"op": "lease_list"}
     client.status()  # so that the client learns who leads
     while True:

@@ -44,17 +44,17 @@ from ddb.tools.cli.console import (
     NotFound,
     UsageError,
     complain,
-    give_up,
+    discard_output,
+    replace_closed_streams,
     say,
-    speak_utf8,
-    stand_in,
+    use_utf8,
 )
 from ddb.util.version import __version__
 
 UNREACHABLE_S: Final = 1.0
-REASON_S: Final = 0.5  # of the time-out, to find out why there was no answer
+DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
 
-ELSEWHERE: Final = {
+SYNONYMS: Final = {
     "set": "put",
     "delete": "del",
     "rm": "del",
@@ -75,7 +75,7 @@ ELSEWHERE: Final = {
     "monitor": "watch",
     "version": "--version",
 }
-"""What other programs call our commands."""
+"""The names of commands in Redis, etcd and other tools, each with the ddb command to suggest instead."""
 
 OVERVIEW: Final = """\
 ddb {version}, a replicated key/value database
@@ -96,12 +96,12 @@ Exit codes: 0 ok, 1 error, 2 invalid arguments, 3 not found, 4 condition not met
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line `argv` (the process's own when None) and return the exit code."""
-    stand_in()
-    speak_utf8()
+    replace_closed_streams()
+    use_utf8()
     try:
         return guarded(lambda: run(sys.argv[1:] if argv is None else argv))
-    except BrokenPipeError:  # the reader has seen enough: `ddb scan | head`
-        give_up(sys.stdout)
+    except BrokenPipeError:  # the reader has closed the pipe early, as in `ddb scan | head`
+        discard_output(sys.stdout)
         return BROKEN_PIPE
     except KeyboardInterrupt:
         return INTERRUPTED
@@ -125,7 +125,7 @@ def guarded(work: Callable[[], int]) -> int:
             complain("Standard input or output is closed.")
         else:
             complain(f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}.")
-        return USAGE if error.filename else ERROR  # the user has named the file
+        return USAGE if error.filename else ERROR  # a file that can't be used counts as a wrong argument
 
 
 def run(argv: Sequence[str], client: Client | None = None) -> int:
@@ -145,10 +145,10 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
         return USAGE
     if name not in COMMANDS:
         low = name.lower()
-        close = f"Did you mean {ELSEWHERE[low]}?" if low in ELSEWHERE else suggestion(low, COMMANDS)
+        close = f"Did you mean {SYNONYMS[low]}?" if low in SYNONYMS else suggestion(low, COMMANDS)
         raise UsageError(f"There is no command {name!r}. {close or '`ddb --help` lists them all.'}")
     one = find(name)
-    if not runs_here(name):  # it says so, whatever the arguments are
+    if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
     if wants_help:
         say(explain(one))
@@ -156,7 +156,8 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
     args = parse(one, words)
     if not one.online:
         return one.run(None, args)
-    # Through the environment, both reach the commands of a shell and of a script that holds a lock.
+    # The credentials and --no-discover are put into the environment. So they also apply to the commands within `ddb
+    # shell`, and to a script that `ddb lock` runs.
     with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
         return _run_online(one, args, client)
 
@@ -170,7 +171,7 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -
         if is_like_the_shell and not one.discover:
             return _ask(one, client, args)
     args.server = args.server or servers_in(args.credentials) or default_server()
-    with connected(args.server, args.timeout - _reason_s(args), one.discover and args.discover) as client:
+    with connected(args.server, args.timeout - _diagnosis_s(args), one.discover and args.discover) as client:
         return _ask(one, client, args)
 
 
@@ -187,8 +188,8 @@ def connected(servers: str, timeout_s: float, discover: bool) -> Client:
     return client
 
 
-def _reason_s(args: argparse.Namespace) -> float:
-    return float(min(REASON_S, args.timeout / 4))
+def _diagnosis_s(args: argparse.Namespace) -> float:
+    return float(min(DIAGNOSIS_S, args.timeout / 4))
 
 
 def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
@@ -197,7 +198,7 @@ def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
         return one.run(client, args)
     except DdbError as error:
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
-            reason = cluster_status.trouble(cluster_status.ask_all_of(client, _reason_s(args) / 2, args.discover))
+            reason = cluster_status.trouble(cluster_status.ask_all_of(client, _diagnosis_s(args) / 2, args.discover))
             if reason and isinstance(error, Timeout):
                 raise type(error)(f"The outcome is unknown. {reason}") from None
             if reason:

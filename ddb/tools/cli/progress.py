@@ -1,5 +1,5 @@
-"""Helpers for long commands. They show how far a command is, wait for the cluster through elections and restarts, and
-tell how much fits into a request."""
+"""Helpers for long-running commands: a progress display, retries that outlast elections and restarts, and an estimate
+of how much fits into one request."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from typing import Any, Final, TextIO
 from ddb.client.generated.client import Client
 from ddb.errors import DdbError
 
-LINES_S: Final = 10.0  # between two lines where they stay
-CHANGES_S: Final = 0.1  # between two changes of a line that doesn't stay
-COLUMNS: Final = 80  # where the terminal doesn't say
-CALL_S: Final = 5.0  # for one attempt
+LINES_S: Final = 10.0  # between two progress lines in a file or a pipe
+CHANGES_S: Final = 0.1  # between two updates of the progress line on a terminal
+COLUMNS: Final = 80  # the width to assume if the terminal reports none
+CALL_S: Final = 5.0  # the timeout of one attempt
 PAUSE_S: Final = 0.2
-SEPARATORS: Final = 200_000  # of the values in one request; the rest of wire.VALUES_MAX is for what is around them
+# A request may have at most wire.VALUES_MAX JSON values, counted by commas, colons and opening brackets. The stored
+# values may use this many, and the rest is left for the operations around them.
+SEPARATORS: Final = 200_000
 _CLEAR: Final = "\r\x1b[K"
 
 Show = Callable[[str], None]
@@ -30,13 +32,13 @@ class Progress:
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
         self._changing = stream.isatty() and os.environ.get("TERM") != "dumb"
-        self._due_s = time.monotonic() + (0.0 if self._changing else LINES_S)
+        self._due_at = time.monotonic() + (0.0 if self._changing else LINES_S)
 
     def show(self, text: str) -> None:
         """Show `text`, unless the last line was shown a moment ago."""
-        if time.monotonic() < self._due_s:
+        if time.monotonic() < self._due_at:
             return
-        self._due_s = time.monotonic() + (CHANGES_S if self._changing else LINES_S)
+        self._due_at = time.monotonic() + (CHANGES_S if self._changing else LINES_S)
         if self._changing:
             self._write(_CLEAR + text[: self._width() - 1])
         else:
@@ -67,20 +69,25 @@ class Progress:
 def insist(
     client: Client, request: dict[str, Any], patience_s: float, show: Show, at: str | None = None
 ) -> dict[str, Any]:
-    """Send `request` until it is answered, for `patience_s` in all. Only for what may be sent twice. Raises the last
-    DdbError.
+    """Send `request`, and retry after temporary errors for up to `patience_s` in all. Then raise the last DdbError.
+
+    The request must be idempotent, because it is also retried if its outcome is unknown.
     """
-    deadline_s = time.monotonic() + patience_s
+    deadline = time.monotonic() + patience_s
     while True:
         try:
-            return client.call(request, at=at, timeout_s=min(CALL_S, max(deadline_s - time.monotonic(), 0.001)))
+            return client.call(request, at=at, timeout_s=min(CALL_S, max(deadline - time.monotonic(), 0.001)))
         except DdbError as error:
-            if (error.definite and not error.retry) or time.monotonic() + PAUSE_S > deadline_s:
+            if (error.definite and not error.retry) or time.monotonic() + PAUSE_S > deadline:
                 raise
             show(f"waiting for the cluster: {error.message}")
             time.sleep(PAUSE_S)
 
 
 def weight(text: bytes, request_bytes: int) -> int:
-    """How much of a request of `request_bytes` the JSON `text` takes: its length, or more if it has many values."""
+    """How many bytes to count for the JSON `text` when filling a request of up to `request_bytes`.
+
+    That is usually its length. But a request is also limited in its number of JSON values, so a text with many small
+    values counts as correspondingly longer.
+    """
     return max(len(text), sum(map(text.count, (b",", b":", b"[", b"{"))) * request_bytes // SEPARATORS)

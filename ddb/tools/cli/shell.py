@@ -1,8 +1,8 @@
 """The interactive shell: the same commands, one after another, with one client.
 
-Lines are kept in $XDG_STATE_HOME/ddb/history, which only the user can read. The shell reads and writes that file
-itself, because GNU readline and macOS's libedit have different formats and functions for it. Without either of them,
-all else works.
+The history of typed lines is kept in $XDG_STATE_HOME/ddb/history, which only the user can read. The shell reads and
+writes that file itself, because GNU readline and macOS's libedit use different formats and functions for it. If Python
+has neither library, the shell works without history and completion.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ddb.util.plural import plural
 
 try:
     import readline
-except ImportError:  # a Python that was built without it
+except ImportError:  # this Python was built without readline
     readline = None  # type: ignore[assignment]
 
 HISTORY_LINES: Final = 10_000
@@ -46,14 +46,15 @@ The shell's own commands:
   \o [FORMAT]       set the output format (table, json, csv or raw), or reset it
   exit, \q          leave the shell, like Ctrl-D"""
 _OWN: Final = re.compile(r"\s*(\\watch\s+\S+|\\(?:timing|watch|o|q|\?)(?!\S)|)")
-"""The beginning of a line that is meant for the shell itself. It may be empty."""
+"""Matches one of the shell's own backslash commands at the start of a line. For any other line, the match is empty."""
 
 Execute = Callable[[Sequence[str]], int]
 """Runs the words of one command, prints its result, and returns its exit code."""
 
 
 class Script:
-    """Stands in for standard input that is a script, so that no command reads the script as its `-`."""
+    """Replaces `sys.stdin` while the shell reads a script from it. A command with the argument `-` then gets an error,
+    instead of swallowing the rest of the script."""
 
     def __init__(self, stream: TextIO) -> None:
         self.isatty = stream.isatty
@@ -62,13 +63,14 @@ class Script:
     def readline(self) -> str:
         """The next line. Raises UsageError."""
         try:
-            return self._lines.readline().removeprefix("\ufeff")  # `cat one two` has a byte order mark for each
+            # Scripts that were joined with `cat` may have a byte order mark at the start of any line.
+            return self._lines.readline().removeprefix("\ufeff")
         except UnicodeDecodeError as error:
             raise UsageError(f"The script is not valid {error.encoding.upper()}, so the rest was not run.") from None
 
     @property
     def buffer(self) -> NoReturn:
-        """The stream that `-` reads. Raises UsageError."""
+        """Always raises UsageError. A command would read its `-` argument from this stream."""
         raise UsageError("Standard input is the script itself. Read a file instead.")
 
 
@@ -81,22 +83,22 @@ class Shell:
         self._execute = execute
         self._begun = ""  # the lines so far of a command that isn't finished
         self._candidates: list[str] = []
-        self._last_kept = ""  # in the history
+        self._last_kept = ""  # the line that was last added to the history
         self._is_timing = False
         self._format: str | None = None
 
     def run(self) -> int:
         """Run commands until the end of the input. Returns the exit code of the last failed command, or 0 on a
         terminal."""
-        code, number, begun_at = OK, 0, 0  # lines, and where the last command began
-        reason = ""  # why that command is not finished
+        code, number, first_line = OK, 0, 0  # the exit code, the current line, and the command's first line
+        reason = ""  # what that command has left open: a quote, a bracket or a backslash
         self._greet()
         self._prepare_editing()
         while self.interactive or code != INTERRUPTED:
             try:
                 line = self._begun + input(("...> " if self._begun else "ddb> ") if self.interactive else "")
                 number += 1
-                begun_at = begun_at if self._begun else number
+                first_line = first_line if self._begun else number
                 if line.lstrip().startswith("#"):
                     continue
                 try:
@@ -123,12 +125,13 @@ class Shell:
             return OK
         if self._begun:
             mark = "bracket" if reason == "bracket" else "quote"
-            complain(f"A {mark} on line {begun_at} is not closed, so the rest of the script was not run.")
+            complain(f"A {mark} on line {first_line} is not closed, so the rest of the script was not run.")
             return USAGE
         return code
 
     def _run(self, own: Sequence[str], words: Sequence[str]) -> int:
-        """Run the shell's `own` command with `words`, or else these. Returns the exit code."""
+        """Run one line, and return its exit code. `own` is its backslash command, like `\\watch 2`, and is empty for an
+        ordinary command. `words` is the rest of the line."""
         match [*own, *words]:
             case ["help" | "?" | r"\?"]:
                 say(f"{main.overview()}\n{OWN_HELP}")
@@ -153,13 +156,14 @@ class Shell:
         return OK
 
     def _timed(self, words: Sequence[str]) -> int:
-        """Run a command in the shell's format, if it has that."""
+        """Run a command, and print its duration if timing is on. It gets the shell's output format if it supports
+        that."""
         name, _ = split(words)
         has_format = name in COMMANDS and find(name).json and self._format in find(name).formats
-        began_s = time.perf_counter()
+        began_at = time.perf_counter()
         code = self._execute([f"--output={self._format}", *words] if has_format else words)
         if self._is_timing:
-            say(dimmed(f"took {(time.perf_counter() - began_s) * 1000:.1f} ms", wants_colour(sys.stdout)))
+            say(dimmed(f"took {(time.perf_counter() - began_at) * 1000:.1f} ms", wants_colour(sys.stdout)))
         return code
 
     def _repeat(self, pause: str, words: Sequence[str]) -> int:
@@ -200,10 +204,10 @@ class Shell:
         return self._candidates[state] if state < len(self._candidates) else None
 
     def candidates(self, line: str, begin: int, length: int) -> list[str]:
-        """What the `length` characters of `line` from `begin` on can become. Raises DdbError.
+        """The completions for the word of `line` that starts at `begin` and has this `length`. Raises DdbError.
 
-        readline has its own idea of where a word begins. So these are whole words, without what stands before that
-        place.
+        readline splits words at every space, even inside quotes. So this completes the whole quoted word, and then cuts
+        off the part before `begin`, which readline does not replace.
         """
         whole = self._begun + line[: begin + length]
         if re.fullmatch(r"\\\w*", whole):
@@ -211,7 +215,7 @@ class Shell:
         given, typed, start = last_word(whole)
         if whole.startswith(r"\watch"):
             given = given[2:]
-        skip = len(self._begun) + begin - start  # of a word that began before readline sees its beginning
+        skip = len(self._begun) + begin - start  # the length of the word's part before `begin`
         mark = '"' if whole[start : start + 1] == '"' else "'"
         found = offers(self._client, given, typed)
         return [(quoted(text, mark) + " " * is_whole)[max(skip, 0) :] for text, is_whole in found if text]
@@ -226,9 +230,9 @@ class Shell:
         readline.set_completer_delims(" \t\n")
         is_libedit = getattr(readline, "backend", "") == "editline" or "libedit" in (readline.__doc__ or "")
         readline.parse_and_bind("bind ^I rl_complete" if is_libedit else "tab: complete")
-        if hasattr(readline, "set_auto_history"):  # the stand-ins for Windows lack it
+        if hasattr(readline, "set_auto_history"):  # the readline replacements for Windows lack this function
             readline.set_auto_history(False)
-        with contextlib.suppress(OSError, ValueError):  # ValueError: the locale can't spell a line
+        with contextlib.suppress(OSError, ValueError):  # ValueError: the locale can't encode a line
             for line in _read_history():
                 self._last_kept = line
                 readline.add_history(line)
@@ -245,13 +249,13 @@ class Shell:
 
 
 def _read(line: str) -> tuple[list[str], list[str]]:
-    """The words of `line`: those for the shell itself, and the others. Raises Unfinished."""
+    """Split `line` into the words of the shell's own backslash command, and the remaining words. Raises Unfinished."""
     _, own, rest = _OWN.split(line, 1)
     return own.split(), words_of(rest)
 
 
 def quoted(text: str, mark: str) -> str:
-    """Quote `text` with `mark`, if it needs that to be one word."""
+    """Put `text` in the quotation marks `mark`, if the shell would not read it as one word otherwise."""
     if mark == '"' and shlex.quote(text) != text:
         return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
     return shlex.quote(text)
@@ -260,15 +264,16 @@ def quoted(text: str, mark: str) -> str:
 def history_file() -> Path:
     """The file of the history, by the XDG Base Directory Specification."""
     place = os.environ.get("XDG_STATE_HOME", "")
-    base = Path(place) if os.path.isabs(place) else Path.home() / ".local" / "state"  # "must be absolute", it says
+    # The specification says to ignore a relative path.
+    base = Path(place) if os.path.isabs(place) else Path.home() / ".local" / "state"
     return base / "ddb" / "history"
 
 
 def _read_history() -> list[str]:
-    """The last lines of the history. The file is shortened to these."""
+    """Read the last HISTORY_LINES lines of the history file, and shorten the file to those."""
     saved = [line for line in ddb.util.text.read(history_file(), "surrogateescape").split("\n") if line]
     lines = saved
-    if saved[:1] == ["_HiStOrY_V2_"]:  # libedit has written it for an earlier version
+    if saved[:1] == ["_HiStOrY_V2_"]:  # libedit's format, which earlier versions of ddb wrote
         lines = [line.replace(r"\040", " ").replace(r"\134", "\\") for line in saved[1:]]
     lines = lines[-HISTORY_LINES:]
     if lines != saved:

@@ -1,7 +1,7 @@
-"""From a line of `ddb shell` to the words of a command.
+"""Splits a line of `ddb shell` into the words of a command.
 
-Words are quoted as in a POSIX shell. But JSON needs no quotes in a command that takes JSON, or that would be wrong
-otherwise. There, an object or a list is one word as it is typed, and may take several lines.
+Words are quoted as in a POSIX shell, with one addition: a JSON object or list may be typed without quotes, and may span
+several lines. That applies if the command takes JSON, or if its arguments would be invalid otherwise.
 
 A `#` that stands alone begins a comment. Unlike in a POSIX shell, `#ff0000` is a word.
 """
@@ -32,7 +32,7 @@ class Unfinished(Exception):
 def words_of(line: str) -> list[str]:
     """The words of `line`. Raises Unfinished."""
     line = _without_comments(line)
-    with contextlib.suppress(Unfinished):  # the open quote may stand within JSON
+    with contextlib.suppress(Unfinished):  # an unmatched quote may be inside JSON, so try that below
         words = _split(line)
         if not _wants_json(words):
             return words
@@ -40,7 +40,7 @@ def words_of(line: str) -> list[str]:
 
 
 def _without_comments(line: str) -> str:
-    """`line`, which may be several lines, without its comments. A string of JSON hides a `#` as any quotes do."""
+    """Remove the comments from `line`, which may be several lines. A `#` within quotes or a JSON string begins none."""
     kept, at = [], 0
     while found := _WORD_OR_BLANKS.match(line, at):
         if found[0] == "#":
@@ -48,7 +48,7 @@ def _without_comments(line: str) -> str:
         else:
             kept.append(found[0])
             at = found.end()
-    return "".join(kept) + line[at:]  # a quote may be open up to the end
+    return "".join(kept) + line[at:]  # the rest begins with an unclosed quote, if there is any
 
 
 def _split(line: str) -> list[str]:
@@ -56,11 +56,13 @@ def _split(line: str) -> list[str]:
         words = shlex.split(line)
     except ValueError as error:
         raise Unfinished("backslash" if "escaped" in str(error) else "quote") from None
-    return words[1:] if words[:1] == ["ddb"] else words  # as people copy it from the docs
+    # Drop a leading `ddb`, so that examples from the docs can be pasted.
+    return words[1:] if words[:1] == ["ddb"] else words
 
 
 def _wants_json(words: Sequence[str]) -> bool:
-    """Whether `words` are a command that takes JSON, or a wrong one."""
+    """Whether the line should be split again with unquoted JSON allowed: if the command takes JSON, or if `words` are
+    invalid arguments for it."""
     name, rest = split(words)
     if name not in COMMANDS:
         return False
@@ -79,7 +81,7 @@ def _with_json_quoted(line: str) -> str:
             parts.append(shlex.quote(line[at:end]))
         else:
             found = _WORD_OR_BLANKS.match(line, at)
-            end = found.end() if found else len(line)  # a quote is open up to the end
+            end = found.end() if found else len(line)  # an unclosed quote takes the rest of the line
             parts.append(line[at:end])
         at = end
     return "".join(parts)

@@ -1,4 +1,4 @@
-"""The commands that test a cluster or the code: bench, verify and sim."""
+"""The commands that test a cluster or the code: verify and sim."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def _can_be_written(path: Path) -> bool:
 )
 def sim(_: None, args: argparse.Namespace) -> int:
     """Simulate a cluster under faults and check its invariants."""
-    from ddb.tools.sim import report, run, sqlite  # they import the whole node
+    from ddb.tools.sim import report, run, sqlite  # imported here because they load all of a node's code
 
     sqlite.expect_serialize()
     try:
@@ -109,13 +109,14 @@ def sim(_: None, args: argparse.Namespace) -> int:
         raise UsageError(str(error)) from None
     seed = secrets.randbelow(1 << 32) if args.seed is None else args.seed
     asked = run.Options(seed, args.nodes, args.election, faults, kept, args.until, args.steps)
-    heard = (lambda line: None) if args.json else say  # programs want the JSON alone
-    # multiprocessing may start new interpreters, which would look for Python's own modules in the current directory.
+    output = (lambda line: None) if args.json else say  # with --json, print nothing but the JSON
+    # multiprocessing may start new interpreters. Without PYTHONSAFEPATH, a file in the current directory could shadow
+    # one of their standard modules.
     with Progress(sys.stderr) as progress, switched_on("PYTHONSAFEPATH"):
         if args.seeds > 1:
-            tally = report.many(asked, args.seeds, args.jobs, heard, progress.show)
+            tally = report.many(asked, args.seeds, args.jobs, output, progress.show)
         else:
-            tally = report.one(asked, heard, args.trace, args.minimize, progress.show)
+            tally = report.one(asked, output, args.trace, args.minimize, progress.show)
     if args.json:
         say_json(tally.to_json())
     return ERROR if tally.failures else OK

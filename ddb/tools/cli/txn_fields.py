@@ -1,9 +1,9 @@
-"""The fields of a transaction that a person has written.
+"""Checks the field names of a transaction that a user gives to `ddb txn`.
 
-A server ignores fields that it does not know, so that newer clients can talk to it. But a person's unknown field is a
-mistake, and without a mistyped `if` the transaction would write unconditionally.
+A server ignores fields that it does not know, so that newer clients can talk to it. But in a hand-written transaction
+an unknown field is a typo, and a mistyped `if` would make the writes unconditional.
 
-Invariant: each field that is sent has an effect. Stored values are not looked into, and the server checks the types.
+Invariant: each field that is sent has an effect. Stored values are not inspected, and types are left to the server.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OPERATIONS: Final = {
     "count": ("op", *RANGE),
 }
 
-ELSEWHERE: Final = {
+SYNONYMS: Final = {
     "then": ("ops", "operations", "do"),
     "op": ("verb", "result", "type", "action", "operation", "operator"),
     "rev": ("revision", "modrevision", "mod", "index", "modifyindex", "previndex", "cas"),
@@ -39,12 +39,13 @@ ELSEWHERE: Final = {
     "lease": ("ttl", "session"),
     "by": ("amount", "delta"),
 }
-"""Other names for our fields, in lower case and without underscores. The server knows more of them (`ddb_word`)."""
+"""For each of our fields, the names that users may try instead, in lower case and without underscores. They are used
+for "Did you mean …?". `ddb_word` knows more such names."""
 CONDITIONAL: Final = ("if", "rev", "version", "value", "prevvalue", "exists")
 
 
 class _Fields(tuple[tuple[str, Any], ...]):
-    """The names and values of a JSON object. Unlike a dictionary, it keeps a name that stands twice."""
+    """The names and values of a JSON object, as pairs. Unlike a dictionary, it keeps duplicate names."""
 
 
 def request_in(text: str) -> dict[str, Any]:
@@ -72,12 +73,13 @@ def _check_operation(operation: _Fields, place: str) -> None:
     absent = [name for name, value in operation if value is None and name in OPERATION_FIELDS]
     if op in OPERATIONS:
         _check(operation, f"The {op} {place}", OPERATIONS[op], unlisted=absent)
-    else:  # the server says which operations there are
+    else:  # an unknown operation is left to the server, whose error lists the valid ones
         _check(operation, f"The operation {place}", sorted(OPERATION_FIELDS))
 
 
 def _check(fields: _Fields, what: str, known: Sequence[str], unlisted: Sequence[str] = ()) -> None:
-    """Raise UsageError for a field that is unknown or stands twice. The advice leaves out those that are `unlisted`."""
+    """Raise UsageError if a field is unknown or appears twice. The fields in `unlisted` are accepted like those in
+    `known`, but the error message does not suggest them."""
     seen = set()
     for name, _ in fields:
         if name in seen:
@@ -90,14 +92,14 @@ def _check(fields: _Fields, what: str, known: Sequence[str], unlisted: Sequence[
 
 def _advice(name: str, known: Sequence[str]) -> str:
     word = name.lower().replace("_", "").replace("-", "").strip()
-    word = next((ours for ours, theirs in ELSEWHERE.items() if word in theirs), word)
+    word = next((ours for ours, theirs in SYNONYMS.items() if word in theirs), word)
     if word not in known and word not in CONDITIONAL:
         word = ddb_word(name) or word
     if word in known:
         return f"Did you mean `{word}`?"
     if word in CONDITIONAL:
         return 'A condition belongs in the `if` of the transaction, like {"if":[{"key":"a","rev":12}],"then":[…]}.'
-    import difflib  # slow to load, and only for mistakes
+    import difflib  # imported here because it is slow to load, and needed only after a typo
 
     close = difflib.get_close_matches(word, known, 1, 0.5)
     return f"Did you mean `{close[0]}`?" if close else f"Valid fields: {', '.join(f'`{one}`' for one in known)}."

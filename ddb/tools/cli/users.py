@@ -18,7 +18,7 @@ RIGHTS: Final = {"r": "r", "rw": "rw", "none": ""}
 
 
 def _right(text: str) -> tuple[str, str]:
-    """A `kind` for what --allow takes."""
+    """Parse a value of --allow, like `jobs/:rw`, into the prefix and the right."""
     prefix, colon, right = text.rpartition(":")
     if not colon or right not in RIGHTS or not is_utf8(prefix):
         raise argparse.ArgumentTypeError(f"{text!r} is not PREFIX:r, PREFIX:rw or PREFIX:none")
@@ -77,7 +77,7 @@ def user(client: Client, args: argparse.Namespace) -> int:
 
 
 def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int:
-    """Write the credentials first, so that no user is without them."""
+    """Add a user. The credentials file is written first, so that a failure can't leave a user whose token is lost."""
     path = args.file or Path(f"{args.name}.ddb")
     if args.file is None and path.name != f"{args.name}.ddb":
         raise UsageError(f"{args.name!r} can't be used as a file name. Add --file FILE.")

@@ -1,7 +1,7 @@
 """Consul's HTTP API: what each request asks for, and how its result is shown.
 
-Programs match the statuses and the words of Consul's errors, so those are Consul's, too. Trouble with the cluster is
-always a 500, because Consul's clients retry that status and no other.
+Client programs match on the status codes and the wording of Consul's errors, so this module uses the same ones. A
+failure of the ddb cluster is always a 500, because that is the only status that Consul's clients retry.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ KV_FIELDS: Final = ("verb", "key", "value", "flags", "index", "session", "namesp
 
 Headers = tuple[tuple[str, str], ...]
 Handler = Callable[[Request, str], Awaitable[Response]]
-"""Gets the request, and the part of its path behind the route."""
+"""A function that serves one route. It gets the request and the rest of the path, such as the key after /v1/kv/."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,8 @@ class Api:
         self._queries = queries
         self._sessions = sessions
         self._transactions = Transactions(db)
-        self._routes: dict[str, dict[str, Handler]] = {  # a path that ends with a slash stands for all below it
+        # A route that ends with a slash matches every path that begins with it.
+        self._routes: dict[str, dict[str, Handler]] = {
             "/v1/kv/": {"GET": self._get, "PUT": self._put, "DELETE": self._delete},
             "/v1/txn": {"PUT": self._txn},
             "/v1/session/create": {"PUT": self._create_session},
@@ -72,7 +73,8 @@ class Api:
         """The response to `request`."""
         pairs = parse_qsl(request.target.partition("?")[2], keep_blank_values=True)
         try:
-            return await self._route(replace(request, query=dict(reversed(pairs))))  # of two values, the first counts
+            # If a parameter is repeated, its first value wins, as in Consul.
+            return await self._route(replace(request, query=dict(reversed(pairs))))
         except HttpError as error:
             return text(error.status, error.message)
         except TooLarge as error:
@@ -106,7 +108,8 @@ class Api:
         return await handlers[request.method](request, path.removeprefix(route))
 
     async def _query(self, request: Request, scope: Scope) -> tuple[Snapshot, Headers]:
-        """Read `scope`, and return that with the headers of the response. Blocks if the request has an `index`."""
+        """Read the keys in `scope`, and return them with the headers for the response. If the request has an `index`,
+        it is a blocking query, which first waits for a change."""
         query = request.query
         if "stale" in query and "consistent" in query:
             raise HttpError(400, "Cannot specify ?stale with ?consistent, conflicting semantics.")
@@ -221,7 +224,8 @@ class Api:
         return _json(request, await self._leader_address())
 
     async def _leader_address(self) -> str:
-        """The leader's address, or an empty string unless a majority confirms it now."""
+        """The leader's address, or an empty string if there is none. A linearizable read first makes sure that a
+        majority still follows the leader."""
         try:
             await self._db.get(ROOT)
             leader = (await self._db.status()).get("leader")
@@ -278,7 +282,8 @@ def _session(given: str) -> str:
 
 
 def _one_of(query: Mapping[str, str], *names: str) -> str:
-    """The one of `names` that the query has, or an empty string."""
+    """Return which of the mutually exclusive parameters `names` the query has, or an empty string for none. Raises
+    HttpError if it has several."""
     given = [name for name in names if name in query]
     if len(given) > 1:
         shown = sorted((name, value) for name, value in query.items() if name != "token")
@@ -335,12 +340,13 @@ def _read_operation(fields: Fields) -> Operation:
 
 
 def text(status: int, message: str) -> Response:
-    """An error as Consul sends it."""
+    """Build an error response in plain text, as Consul sends it."""
     return Response(status, message.encode(), TEXT_TYPE)
 
 
 def explained(error: DdbError) -> str:
-    """The message of the cluster's `error`, unless its advice is only for the cluster's own clients."""
+    """The message to show a Consul client for the cluster's `error`. Messages whose advice makes sense only for ddb's
+    own clients are replaced."""
     if isinstance(error, NoLeader):
         return "No cluster leader. A majority of ddb's nodes must run, and reach each other."
     if isinstance(error, Unauthorized):
@@ -375,7 +381,8 @@ def _shown_session(item: Item) -> dict[str, Any]:
 
 
 def _names(items: Iterable[Item], prefix: str, separator: str) -> list[str]:
-    """The keys of `items`, each cut after the first `separator` behind the `prefix`, and each name once."""
+    """The names for a `?keys` listing, without duplicates. Each key is cut after the first `separator` that follows
+    `prefix`, so that `a/b/c` is listed as `a/b/` under the prefix `a/`."""
     names = [item.key.removeprefix(KV + prefix) for item in items]
     if separator:
         names = ["".join(name.partition(separator)[:2]) for name in names]

@@ -60,7 +60,7 @@ def session_id(text: str) -> str:
 
 
 def quoted(text: str) -> str:
-    """`text` as it stands in an error message, with escapes for all that is not printable."""
+    """Quote `text` for an error message as Go does, with escapes for all unprintable characters."""
     return '"' + "".join(ESCAPES.get(one, one if one.isprintable() else _code_of(one)) for one in text) + '"'
 
 
@@ -78,8 +78,8 @@ def json_of(body: bytes) -> Any:
 
 
 class Fields:
-    """The fields of a JSON object. Their names may be in any case, and null counts as missing. With `known`, other
-    names are refused. Raises ValueError."""
+    """The fields of a JSON object, read as Go reads them: names are case-insensitive, and null counts as missing. If
+    `known` is given, any other name raises ValueError."""
 
     def __init__(self, given: Any, known: Collection[str] | None = None) -> None:
         if not isinstance(given, dict | None):

@@ -1,4 +1,4 @@
-"""A running front: its server, its watch of the cluster, and the tasks that end expired sessions."""
+"""Runs the Consul front: its HTTP server, its watch on the cluster, and the tasks that end expired sessions."""
 
 from __future__ import annotations
 
@@ -52,14 +52,16 @@ async def serve(
 
 
 async def _check_rights(db: Client) -> None:
-    """Raise an error if the cluster refuses this front. A cluster that is down may come back, so that is no error."""
+    """Raise an error if the cluster refuses our credentials or our right to write. An unreachable cluster is no error,
+    because it may come back."""
     try:
-        # The cluster checks the right to write, but never runs this branch.
+        # This writes nothing: without conditions, the `else` branch never runs. But the cluster still checks the rights
+        # for it.
         await db.txn(else_={"op": "put", "key": ROOT, "value": None}, timeout_s=PROBE_EVERY_S)
     except (Unauthorized, Forbidden):
         raise
     except DdbError:
-        pass  # `_follow` reports it
+        pass  # `_follow` logs that the cluster is unreachable
 
 
 async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
@@ -81,7 +83,7 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
                     elif not await _is_current(db, watch):
                         break
         except Compacted:
-            pass  # this front fell behind, and starts afresh
+            pass  # the watch fell behind the cluster's history, so start a new one
         except DdbError as error:
             if not is_failing:
                 log.warning("The front can't use the cluster, and keeps trying. %s", explained(error))
@@ -91,7 +93,10 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
 
 
 async def _is_current(db: Client, watch: Watch) -> bool:
-    """Whether a quiet `watch` can be trusted. It waits for ever if the cluster is out of reach, and then this raises a
-    DdbError. It also waits if a new cluster with lower revisions has taken over the addresses."""
+    """Check that a `watch` without events is only idle, and not stuck.
+
+    A watch also stays silent if the cluster is unreachable: then this raises a DdbError. And it stays silent if a new
+    cluster with lower revisions has taken over the addresses: then this returns False.
+    """
     watched_rev = watch.rev
     return (await db.scan(ROOT, limit=1, keys_only=True)).rev >= watched_rev

@@ -4,7 +4,7 @@
     consul/session/ID     the settings of a session
     consul/alive/ID       the id of the lease that deletes this key if the session is not renewed, or null
     consul/held/ID/KEY    marks a key that the session has locked. The key may have been deleted since
-    consul/delay/HASH     forbids to lock the key with this SHA-256 until its lease ends
+    consul/delay/HASH     while it exists, the key with this SHA-256 can't be locked. A lease deletes it
 
 Clusters keep this data, so every later version must read it. An export leaves out `alive/` and `delay/`, which would
 stay for ever without their leases (client/recipe_keys.py).
@@ -24,9 +24,9 @@ ROOT: Final = "consul/"
 KV: Final = f"{ROOT}kv/"
 SESSION: Final = f"{ROOT}session/"
 ALIVE: Final = f"{ROOT}alive/"
-KEY_BYTES_MAX: Final = 4000  # so that the key's mark fits into a key of ddb
+KEY_BYTES_MAX: Final = 4000  # leaves room for the prefix `consul/held/ID/` within ddb's limit for keys
 UNCOMMITTED: Final = -1
-"""Stands for the revision of a transaction that is not yet committed."""
+"""The placeholder for an entry's index until its transaction has committed, and the revision is known."""
 
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 
@@ -37,13 +37,15 @@ def marks_of(session: str) -> str:
 
 
 def delay_of(key: str) -> str:
-    """The key that exists while `key` can't be locked."""
+    """The ddb key that exists during the lock delay of `key`: the time after its holder's session has ended in which
+    nobody may lock it."""
     return f"{ROOT}delay/{hashlib.sha256(key.encode()).hexdigest()}"
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key as Consul has it. Two entries are equal if writing one over the other changes nothing."""
+    """A Consul key with its value and metadata. Equality ignores the indexes, so `old == new` means that a write would
+    change nothing."""
 
     key: str
     value: bytes = b""
@@ -55,7 +57,8 @@ class Entry:
 
     @staticmethod
     def of(item: Item) -> Entry:
-        """The entry that `item` stores. If a program wrote any other value there, that is the entry's value."""
+        """Convert a ddb `item` to an Entry. If the item is not in the format of `stored`, because another program wrote
+        it directly, its whole value becomes the entry's value."""
         key = item.key.removeprefix(KV)
         match item.value:
             case {"value": str() | bytes() as value, "flags": str(flags), "locks": int(locks), "session": str(session)}:
@@ -64,7 +67,8 @@ class Entry:
         return Entry(key, _bytes_of(item.value), create_index=item.created, modify_index=item.rev)
 
     def stored(self) -> dict[str, Any]:
-        """The value in ddb. Text stays readable. The flags are a string, because JavaScript would round them."""
+        """The JSON value under which ddb stores this entry. Text is stored as a string, so that it stays readable. The
+        64-bit flags are a string, too, because JavaScript would round such a number."""
         try:
             value = self.value if _CONTROL.search(self.value) else self.value.decode()
         except UnicodeDecodeError:

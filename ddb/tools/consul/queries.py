@@ -1,14 +1,15 @@
 """Reads, and blocking queries: reads that wait until their result has changed.
 
-Each response has an *index*. A caller that sends it back gets an answer after the next change, or when its `wait` is
-over. The index of an existing key is its revision. The revisions of a prefix's keys would not show a deletion, so a
-prefix or a missing key gets the revision of the read. A caller keeps its index while the history shows no change.
+Each response has an *index*. A caller that sends it back gets its answer after the next change, or when its `wait` is
+over. The index of an existing key is its revision. A prefix or a missing key gets the revision of the read instead,
+because the revisions of the remaining keys would not show a deletion. If the history shows no change since the caller's
+index, the caller gets the same index back.
 
-A waiting query costs the cluster nothing. The front has one watch, which wakes the queries that a change concerns.
+A waiting query costs the cluster nothing. The front has one watch, and each change wakes the queries that it affects.
 
 Invariants:
 - Every read is linearizable, and shows the keys as of one revision.
-- A query listens before it reads, so it misses no change. It holds no data while it waits.
+- A query registers for changes before it reads, so it misses none. It keeps no data in memory while it waits.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ T = TypeVar("T")
 WAITING_MAX: Final = 2048
 SMALL_KEYS_MAX: Final = 200
 PAGE_KEYS: Final = 10_000
-PAGES_MAX: Final = 64  # of one read. A page also ends after 4 MiB
-LARGE_READS_MAX: Final = 2  # at a time, because each takes much memory and processor time
+PAGES_MAX: Final = 64  # the most pages that one read may take; a page also ends after 4 MiB
+LARGE_READS_MAX: Final = 2  # how many large reads may run at once, since each takes much memory and processor time
 
 
 class Scope(NamedTuple):
@@ -40,7 +41,8 @@ class Scope(NamedTuple):
 
 
 class Snapshot:
-    """The `items` of a scope as of `rev`. The queries that share it also share the `bodies` made of it, by format."""
+    """The result of a read: the `items` of a scope at the revision `rev`. Several queries may share it, so `bodies`
+    caches the encoded response for each output format."""
 
     def __init__(self, items: tuple[Item, ...], rev: int) -> None:
         self.items = items
@@ -54,7 +56,7 @@ class Queries:
 
     def __init__(self, db: Client) -> None:
         self._db = db
-        self._listeners: dict[tuple[str, bool], set[asyncio.Event]] = {}  # by key, and whether that is a prefix
+        self._listeners: dict[tuple[str, bool], set[asyncio.Event]] = {}  # by (key, is_prefix)
         self._waiting = 0
         self._failure: DdbError | None = None
         self._unsent: dict[Hashable, asyncio.Task[Any]] = {}
@@ -69,8 +71,8 @@ class Queries:
                 changed.set()
 
     def wake_all(self, failure: DdbError | None = None) -> None:
-        """Wake all queries, because changes may have been missed. With a `failure`, they end with that: the holder of a
-        lock must learn that it can no longer see it."""
+        """Wake all queries, because the watch may have missed changes. With a `failure`, they end with that error, so
+        that a lock's holder learns that it can no longer observe its lock."""
         self._failure = failure
         for listeners in self._listeners.values():
             for changed in listeners:
@@ -95,27 +97,29 @@ class Queries:
     # --- queries ----------------------------------------------------------------------------------------------------
 
     async def ask(self, scope: Scope, after: int, wait_s: float) -> tuple[Snapshot, int]:
-        """Read `scope`, once it has changed after the index `after` or `wait_s` is over. Returns it with its index.
-        Raises a DdbError."""
+        """Read `scope`, and return the result with its index. If `after` is not 0, first wait until the scope has
+        changed since that index, for at most `wait_s`. Raises a DdbError."""
         if not after:
             read = await self._read(scope)
             return read, read.newest_rev if read.items and not scope.is_prefix else read.rev
         clock = asyncio.get_running_loop().time
-        deadline_s = clock() + wait_s
+        deadline = clock() + wait_s
         with self._listening(scope) as changed:
             read = await self._read(scope)
-            index = seen_rev = min(after, read.rev)  # an index from the future waits for the next change
+            # An index beyond the cluster's revision is treated as the current one, so the query waits for the next
+            # change.
+            index = seen_rev = min(after, read.rev)
             while True:
                 exists = bool(read.items) and not scope.is_prefix
                 is_same = exists and read.newest_rev == after
                 has_changed = not is_same and await self._has_changed(scope, seen_rev, read)
-                if has_changed or clock() >= deadline_s:
+                if has_changed or clock() >= deadline:
                     index = read.rev if has_changed else index
                     return read, read.newest_rev if exists else index
                 seen_rev = read.rev
                 del read
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(deadline_s):
+                    async with asyncio.timeout_at(deadline):
                         await changed.wait()
                 if self._failure is not None and changed.is_set():
                     raise type(self._failure)(self._failure.message)
@@ -126,26 +130,31 @@ class Queries:
         """Whether a key in `scope` may have changed after `seen_rev`."""
         if seen_rev == read.rev:
             return False
-        if read.newest_rev > seen_rev or read.rev < seen_rev:  # revisions fall if a new cluster has taken over
+        if read.newest_rev > seen_rev or read.rev < seen_rev:  # the revision goes back if a new cluster has taken over
             return True
         key, prefix = (None, scope.key) if scope.is_prefix else (scope.key, None)
         try:
             page = await self._db.history(key=key, prefix=prefix, from_rev=seen_rev + 1, to_rev=read.rev, limit=1)
-        except Compacted:  # also after a restore, which brings back old keys with their old revisions
+        except Compacted:
+            # The history can't tell, so assume a change. This also happens after a restore, which brings back old keys
+            # with their old revisions.
             return True
         return bool(page.changes)
 
     # --- reads ------------------------------------------------------------------------------------------------------
 
     async def _read(self, scope: Scope) -> Snapshot:
-        """Read `scope`. If it is large, wait for a turn, so that small reads and renewals are never held up."""
+        """Read `scope`. Try one small page first. Only a larger result has to queue for one of the LARGE_READS_MAX
+        slots, so that small reads and session renewals are never delayed."""
         return await self._share(self._read_small, scope) or await self._share(self._read_large, scope)
 
     async def _share(self, read: Callable[[Scope], Coroutine[None, None, T]], scope: Scope) -> T:
-        """Let all queries for `scope` share one `read`, until that is sent. Later it might miss a change."""
+        """Run `read(scope)`, or join an equal read whose request has not been sent yet. Joining one that was already
+        sent would be wrong: its result might lack a write that finished before this query arrived."""
         if (read, scope) not in self._unsent:
             task = self._unsent[read, scope] = asyncio.create_task(read(scope))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # its callers may have hung up
+            # Retrieve the task's exception, so that asyncio logs no warning if all callers have hung up.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
         result: T = await asyncio.shield(self._unsent[read, scope])
         return result
 
@@ -153,12 +162,13 @@ class Queries:
         del self._unsent[self._read_small, scope]
         if scope.is_prefix:
             page = await self._db.scan(scope.key, limit=SMALL_KEYS_MAX, keys_only=scope.keys_only)
-        else:  # unlike `get`, a scan tells its revision even if the key is missing
+        else:  # unlike `get`, a scan returns the current revision even if the key is missing
             page = await self._db.scan(start=scope.key, end=scope.key + "\0")
         return None if page.more else Snapshot(page.items, page.rev)
 
     async def _read_large(self, scope: Scope) -> Snapshot:
-        """All items as of the last page. The history supplies the changes to the earlier pages."""
+        """Read a large prefix page by page. Keys may change meanwhile, so the changes from the history are then applied
+        to the earlier pages. The result is a consistent snapshot at the last page's revision."""
         scan = partial(self._db.scan, scope.key, limit=PAGE_KEYS, keys_only=scope.keys_only)
         async with self._large_reads:
             del self._unsent[self._read_large, scope]

@@ -1,11 +1,11 @@
-"""The front's HTTP server: connections, their limits, and who may ask.
+"""The HTTP server of the Consul front: connections, their limits, and access control.
 
 Invariants:
-- A request is refused from its head if its `Host`, `Origin` or token is wrong. Its body is not kept.
-- A connection has one request in work, and reads only a little ahead.
-- Idle connections can't lock others out. If the server is full, it closes the one that has been idle for longest, and
-  first those that never sent an accepted request.
-- If a caller hangs up, its blocking query stops waiting. Its write goes on, as in Consul.
+- A request with a wrong `Host`, `Origin` or token is refused as soon as its headers are in. Its body is not kept.
+- A connection handles one request at a time, and reads only a little ahead.
+- Idle connections can't lock others out. A full server closes the connection that has been idle the longest, and
+  prefers those that never sent a valid request.
+- If a caller hangs up, its blocking query stops waiting. Its write is still completed, as in Consul.
 """
 
 from __future__ import annotations
@@ -29,14 +29,16 @@ log = logging.getLogger(__name__)
 
 BODY_BYTES_MAX: Final = 512 << 10
 CONNECTIONS_MAX: Final = 4096
-DESCRIPTORS_KEPT: Final = 128  # for the connections to the cluster, and those that are being accepted
-HELD_BYTES_MAX: Final = 128 << 20  # requests and unsent responses of all connections
-SMALL_BYTES: Final = 16 << 10  # a connection may always hold so much, so that sessions can be renewed
-AHEAD_BYTES_MAX: Final = 64 << 10  # a connection that is not read can't tell that its caller has hung up
-STALL_S: Final = 30.0  # for the rest of a request, and for taking some of a response
+DESCRIPTORS_KEPT: Final = 128  # file descriptors reserved for connections to the cluster, and for accepting new ones
+HELD_BYTES_MAX: Final = 128 << 20  # the memory limit for the requests and unsent responses of all connections
+SMALL_BYTES: Final = 16 << 10  # a message this small is exempt from that limit, so sessions can always be renewed
+# While a request is handled, the server reads up to this much of the following ones. It must keep reading to notice
+# that the caller has hung up.
+AHEAD_BYTES_MAX: Final = 64 << 10
+STALL_S: Final = 30.0  # close a connection that makes no progress for this long within a request or a response
 LINGER_S: Final = 10.0
 TLS_HELLO: Final = b"\x16\x03"
-TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu looks for these words
+TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu matches this wording
 FULL: Final = "The front holds too much data for other connections. Try again later."
 
 Answer = Callable[[Request], Awaitable[Response]]
@@ -74,11 +76,12 @@ class Limiter:
             self.connections_max = min(CONNECTIONS_MAX, max(descriptors_max - DESCRIPTORS_KEPT, descriptors_max // 2))
         self._held: dict[asyncio.Transport, int] = {}
         self._held_bytes = 0
-        self._new: dict[asyncio.Transport, None] = {}  # without an accepted request so far, oldest first
-        self._idle: dict[asyncio.Transport, None] = {}  # between two requests, oldest first
+        self._new: dict[asyncio.Transport, None] = {}  # connections without a valid request yet, oldest first
+        self._idle: dict[asyncio.Transport, None] = {}  # connections between two requests, oldest first
 
     def admit(self, connection: asyncio.Transport) -> bool:
-        """Count a new `connection`. Returns False if the server is full of busy ones."""
+        """Register a new `connection`. If the server is full, close an idle one to make room. Returns False if all are
+        busy."""
         if len(self._held) >= self.connections_max:
             victim = next(iter(self._new or self._idle), None)
             if victim is None:
@@ -102,7 +105,8 @@ class Limiter:
             self._idle[connection] = None
 
     def hold(self, connection: asyncio.Transport, size_bytes: int) -> bool:
-        """Count `size_bytes` for `connection` from now on. Returns False if the others have used up the memory."""
+        """Record that `connection` now uses `size_bytes` of memory. Returns False if that is not allowed, because the
+        other connections have used up HELD_BYTES_MAX."""
         if connection not in self._held:
             return False
         others_bytes = self._held_bytes - self._held[connection]
@@ -120,9 +124,10 @@ class Connection(asyncio.Protocol):
         self._limiter = limiter
         self._parser: HttpParser | None = HttpParser(BODY_BYTES_MAX, guard.host_names, needs_length=False)
         self._requests: deque[Request | bytes] = deque()
-        self._changed = asyncio.Event()  # input has come or ended, an answer is ready, or the output has gone
+        # Wakes the task: set when input arrives or ends, when an answer is ready, and when the output has been sent.
+        self._changed = asyncio.Event()
         self._has_hung_up = False
-        self._ahead_bytes = 0  # received since no request was waiting
+        self._ahead_bytes = 0  # bytes received since the queue of requests was last empty
 
     # --- what asyncio calls -----------------------------------------------------------------------------------------
 
@@ -199,7 +204,8 @@ class Connection(asyncio.Protocol):
         answering.add_done_callback(lambda _: self._changed.set())
         while not (answering.done() or self._has_hung_up):
             await self._wait(None)
-        if answering.cancel():  # of two values for `wait`, the first counts
+        # The caller has hung up, so ask again without waiting. The inserted `wait` wins because it comes first.
+        if answering.cancel():
             return await self._answer(replace(request, target=request.target.replace("?", "?wait=1ns&", 1)))
         return answering.result()
 
@@ -210,7 +216,7 @@ class Connection(asyncio.Protocol):
         while True:
             if self._requests:
                 request = self._requests.popleft()
-                if isinstance(request, bytes):  # 100 Continue
+                if isinstance(request, bytes):  # the parser asks us to send an interim "100 Continue"
                     self._transport.write(request)
                     continue
                 self._check(request, len(request.body))
@@ -241,7 +247,7 @@ class Connection(asyncio.Protocol):
             await self._changed.wait()
 
     async def _flush(self) -> None:
-        """Wait until the response is sent. Raises TimeoutError if the caller takes nothing of it for STALL_S."""
+        """Wait until the response is sent. Raises TimeoutError if the caller reads none of it for STALL_S."""
         while unsent := self._transport.get_write_buffer_size():
             try:
                 await self._wait(STALL_S)

@@ -1,13 +1,14 @@
 """Sessions: they hold locks, and end when they are destroyed or not renewed in time.
 
-A lease can only delete keys, while the end of a session may have to change them. So the lease deletes only
-`alive/ID`. Every front watches for that, and the quickest one releases the session's locks.
+A ddb lease can only delete keys, but the end of a session may have to modify the keys that it has locked. So the lease
+deletes only `alive/ID`. Every front watches for that deletion, and the first to react releases the session's locks.
 
 Invariants:
 - A session lasts at least twice its TTL after the last renewal, as in Consul. Patroni depends on the factor.
 - The first step of ending a session deletes `alive/ID`, and the last one `session/ID`. So any front can finish the work
   of one that was killed.
-- The lock delay of a key begins in the transaction that releases it, or has passed by then.
+- A key's *lock delay*, in which nobody may lock it, begins in the transaction that releases the key, unless it has
+  already passed.
 """
 
 from __future__ import annotations
@@ -34,13 +35,16 @@ log = logging.getLogger(__name__)
 
 TTL_MAX_S: Final = 24 * 3600
 DELAY_DEFAULT_S: Final = 15
-DELAY_MIN_S: Final = 0.001  # up to here there is none: Patroni asks for this because Consul takes 0 for the default
+# A lock delay up to this long counts as none. Patroni asks for 1 ms, because Consul takes 0 to mean the default.
+DELAY_MIN_S: Final = 0.001
 DELAY_MAX_S: Final = 60.0
 NODE_CHECK: Final = "serfHealth"
-STEP_KEYS_MAX: Final = 200  # so that the reply fits into a session of a cluster that was not upgraded
+# The most locks that one transaction releases. The limit keeps the reply small enough for the ddb sessions of a cluster
+# that was not upgraded.
+STEP_KEYS_MAX: Final = 200
 STEP_BYTES_MAX: Final = 2 << 20
-READS_MAX: Final = 8  # at a time, so that a step stays small even if all their values are large
-CHOICE_MAX: Final = 256  # the next expired session is chosen from so many of the newest
+READS_MAX: Final = 8  # keys read at once, so that large values can't take a step far beyond STEP_BYTES_MAX
+CHOICE_MAX: Final = 256  # the reaper picks the next session at random among this many of the latest to expire
 SWEEP_EVERY_S: Final = 60.0
 RETRY_S: Final = 1.0
 
@@ -96,7 +100,7 @@ def _check(settings: dict[str, Any], node: str, ttl_min_s: float) -> None:
 
 
 def is_session(item: Item) -> bool:
-    """Whether a front wrote `item`, which stands among the sessions. Fronts leave all other keys there alone."""
+    """Whether `item`, a key under `consul/session/`, has the form that a front writes. Other keys there are ignored."""
     match item.value:
         case {"Node": str(), "LockDelay": int(), "Behavior": str()}:
             return True
@@ -116,7 +120,9 @@ class Sessions:
 
     def __init__(self, db: Client) -> None:
         self._db = db
-        self._dead_since_s: dict[str, float] = {}  # of the sessions that got no lease for their lock delay
+        # When each session ended for which the cluster had no lease left to time its lock delay. We time it here
+        # instead.
+        self._ended_at: dict[str, float] = {}
 
     async def create(self, settings: dict[str, Any]) -> str:
         """Create a session, and return its id."""
@@ -143,7 +149,7 @@ class Sessions:
             return True
         with contextlib.suppress(BadRequest):
             await self._db.call({"op": "lease_list", "lease": alive.value})
-            return False  # its time is over, and its end is on the way
+            return False  # the lease has run out, and the leader is about to delete it
         if await self._db.get(alive.key) is not None:  # the lease exists, but the cluster hides it from this user
             raise Forbidden("A front of another ddb user created this session. Give all fronts the same credentials.")
         return False
@@ -154,29 +160,31 @@ class Sessions:
         if item is not None and is_session(item):
             await self._release_all(session, item.value)
             if alive is not None and alive.value is not None:
-                with contextlib.suppress(DdbError):  # it has no key, and expires anyway
+                # A failure is harmless: the lease has no keys left, and will expire.
+                with contextlib.suppress(DdbError):
                     await self._db.lease_revoke(alive.value)
-        self._dead_since_s.pop(session, None)
+        self._ended_at.pop(session, None)
 
     async def _release_all(self, session: str, settings: dict[str, Any]) -> None:
         delay_s = min(settings["LockDelay"] / SECOND_NS, DELAY_MAX_S)
-        if monotonic() - self._dead_since_s.get(session, math.inf) >= delay_s:
+        if monotonic() - self._ended_at.get(session, math.inf) >= delay_s:
             delay_s = 0.0
         step = Step(False, None)
         while not step.is_last:
             try:
                 step = await self._db.transact(partial(self._step, session, settings["Behavior"], delay_s))
             except Overloaded:
-                # The cluster may have no lease left for the delay. Then the locks stay until the delay is over.
+                # The cluster may have run out of leases, and the lock delay needs one. So mark the session as ended,
+                # but keep its locks. A retry after the delay has passed can release them without a lease.
                 await self._db.delete(ALIVE + session)
-                self._dead_since_s.setdefault(session, monotonic())
+                self._ended_at.setdefault(session, monotonic())
                 raise
             except BadRequest as error:
                 if "lease" not in error.fields:
                     raise
-                delay_s *= 2  # the delay's lease ended before the commit
+                delay_s *= 2  # the delay's lease expired before the commit, so retry with a longer one
             else:
-                if step.delay_lease is not None:  # let the delay count from the commit
+                if step.delay_lease is not None:  # renew the lease, so that the delay counts from the commit
                     with contextlib.suppress(DdbError):
                         await self._db.lease_keepalive(step.delay_lease)
 
@@ -191,13 +199,15 @@ class Sessions:
         """Release as many locks of `session` as fit into one transaction."""
         prefix = marks_of(session)
         page = await self._db.scan(prefix, limit=STEP_KEYS_MAX, keys_only=True)
-        # The last step reads the marks in the transaction, which then conflicts with a lock taken meanwhile.
+        # The last step lists the session's locks within the transaction. If the session takes another lock meanwhile,
+        # the commit then fails and is retried, so no lock is left behind.
         marks = [item.key for item in page] if page.more else [mark async for mark, _ in tx.items(prefix)]
         entries = Entries(tx)
         released: list[Entry] = []
         size = 0
-        until_s = monotonic() + self._db.timeout_s / 4  # far from the cluster, the reads could take all the time
-        while marks and size < STEP_BYTES_MAX and monotonic() < until_s:
+        # Limit the time for reading. With long round trips, the reads could otherwise use up the transaction's timeout.
+        stop_at = monotonic() + self._db.timeout_s / 4
+        while marks and size < STEP_BYTES_MAX and monotonic() < stop_at:
             some, marks = marks[:READS_MAX], marks[READS_MAX:]
             for mark in some:
                 tx.delete(mark)
@@ -233,13 +243,13 @@ class Reaper:
         self._must_sweep = asyncio.Event()
 
     def note(self, event: Event) -> None:
-        """Learn from a change in the cluster."""
+        """Handle an event of the watch: if it deletes a session's `alive/` key, queue that session to be ended."""
         if event.kind == "delete" and event.key.startswith(ALIVE):
             self._expired[event.key.removeprefix(ALIVE)] = None
             self._has_work.set()
 
     def sweep_soon(self) -> None:
-        """Look at all sessions, because some changes may have been missed."""
+        """Make `sweep` check all sessions at once, because the watch may have missed changes."""
         self._must_sweep.set()
 
     async def reap(self) -> None:
@@ -248,7 +258,8 @@ class Reaper:
             while not self._expired:
                 self._has_work.clear()
                 await self._has_work.wait()
-            # A new one does not wait behind a backlog, and different fronts rarely take the same one.
+            # Pick at random among the sessions that expired last. So a fresh one does not wait behind a backlog, and
+            # several fronts rarely work on the same one.
             session = random.choice(list(itertools.islice(reversed(self._expired), CHOICE_MAX)))
             del self._expired[session]
             try:
@@ -259,14 +270,16 @@ class Reaper:
                 self._expired[session] = None
 
     async def sweep(self) -> None:
-        """Look for expired sessions that no change has told of, such as those of an import. Never returns."""
+        """Periodically search for sessions without an `alive/` key that the watch did not report, such as those from an
+        import. Never returns."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SWEEP_EVERY_S):
                     await self._must_sweep.wait()
             self._must_sweep.clear()
             try:
-                # In this order, a session that is created in between does not look expired.
+                # List the sessions first and the `alive/` keys second. Otherwise a session that is created in between
+                # would look expired.
                 known = {key.removeprefix(SESSION) async for key in self._db.keys(SESSION)}
                 alive = {key.removeprefix(ALIVE) async for key in self._db.keys(ALIVE)}
             except DdbError:

@@ -4,9 +4,10 @@ The front reads the keys, decides what Consul would do, and commits on the condi
 After a conflict it starts again (`Client.transaction`).
 
 Invariants:
-- A refusal rests on a value that was read, and nothing is written then. Any trouble with the cluster is a DdbError, so
-  an unknown outcome never looks like a refusal.
-- A key that names a session has that session's mark. Only a session that is alive gets new marks.
+- A refusal is always based on a value that was read, and writes nothing. Any failure of the cluster raises a DdbError
+  instead, so an unknown outcome never looks like a refusal.
+- For each key that a session has locked, the *mark* `consul/held/SESSION/KEY` exists. Only a live session gets new
+  marks.
 - A write that changes nothing leaves the key's revision as it is, and so wakes no query.
 """
 
@@ -52,7 +53,7 @@ class RolledBack(Exception):
 
 
 class Entries:
-    """The entries as one attempt at a transaction sees them. Its own writes stay here until `save`."""
+    """The Consul entries as one attempt of a transaction sees them. Its own writes are buffered here until `save`."""
 
     def __init__(self, tx: Attempt) -> None:
         self.tx = tx
@@ -78,7 +79,8 @@ class Entries:
         self._written[old.key] = None
 
     async def save(self) -> None:
-        """Add the writes to the attempt, with the marks of the locks that they take and release."""
+        """Add the buffered writes to the transaction. For each lock that they take or release, also write or delete its
+        `held/` key."""
         for key, new in self._written.items():
             old = await self._stored(key)
             if new is None:
@@ -100,7 +102,7 @@ class Entries:
 
 
 async def _set(entries: Entries, op: Operation, old: Entry | None) -> list[Entry]:
-    # Consul keeps the holder of the lock, but resets its count.
+    # A plain write keeps the lock's holder, but resets LockIndex to 0, as in Consul.
     return [entries.put(old, Entry(op.key, op.value, op.flags, 0, old.session if old else ""))]
 
 
@@ -231,7 +233,7 @@ async def _apply(entries: Entries, op: Operation) -> list[Entry]:
 
 async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry] | RolledBack:
     """Run the `operations`, and return their results. Raises TooLarge."""
-    await asyncio.gather(*(tx.item(KV + key) for key in {op.key for op in operations}))  # in one round trip
+    await asyncio.gather(*(tx.item(KV + key) for key in {op.key for op in operations}))  # prefetch all keys at once
     entries = Entries(tx)
     results: list[Entry] = []
     errors: dict[int, Refused | HttpError] = {}
@@ -268,16 +270,18 @@ class Transactions:
     async def run(self, operations: Sequence[Operation]) -> list[Entry]:
         """Run the `operations` atomically, and return their results. Raises RolledBack or a DdbError."""
         clock = asyncio.get_running_loop().time
-        deadline_s = clock() + self._db.timeout_s
+        deadline = clock() + self._db.timeout_s
         keys = {op.key for op in operations if op.verb in WRITES}
         if any(op.verb.endswith("-tree") for op in operations):
-            keys.add("")  # these take turns, because each may need much memory
-        async with self._turn(keys, deadline_s):
-            async for attempt in self._db.transaction(timeout_s=max(deadline_s - clock(), 0.0)):
+            keys.add("")  # all tree operations queue on this one key, because each may need much memory
+        async with self._locked(keys, deadline):
+            async for attempt in self._db.transaction(timeout_s=max(deadline - clock(), 0.0)):
                 async with attempt as tx:
                     outcome = await _attempt(tx, operations)
                     if isinstance(outcome, RolledBack) and len(operations) == 1:
-                        raise outcome  # one cause is true as it was read. Several need a commit to be true together
+                        # A single operation failed on a value that was really read, so no commit is needed. With
+                        # several operations, only the commit proves that their reads saw the same state.
+                        raise outcome
         if isinstance(outcome, RolledBack):
             raise outcome
         return [_committed(entry, tx.commit_rev) for entry in outcome]
@@ -290,12 +294,13 @@ class Transactions:
             await self._db.delete_prefix(KV + prefix)
 
     @contextlib.asynccontextmanager
-    async def _turn(self, keys: set[str], deadline_s: float) -> AsyncIterator[None]:
-        """Wait for this front's earlier writes to `keys`. Otherwise they would all conflict, and some would starve."""
+    async def _locked(self, keys: set[str], deadline: float) -> AsyncIterator[None]:
+        """Hold a local lock for each of `keys`, so that this front's writes to one key run one at a time. Otherwise the
+        optimistic transactions would keep conflicting, and some would starve."""
         async with contextlib.AsyncExitStack() as queues:
             try:
-                async with asyncio.timeout_at(deadline_s):
-                    for key in sorted(keys):  # in one order, so that no two transactions wait for each other
+                async with asyncio.timeout_at(deadline):
+                    for key in sorted(keys):  # a fixed order prevents deadlocks
                         await queues.enter_async_context(self._queues.setdefault(key, asyncio.Lock()))
             except TimeoutError:
                 raise Overloaded("Earlier writes to this key are still waiting, so this one was not sent.") from None

@@ -5,8 +5,9 @@
 Invariants:
 - A child ends with the process that has started it, whichever thread did that (process/parent.py).
 - A child has a process group of its own, so Ctrl-C reaches only its parent.
-- A child stays in its parent's session. So if the parent dies, the child's group is orphaned, and the kernel resumes a
-  frozen child (POSIX, `_exit`). The exception is a container whose first process is in that session, too.
+- A child stays in its parent's session. So if the parent dies, the child's process group is orphaned, and the kernel
+  sends SIGCONT to a stopped child (POSIX, `_exit`), which can then exit. This fails only in a container whose first
+  process is in the same session.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from ddb.process import parent
 from ddb.tracing.faults import FILE as FAULTS_VARIABLE
 
 FAULTS: Final = "faults"
-"""The file beside the logs in which nodes write the faults that the live page asks for."""
+"""The name of the file, next to the logs, to which nodes append the faults that a user requests on the live page."""
 LISTENING: Final = re.compile(rb"listening on (\S+:\d+)\D")
 POLL_S: Final = 0.01
 STOP_TIMEOUT_S: Final = parent.LEAVE_S
-SIGNAL_TIMEOUT_S: Final = 10.0  # a process that waits for its disk obeys even SIGKILL and SIGSTOP late
+SIGNAL_TIMEOUT_S: Final = 10.0  # even SIGKILL and SIGSTOP take long if the process is waiting for its disk
 
 _PACKAGE_PATH: Final = str(Path(__file__).resolve().parents[3])  # a directory, or ddb.pyz
 _MESSAGE: Final = re.compile(r"^(?:[\d-]{10} [\d:,]{12} ([A-Z]+) )?(\S.*(?:\n[ \t].*)*)", re.MULTILINE)
@@ -47,13 +48,13 @@ def server_command(module: str, *flags: str) -> list[str]:
 
 @dataclass(slots=True)
 class Child:
-    """One server process. Signals to a server that does not run do nothing."""
+    """One server process, which can be started, frozen, stopped and restarted. Signals are ignored while it is down."""
 
     name: str
     command: list[str]
     log: Path
     join: str = field(default="", repr=False)  # the join code, in a secured cluster
-    process: subprocess.Popen[bytes] = field(init=False, repr=False, compare=False)  # of the last start
+    process: subprocess.Popen[bytes] = field(init=False, repr=False, compare=False)  # the most recently started process
     address: str = ""
     log_start: int = 0  # the size of the log when the process was last started
     faults: Path | None = None  # with this file, a node offers the operation `fault` (tracing/faults.py)
@@ -64,7 +65,8 @@ class Child:
 
     def start(self) -> None:
         """Start the process, or restart it with the same data and address. Does not wait until it is ready."""
-        log = os.open(self.log, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)  # the registry logs a join code
+        # Only the owner may read the log, because the registry writes a join code to it.
+        log = os.open(self.log, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             parent.trim_log(log, parent.LOG_BYTES_KEPT)
             self.log_start = os.fstat(log).st_size
@@ -75,10 +77,10 @@ class Child:
     def _create_process(self, log: int) -> subprocess.Popen[bytes]:
         variables = {**self._environment(), parent.PID: str(os.getpid())}
         if self.join:
-            variables["DDB_JOIN"] = self.join  # other users can read a command line
+            variables["DDB_JOIN"] = self.join  # not a flag, because other users can see a command line
         if self.faults:
             variables[FAULTS_VARIABLE] = str(self.faults)
-        stdin, held = os.pipe()  # the server leaves when `held` is closed
+        stdin, held = os.pipe()  # the server exits when its input ends, so at the latest when this process dies
         try:
             process = subprocess.Popen(
                 self.command,
@@ -90,7 +92,7 @@ class Child:
                 process_group=0,
                 pass_fds=self.inherited,
             )
-        except BaseException:  # after Ctrl-C, the process may exist all the same
+        except BaseException:  # Ctrl-C may come after the fork, and closing the pipe makes that server exit
             os.close(held)
             raise
         finally:
@@ -99,19 +101,22 @@ class Child:
         return process
 
     def _environment(self) -> dict[str, str]:
-        """The environment has this package on the path, so that a checkout works from any directory."""
-        # DDB_… variables would add options that nobody has given.
+        """The server's environment. PYTHONPATH includes this copy of ddb, so that it also works without being
+        installed."""
+        # Drop the DDB_… variables, because the server would read them as options that the caller did not ask for.
         clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
         given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
-        own = [one for one in given if not PathFinder.find_spec("ddb", [one])]  # another ddb must not replace this one
-        standard = sysconfig.get_path("stdlib")  # no file beside the package may shadow a standard module
+        # Leave out the paths that have a ddb package, so that the server can't import another version.
+        own = [one for one in given if not PathFinder.find_spec("ddb", [one])]
+        # The standard library goes first, so that a file next to the ddb package can't shadow a standard module.
+        standard = sysconfig.get_path("stdlib")
         path = [*own, standard, os.path.join(standard, "lib-dynload"), _PACKAGE_PATH]
         return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
 
     def wait_listening(self, timeout_s: float) -> None:
-        """Wait until the server has logged its `address`, which it then keeps for a restart.
+        """Wait until the server logs that it is listening, and store its `address`. A restart reuses that port.
 
-        Raises StartupError if it ends first, or after `timeout_s`. In the second case, it still runs.
+        Raises StartupError if the server exits first, or after `timeout_s`. After a timeout, it is still running.
         """
         deadline = time.monotonic() + timeout_s
         while not (found := LISTENING.search(self.output())):
@@ -122,7 +127,7 @@ class Child:
         if "--port" in self.command:
             self.command[self.command.index("--port") + 1] = self.address.rpartition(":")[2]
 
-    # --- look ---------------------------------------------------------------------------------------------------
+    # --- state --------------------------------------------------------------------------------------------------
 
     @property
     def running(self) -> bool:
@@ -166,7 +171,8 @@ class Child:
     def freeze(self) -> None:
         """Stop the process with SIGSTOP. Its connections stay open, and it answers nothing."""
         self.send_signal(signal.SIGSTOP)
-        # The kernel resumes an orphan only if it has already stopped. On macOS, `waitid` needs Python 3.13.
+        # Wait until the process has really stopped. If this program dies, the kernel resumes only those children that
+        # are stopped by then. macOS has no `waitid` before Python 3.13, so there is no wait there.
         deadline = time.monotonic() + SIGNAL_TIMEOUT_S
         with contextlib.suppress(ChildProcessError):
             while hasattr(os, "waitid") and self.running and time.monotonic() < deadline:

@@ -29,18 +29,20 @@ from ddb.tools.local.node_options import Tuning, flags_of
 
 LOG: Final = "ddb.log"
 LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last listened
-NOTICE_S: Final = 1.0  # in this time, a node notices that its program has ended
+NOTICE_S: Final = 1.0  # the longest that a node takes to notice that its parent program has ended
 
 P = TypeVar("P", bound="_ServerProcess")
 
-_started: set[_ServerProcess] = set()  # and not stopped, so a server runs on even if the program drops its handle
+# The servers that were started and not stopped. This reference keeps a server running even if the program drops its
+# handle.
+_started: set[_ServerProcess] = set()
 
 
 class _ServerProcess:
     """A node or a registry that this program has started."""
 
     _kind: str
-    _main_file: str  # shows that a directory is one of this kind of server
+    _main_file: str  # the file by which a data directory of this kind of server is recognized
 
     def __init__(self, child: Child, address: str) -> None:
         self._child = child
@@ -49,12 +51,12 @@ class _ServerProcess:
 
     @property
     def address(self) -> str:
-        """The HOST:PORT at which others reach it."""
+        """The HOST:PORT at which clients and other servers reach this server."""
         return self._address
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The server's process id."""
         return self._child.pid
 
     @property
@@ -64,22 +66,24 @@ class _ServerProcess:
 
     @property
     def log_path(self) -> Path:
-        """Its log, which it cuts at 8 MiB to the last 1 MiB."""
+        """The server's log file. When it reaches 8 MiB, the server shortens it to the last 1 MiB."""
         return self._child.log
 
     @property
     def running(self) -> bool:
-        """Whether it still runs. A fork of the program can't ask the system, so it tries the port."""
+        """Whether the server is still running. A fork of the program is not the server's parent, so it finds out by
+        connecting to the port."""
         return self._is_own_and_running() if self._owner == os.getpid() else _accepts_clients(self.data_dir)
 
     def _is_own_and_running(self) -> bool:
-        # A fork polls, too. Otherwise its copy of the Popen object would warn at exit that a process still runs.
+        # Poll first, even in a fork. Otherwise the fork's copy of the Popen object would warn at exit that the process
+        # is still running.
         return self._child.running and self._owner == os.getpid()
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Let it leave gracefully, and wait until it has. Kill it after `timeout_s`. The data stays.
+        """Shut the server down gracefully, and wait until it has exited. Kill it after `timeout_s`. The data stays.
 
-        Does nothing if it has ended, or in a fork of the program.
+        Does nothing if the server has already ended, or in a fork of the program.
         """
         if self._is_own_and_running():
             self._child.stop(timeout_s)
@@ -121,9 +125,9 @@ class RegistryProcess(_ServerProcess):
         return path if path.exists() else None
 
     def invite(self, uses: int = 1) -> str:
-        """Return a join code for so many new nodes, as `ddb invite` does. Raises BadRequest if the registry is not
-        secured."""
-        from ddb.client.generated.api import connect  # a program that only starts servers needs no client
+        """Return a join code that `uses` new nodes can use, as `ddb invite` does. Raises BadRequest if the registry is
+        not secured."""
+        from ddb.client.generated.api import connect  # imported here, since most callers never need the client
 
         with connect([str(self.data_dir / "ddb.sock")], credentials="", unreachable_s=0) as client:
             return str(client.call({"op": "invite", "uses": uses})["code"])
@@ -214,10 +218,12 @@ def start_registry(
 
 
 def _launch(kind: type[P], directory: Path, flags: list[str], host: str, timeout_s: float, join: str = "") -> P:
-    """Start a server of this `kind` with `flags`. If those name no port, choose one at `host`."""
+    """Start a node or a registry with `flags`, and wait until it is up. If the flags have no port, it gets the port
+    that it had last time, or else a free one."""
     if not IS_UNIX:
         raise StartupError(f"A {kind._kind} {NEEDS_UNIX}. This program can connect to one that runs there.")
-    if not sys.executable or getattr(sys, "frozen", False):  # it would start this program again, and so on
+    # In a bundled application, `sys.executable` is the application itself, which would start itself again without end.
+    if not sys.executable or getattr(sys, "frozen", False):
         raise StartupError(f"A {kind._kind} needs a Python interpreter, and `sys.executable` names none.")
     if not (isinstance(timeout_s, int | float) and timeout_s > 0):
         raise StartupError(f"`timeout_s` must be a number of seconds above 0, not {timeout_s!r}.")
@@ -262,11 +268,13 @@ def _absolute(path: str | os.PathLike[str]) -> Path:
 
 
 def _wait_for_directory(directory: Path, main_file: str, deadline: float) -> None:
-    """Create the data directory, and wait for a server that is leaving it, as after a crash of this program.
+    """Create the data directory, and wait until no other server has it locked. After a crash of this program, its old
+    server may still be shutting down there.
 
-    Raises StartupError if the directory can't be used. Then it gets no log, because it may be somebody else's.
+    Raises StartupError if the directory can't be used. No log file is written to it then, since it may be somebody
+    else's.
     """
-    import fcntl  # Windows has none of these, and must be able to import this module
+    import fcntl  # imported here, because Windows must be able to import this module, and lacks fcntl
 
     from ddb.storage.data_directory import lock_directory
     from ddb.storage.disk import Disk
@@ -282,7 +290,9 @@ def _wait_for_directory(directory: Path, main_file: str, deadline: float) -> Non
                 raise
             time.sleep(POLL_S)
         else:
-            fcntl.flock(lock, fcntl.LOCK_UN)  # another thread may have forked, and closing would then keep the lock
+            # Unlock explicitly. If another thread has forked meanwhile, the fork shares the lock, and closing would not
+            # release it.
+            fcntl.flock(lock, fcntl.LOCK_UN)
             os.close(lock)
             return
 
@@ -294,17 +304,19 @@ def _last_address(directory: Path) -> tuple[str, int] | None:
 
 
 def _accepts_clients(directory: Path) -> bool:
-    """Whether the process in `directory` is there to stay. A node that leaves closes its port first."""
+    """Whether the server in `directory` still accepts connections. If so, it is not shutting down, because a node
+    closes its port first when it does."""
     address = _last_address(directory)
     if address is None:
-        return True  # no program has started it
+        return True  # `start_node` did not start this server, so assume that it keeps running
     with contextlib.suppress(OSError), socket.create_connection(address, NOTICE_S):
         return True
     return False
 
 
 def _last_port_if_free(directory: Path, host: str) -> int:
-    """The port at which clients and other members last knew the node, or 0 for any free one."""
+    """The port that the server had last time, if it is still free, so that clients and members find it there again.
+    Otherwise 0, which means any free port."""
     _, port = _last_address(directory) or (host, 0)
     with contextlib.suppress(StartupError, ValueError):
         if port and addresses_at(host, port):
@@ -313,7 +325,8 @@ def _last_port_if_free(directory: Path, host: str) -> int:
 
 
 def _start(child: Child, deadline: float, timeout_s: float) -> str:
-    """Start the server, wait until its start is over (for a node, see cluster/readiness.py), and return its address."""
+    """Start the server, wait until it reports that it has started, and return its address. cluster/readiness.py says
+    when a node does so."""
     try:
         child.start()
     except (OSError, ValueError) as error:
@@ -325,15 +338,16 @@ def _start(child: Child, deadline: float, timeout_s: float) -> str:
             raise child.failure(f"did not start within {timeout_s:g} s")
         time.sleep(POLL_S)
     child.wait_listening(0)
-    with contextlib.suppress(OSError):  # a node also runs on a full disk
+    with contextlib.suppress(OSError):  # a full disk must not make the start fail
         (child.log.parent / LAST_ADDRESS).write_text(f"{child.address}\n", encoding="utf-8")
     return address
 
 
 @atexit.register
 def _stop_all() -> None:
-    """Stop the nodes together, so that their cluster keeps its voters (cluster/departure.py)."""
-    for kind in (NodeProcess, RegistryProcess):  # a node that leaves tells its registry
+    """Stop all servers when the program exits. The nodes get SIGTERM at the same time: if they left one by one, the
+    remaining ones would take away their votes (cluster/departure.py)."""
+    for kind in (NodeProcess, RegistryProcess):  # nodes first, because each signs off at the registry
         servers = [one for one in _started.copy() if isinstance(one, kind) and one._is_own_and_running()]
         for server in servers:
             server._child.terminate()

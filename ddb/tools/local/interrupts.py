@@ -14,7 +14,7 @@ from ddb.config import IS_UNIX
 class Interrupts:
     """Within the `with` block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt, unless they are deferred.
 
-    This holds for SIGINT even if it was ignored, as it is in the background of a script.
+    SIGINT is handled even if it was ignored before, as it is for a script's background jobs.
     """
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Interrupts:
     def __enter__(self) -> Interrupts:
         if threading.current_thread() is threading.main_thread():
             numbers = [signal.SIGINT, signal.SIGTERM]
-            if IS_UNIX and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as with nohup
+            if IS_UNIX and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # under nohup, SIGHUP stays ignored
                 numbers.append(signal.SIGHUP)
             self._before = {number: signal.signal(number, self._handle) for number in numbers}
         return self

@@ -44,17 +44,17 @@ class Settings:
     directory: Path
     nodes: int | None = None  # None: as many as the directory holds, or else NODES
     host: str = "127.0.0.1"
-    port: int = 8050  # of the first node; 0: any free ports
+    port: int = 8050  # the first node's port, which the others follow; 0 picks free ports
     election: str | None = None
     throwaway: bool = False  # kill the servers at the end, because nobody needs their data
     secure: bool = False
     registry_port: int | None = None  # None: the port below `port`
-    ready_timeout_s: float = 30.0  # until there is a leader that all nodes know
+    ready_timeout_s: float = 30.0  # how long to wait until all nodes know a leader
     node_flags: tuple[str, ...] = ()  # more options for each node
 
     @property
     def credentials(self) -> str:
-        """The administrator's credentials, or an empty string if the cluster is not secured."""
+        """The path of the administrator's credentials file, or an empty string if the cluster is not secured."""
         registry = self.directory.resolve() / "registry"
         is_secured = self.secure or is_exposed(self.host) or (registry / AUTHORITY).exists()
         return str(registry / ADMIN) if is_secured else ""
@@ -66,7 +66,8 @@ class Settings:
 
 @contextlib.contextmanager
 def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
-    """A registry and its nodes, in this order, ready to serve. They end with the `with` block.
+    """Start a registry and its nodes, wait until they serve, and yield them with the registry first. They are stopped
+    when the `with` block ends.
 
     Raises StartupError if the cluster is already running, a port is busy, or a server doesn't start, and BadRequest if
     `settings` can't be used.
@@ -76,12 +77,14 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
             raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
         registry = settings.directory / "registry"
-        has_run = registry.exists() and any(settings.directory.glob("n*/*"))  # a start may have been interrupted
+        # Look for node data, too: a first start that was interrupted may have left only the registry's directory.
+        has_run = registry.exists() and any(settings.directory.glob("n*/*"))
         if settings.credentials and has_run and not (registry / AUTHORITY).exists():
             raise StartupError(f"The cluster in {settings.directory} is not secured; give another --data-dir.")
         chosen = choose_ports(settings.host, settings.port, count, settings.registry_port)
         ports = [port or held.enter_context(hold_port(settings.host)) for port in chosen]
-        # Record the number of nodes now, in case this start is interrupted.
+        # Create the last node's directory now. If this start is interrupted, the next one reads the number of nodes
+        # from it.
         (settings.directory / f"n{count}").mkdir(0o700, exist_ok=True)
         say(f"Starting {plural(count, 'node')} …")
         children: list[Child] = []
@@ -110,7 +113,8 @@ def views_of(settings: Settings, nodes: Iterable[Child]) -> list[cluster_status.
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[TextIO]:
-    """Lock the directory, so that its cluster runs only once. Yields the file that says where it runs."""
+    """Lock the file `running` in `directory`, so that the cluster can't be started twice. Yields that file, to which
+    the caller writes the nodes' addresses."""
     try:
         directory.mkdir(0o700, parents=True, exist_ok=True)
         note = (directory / "running").open("a+", encoding="utf-8")
@@ -135,8 +139,11 @@ def _locked(directory: Path) -> Iterator[TextIO]:
 
 @contextlib.contextmanager
 def _server_lock(directory: Path) -> Iterator[int]:
-    """Lock the directory itself, and yield the descriptor for the servers to inherit. If this process is killed, they
-    hold the lock until they have left. So the next run waits here for their ports and their data."""
+    """Lock `directory` itself, and yield the descriptor for the servers to inherit.
+
+    If this process is killed, its servers hold the lock until they have exited. So the next run waits here until their
+    ports and data directories are free.
+    """
     lock = os.open(directory, os.O_RDONLY)
     try:
         deadline = time.monotonic() + 2 * STOP_TIMEOUT_S
@@ -152,7 +159,7 @@ def _server_lock(directory: Path) -> Iterator[int]:
         yield lock
     finally:
         with contextlib.suppress(OSError):
-            fcntl.flock(lock, fcntl.LOCK_UN)  # a fork of this process may keep the descriptor
+            fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if a fork still has the descriptor
         os.close(lock)
 
 
@@ -176,7 +183,8 @@ def _start_all(settings: Settings, ports: list[int], lock: int, children: list[C
     """Start the registry, then the nodes; `children` grows as they start. The first leader of a new cluster is n1."""
     is_new = not any(settings.directory.glob("*/*"))
     if is_new:
-        # A registry without this file first listens for the nodes of a cluster that it has forgotten. There is none.
+        # A registry that starts without a grant file first waits for nodes of a cluster that it may have forgotten. A
+        # new directory has no such cluster, so write an empty grant to skip that wait.
         with contextlib.closing(GrantFile(settings.directory / "registry")) as file:
             file.save(Grant())
     deadline = time.monotonic() + settings.ready_timeout_s
@@ -189,10 +197,12 @@ def _start_all(settings: Settings, ports: list[int], lock: int, children: list[C
         flags = ["-ra", registry.address, "--name", name, *settings.node_flags]
         if settings.election:
             flags += ["--election", settings.election]
-        if is_new and position > 1:  # it waits in vain for so many nodes, so it is n1 that creates the cluster
+        # A node founds a cluster only when --expect nodes have registered. That never happens with NODES_MAX, so n1 is
+        # the founder.
+        if is_new and position > 1:
             flags += ["--expect", str(NODES_MAX)]
         node = _child(settings, name, port, lock, flags)
-        if settings.credentials:  # a code is only used if the node has no certificate
+        if settings.credentials:  # the node ignores the code if it already has a certificate
             node.join = _join_code(settings)
         children.append(node)
         node.start()
@@ -209,7 +219,7 @@ def _child(settings: Settings, name: str, port: int, lock: int, flags: list[str]
 
 
 def _join_code(settings: Settings) -> str:
-    """A new code. The registry makes one only for a client of its Unix socket."""
+    """Get a new join code from the registry, which issues codes only over its Unix socket."""
     try:
         with connect([settings.socket_of("registry")], credentials="", unreachable_s=0) as client:
             return str(client.call({"op": "invite"}, timeout_s=settings.ready_timeout_s)["code"])
@@ -220,7 +230,7 @@ def _join_code(settings: Settings) -> str:
 
 
 def _await_ready(settings: Settings, nodes: list[Child]) -> None:
-    """Wait until all nodes are members, and there are as many voters as that allows."""
+    """Wait until all nodes have joined, and the cluster survives as many failures as their number allows."""
     deadline = time.monotonic() + settings.ready_timeout_s
     while True:
         views = views_of(settings, nodes)

@@ -17,7 +17,7 @@ FLAGS: Final = {
     "cache_mib": "--cache",
     "ballast_mib": "--ballast",
 }
-"""The keywords whose flag has another name."""
+"""The keywords whose command-line flag can't be derived from their name."""
 SWITCHES: Final = ("insecure", "repair", "accept_outdated")
 
 
@@ -54,7 +54,7 @@ def _is_default(keyword: str, value: object) -> bool:
 def _checked(keyword: str, value: object) -> str:
     flag = FLAGS.get(keyword, "--" + keyword.replace("_", "-"))
     if keyword in SWITCHES:
-        if value is not True:  # insecure="no" must not open the node
+        if value is not True:  # a string like insecure="no" is truthy, and must not turn security off
             raise StartupError(f"`{keyword}` can't be used: {value!r} is not True or False.")
         return flag
     parser = node_parser()

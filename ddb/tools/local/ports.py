@@ -13,9 +13,10 @@ from ddb.errors import BadRequest, StartupError
 
 
 def choose_ports(host: str, first: int, count: int, registry: int | None) -> list[int]:
-    """The registry's port, then those of `count` nodes, starting at `first`. Port 0 means any free one.
+    """Return the registry's port, followed by `count` consecutive ports for the nodes from `first` on. Port 0 means any
+    free one.
 
-    Raises StartupError if one can't be used, and names free ones.
+    Raises StartupError if a port can't be used. The message suggests free ones.
     """
     if first + count > 65536:
         raise BadRequest(f"{count} nodes don't fit between port {first} and port 65535. Choose another --port.")
@@ -34,10 +35,11 @@ def choose_ports(host: str, first: int, count: int, registry: int | None) -> lis
 
 @contextlib.contextmanager
 def hold_port(host: str) -> Iterator[int]:
-    """A free port that the system gives to no other program, even while the server that uses it is down.
+    """Reserve a free port during the `with` block, so that no other program gets it while its server is down.
 
-    A socket is bound to the port, but does not listen. Only Linux lets a server listen there all the same. Elsewhere
-    the port is 0, and so it is if `host` can't be used: the server will say why.
+    The port is held by a socket that is bound but does not listen. Only Linux lets a server listen on such a port, so
+    other systems get 0, which means any port. The result is also 0 if `host` can't be used, and the server then reports
+    why.
     """
     with contextlib.ExitStack() as stack:
         port = 0
@@ -73,6 +75,6 @@ def _port_problem(host: str, ports: Iterable[int]) -> str:
                 return f"Another program uses {wire.format_address(host, port)}"
             if error.errno == errno.EACCES:
                 return f"Only root may listen on port {port}"
-            reason = str(error.strerror).partition(" (while ")[0]  # Python repeats the address there
+            reason = str(error.strerror).partition(" (while ")[0]  # cut off the address, which Python appends
             raise BadRequest(f"{host} is not an address of this machine: {reason}. Choose another --host.") from None
     return ""

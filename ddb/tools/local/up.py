@@ -29,7 +29,8 @@ def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -
         with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:
             injector = FaultInjector(settings.directory.resolve() / FAULTS, children, say)
             announce(children)
-            # An interrupt within `Popen.poll` can leave its lock held, and then nobody could wait for that process.
+            # Defer Ctrl-C. A KeyboardInterrupt inside `Popen.poll` can leave its internal lock held, and waiting for
+            # that process would then hang.
             with interrupts.deferred():
                 while not interrupts.requested:
                     injector.poll()
@@ -39,7 +40,7 @@ def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -
 
 
 def description(settings: Settings, children: list[Child]) -> dict[str, Any]:
-    """The cluster as JSON, for programs."""
+    """Describe the running cluster as JSON, for `ddb up --json`."""
     registry, *nodes = children
     leader = cluster_status.leader_of(views_of(settings, nodes))
     return {
@@ -54,12 +55,13 @@ def description(settings: Settings, children: list[Child]) -> dict[str, Any]:
 
 
 def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator[str]:
-    """The cluster's status, and commands to try."""
+    """Yield the lines that `ddb up` prints when the cluster is ready: its status, and commands to try."""
     registry, *nodes = children
     views = views_of(settings, nodes)
     leader = cluster_status.leader_of(views)
     leading = next((node for node in nodes if leader and node.name == leader.name), nodes[0])
-    watched = next((node for node in nodes if node is not leading), leading)  # the reader is about to kill the leader
+    # Suggest the live page of a follower, because the commands below invite the user to kill the leader.
+    watched = next((node for node in nodes if node is not leading), leading)
     yield from cluster_status.status_lines(views, colour)
     yield ""
     yield f"The registry is at {registry.address}; data and logs are in {settings.directory}."
@@ -72,7 +74,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     ddb = _program()
     yield f"  {ddb} put city Oslo"
     yield f"  {ddb} get city"
-    if len(nodes) >= 3:  # two have no majority without the leader
+    if len(nodes) >= 3:  # a smaller cluster would not survive the kill
         yield f"  kill -9 {leading.pid}    # {leading.name}, the leader"
         yield f"  {ddb} get city"
     yield f"  {ddb} status"
@@ -81,7 +83,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
 
 
 def _program() -> str:
-    """This program as the user called it."""
+    """The command with which the user started ddb, such as `ddb` or `python3 -m ddb`, for use in examples."""
     called = sys.argv[0]
     name = Path(called).name
     if name == "__main__.py":

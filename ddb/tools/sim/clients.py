@@ -1,10 +1,10 @@
 """The simulated clients: what they ask, and how their calls travel over the simulated network.
 
-A client uses the production retry logic (client/transport/failover.py). What it saw goes into a history, which
-verify/checker.py judges at the end. There are few keys, so that clients meet. No value is written twice, so that a read
-shows which write it saw.
+A client uses the production retry logic (client/transport/failover.py). Its requests and replies are recorded in a
+history, which verify/checker.py checks at the end. There are few keys, so that clients often use the same one. No value
+is written twice, so that a read shows which write it saw.
 
-Some clients are impatient, some talk to one node only, and some accept stale reads.
+Some clients have short timeouts, some use only the nodes that they were given, and some reads are stale.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ddb.tools.verify import hostile_values
 from ddb.tools.verify.history import Operation
 
 Request = dict[str, Any]
-STALE_SHARE: Final = 0.15  # of the reads
+STALE_SHARE: Final = 0.15  # the fraction of reads that ask for stale data
 
 
 class Caller:
@@ -48,7 +48,8 @@ class Caller:
         self._continue(None)
 
     def _continue(self, answer: Answer | None) -> None:
-        """Give the result of its last step to the retry logic, and do the next step."""
+        """Pass `answer`, the result of the last step, to the retry logic. Then carry out the step that it asks for
+        next: a pause, or a request to a node."""
         steps = self._steps
         done = self._done
         assert steps is not None and done is not None
@@ -63,23 +64,26 @@ class Caller:
                 self._loop.call_later(step.seconds, lambda: self._continue(None))
                 return
             link = self._links.get(step.address)
-            if link is None or link.over:
+            if link is None or link.is_closed:
                 link = self._links[step.address] = _Link(self._loop, self._cluster, step)
             link.ask(step, self._continue)
 
 
 class _Link:
-    """A connection to a server, with one request under way at a time. It asks for no heartbeats, but reads the node's
-    clock for the deadlines of writes."""
+    """A simulated client's connection to a server, with one request in flight at a time.
+
+    Unlike the real client, it asks for no heartbeats. Like it, it reads the node's clock with a ping, so that a write
+    can carry a deadline on that clock.
+    """
 
     def __init__(self, loop: SimLoop, cluster: ClusterView, step: Exchange) -> None:
-        self.over = False
+        self.is_closed = False
         self._loop = loop
         self._handshake = Handshake(cluster, step.address)
         self._open = False
         self._sent = False
-        self._step: Exchange | None = None  # until it is sent
-        self._pinged_at: float | None = None  # while the reply is missing
+        self._step: Exchange | None = None  # the request that is waiting to be sent
+        self._pinged_at: float | None = None  # when the ping was sent, while its reply is outstanding
         self._answer: Callable[[Answer], None] | None = None
         self._alarm: SimAlarm | None = None
         timeout_s = max(min(step.connect_s, step.deadline_at - loop.now()), 0.001)
@@ -117,21 +121,21 @@ class _Link:
 
     def _received(self, payload: bytes) -> None:
         if self._pinged_at is None:
-            self._tell(payload)
+            self._deliver(payload)
         else:
             self._handshake.learn([PING], [payload], self._pinged_at, self._loop.now())
             self._pinged_at = None
             self._send()
 
     def _closed(self) -> None:
-        self.over = True
-        self._tell(Failed(self._channel.reason.lower(), sent=self._sent, connected=self._open))
+        self.is_closed = True
+        self._deliver(Failed(self._channel.reason.lower(), sent=self._sent, connected=self._open))
 
     def _late(self) -> None:
         self.close()
-        self._tell(Failed("no answer in time", sent=self._sent, connected=self._open))
+        self._deliver(Failed("no answer in time", sent=self._sent, connected=self._open))
 
-    def _tell(self, answer: bytes | Failed) -> None:
+    def _deliver(self, answer: bytes | Failed) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
         then = self._answer
@@ -141,7 +145,7 @@ class _Link:
 
     def close(self) -> None:
         """Close the connection without an answer."""
-        self.over = True
+        self.is_closed = True
         self._channel.on_close = None
         self._channel.close()
 
@@ -170,10 +174,10 @@ class Client:
         self._record = record
         self._count = 0
         self._retries = rng.random() < 0.5
-        self._stays = rng.random() < 0.3  # with the nodes that it knows
+        self._is_sticky = rng.random() < 0.3  # discovers no other nodes, and sometimes picks the node itself
         self._timeout_s = rng.choice([0.3, 1.0, 5.0])
         first = rng.sample(addresses, len(addresses))
-        self._caller = Caller(host, ClusterView(first[:2], discover=not self._stays), rng)
+        self._caller = Caller(host, ClusterView(first[:2], discover=not self._is_sticky), rng)
         self._loop = SimLoop(host)
         self._loop.call_later(rng.random() * pace_s, self._next)
 
@@ -186,32 +190,33 @@ class Client:
             self._ask(self._request())
 
     def _ask(self, request: Request) -> None:
-        at = self._rng.choice(self._addresses) if self._stays and self._rng.random() < 0.5 else None
+        at = self._rng.choice(self._addresses) if self._is_sticky and self._rng.random() < 0.5 else None
         operation = self.pending = Operation(self.name, request, self._host.clock.now)
         self._caller.call(request, at, self._timeout_s, lambda reply: self._ended(operation, reply))
 
     def _ended(self, operation: Operation, reply: Request | DdbError) -> None:
         self.pending = None
-        told = {"ok": False, "error": reply.code} if isinstance(reply, DdbError) else reply
-        self._record(Operation(self.name, operation.request, operation.called, self._host.clock.now, told))
-        again = self._retries and isinstance(reply, Timeout | OutcomeUnknown) and self._rng.random() < 0.7
+        result = {"ok": False, "error": reply.code} if isinstance(reply, DdbError) else reply
+        self._record(Operation(self.name, operation.request, operation.called, self._host.clock.now, result))
+        retry = self._retries and isinstance(reply, Timeout | OutcomeUnknown) and self._rng.random() < 0.7
         pause_s = self._rng.random() * 2 * self._pace_s
-        if again and not self.stopped:
-            self._loop.call_later(pause_s / 4, lambda: self._ask(self._again(operation.request)))
+        if retry and not self.stopped:
+            self._loop.call_later(pause_s / 4, lambda: self._ask(self._with_new_values(operation.request)))
         else:
             self._loop.call_later(pause_s, self._next)
 
     # --- requests
 
-    def _again(self, request: Mapping[str, Any]) -> Request:
-        """The same request with new values, so that the checker can tell which of the two was done."""
-        again = dict(request)
-        if again.get("op") == "put":
-            again["value"] = self._value()
+    def _with_new_values(self, request: Mapping[str, Any]) -> Request:
+        """Copy `request` for a retry, with fresh values in its puts. So the checker can tell which attempt took
+        effect."""
+        retry = dict(request)
+        if retry.get("op") == "put":
+            retry["value"] = self._value()
         for part in ("then", "ops"):
-            if part in again:
-                again[part] = [self._again(each) for each in again[part]]
-        return again
+            if part in retry:
+                retry[part] = [self._with_new_values(each) for each in retry[part]]
+        return retry
 
     def _value(self) -> Any:
         self._count += 1

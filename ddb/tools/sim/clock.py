@@ -1,4 +1,4 @@
-"""Simulated time: a queue of events that one thread works off.
+"""Simulated time: a queue of events that a single thread processes in order.
 
 Time jumps from one event to the next, so waiting costs nothing. Events that are due at the same time happen in the
 order in which they were scheduled, so a run depends on its seed alone.
@@ -12,9 +12,9 @@ from typing import Any, Protocol
 
 
 class Actor(Protocol):
-    """A simulated host: an event can belong to it, and is dropped when it has restarted since."""
+    """A simulated host that events can belong to. Its pending events are dropped when its program ends."""
 
-    life: int  # how often it has ended
+    life: int  # counts how often the host's program has ended
 
     def happens(self, fn: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Call `fn(*args)` on this host, now or as soon as it can."""
@@ -30,7 +30,8 @@ class Clock:
         self._number = 0
 
     def at(self, when: float, actor: Actor | None, fn: Callable[..., None], *args: Any) -> None:
-        """Schedule `fn(*args)` for the time `when`; on `actor`, if one is given and has not ended by then."""
+        """Schedule `fn(*args)` for the time `when`. With an `actor`, the call runs on that host, and is dropped if the
+        host's program has ended by then."""
         self._number += 1
         heappush(self._heap, (when, self._number, actor, 0 if actor is None else actor.life, fn, args))
 
@@ -39,7 +40,8 @@ class Clock:
         self.at(self.now + delay_s, actor, fn, *args)
 
     def run(self, until: float, steps: int) -> bool:
-        """Let up to `steps` events happen that are due before `until`. Returns whether there were so many."""
+        """Run up to `steps` events that are due before the time `until`. Returns False if there were fewer, and then
+        advances the time to `until`."""
         heap = self._heap
         while steps > 0:
             if not heap or heap[0][0] >= until:
@@ -58,5 +60,5 @@ class Clock:
         return True
 
     def step(self, until: float) -> bool:
-        """Let the next event happen, if it is due before `until`. Returns whether there was one."""
+        """Run the next event if it is due before the time `until`. Returns whether there was one."""
         return self.run(until, 1)

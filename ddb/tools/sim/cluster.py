@@ -1,7 +1,7 @@
 """A simulated cluster: a registry, nodes and clients on simulated hosts, and an operator who restarts what has ended.
 
-The programs are the production ones, put together as their own `main` does. The operator does what the documentation
-says, and no more: start a node again, with an empty data directory if it was removed from the cluster.
+The programs are the production ones, assembled as their own `main` does it. The simulated operator does only what the
+documentation tells a real one to do: restart a node, with an empty data directory if it was removed from the cluster.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ddb.client.transport.servers import ClusterView
 from ddb.cluster.repair import set_data_aside
@@ -40,11 +40,11 @@ from ddb.tools.verify.history import Operation
 from ddb.tracing.observer import observe
 
 NODES_MAX: Final = 7
-JOINING_MAX: Final = 2  # nodes that faults may add
-TICK_S_MAX: Final = 0.2  # a leader that ticks more slowly than every lease_expiry.LATE_S counts as paused
-REGISTRY_TICK_S: Final = 0.3  # 0.1 in production; that would only make the simulation slower
+JOINING_MAX: Final = 2  # how many nodes the fault `join` may add during a run
+TICK_S_MAX: Final = 0.2  # must stay below lease_expiry.LATE_S, or the leader would think that it had been paused
+REGISTRY_TICK_S: Final = 0.3  # production uses 0.1, which would only slow the simulation down
 RESTART_S: Final = 1.0  # how soon the operator starts a program again, unless a fault says otherwise
-LEADER_SHARE: Final = 0.6  # of the faults that hit one node, so many hit the leader
+LEADER_SHARE: Final = 0.6  # this fraction of the single-node faults is aimed at the leader
 NO_FALSE_ALARM: Final = "no node says that writes are lost while all disks keep their promises (raft.py)"
 UNDAMAGED: Final = "a node never refuses an undamaged disk (docs/architecture.md)"
 
@@ -73,9 +73,12 @@ class Plan:
 
 
 def draw_plan(rng: random.Random, nodes: int, election: str) -> Plan:
-    """Draw a plan at random. Small batches, small segments and frequent snapshots find more than the defaults would.
+    """Draw the settings of a run at random.
 
-    Faults find bugs, not busy healthy clusters. So ticks, heartbeats and clients are slower than by default."""
+    Batches and log segments are often tiny and checkpoints frequent, because that finds more bugs than the defaults.
+    Ticks, heartbeats and clients are slower than by default: bugs come from faults, so simulating more healthy traffic
+    would waste time.
+    """
     small = rng.random() < 0.7
     calm = rng.choice([1.0, 1.0, 2.0])
     return Plan(
@@ -112,6 +115,13 @@ def draw_plan(rng: random.Random, nodes: int, election: str) -> Plan:
         watchers=rng.choice([0, 0, 1, 2]),
         registry_ttl_s=rng.choice([3.0, 6.0, 6.0]),
     )
+
+
+class Loss(NamedTuple):
+    """The member `id` lost its data when the cluster had committed up to the index `committed`."""
+
+    id: str
+    committed: int
 
 
 class RegistryProgram:
@@ -158,13 +168,15 @@ class Cluster:
         self.lease_clients: list[LeaseClient] = []
         self.watchers: list[Watcher] = []
         self.operations: list[Operation] = []
-        self.restart_s: dict[str, float] = {}  # host -> when to start it again, after its next exit
+        self.restart_s: dict[str, float] = {}  # host -> the delay before its restart, after its next exit
         self.healed = False
-        self.may_lose_writes = False  # a disk has lost what it acknowledged, and nobody could notice in time
+        # Set once a fault has made a disk lose acknowledged entries undetectably. Only then may a node report lost
+        # writes.
+        self.may_lose_writes = False
         self.corrupted: set[str] = set()  # hosts with a flipped bit on their disk
-        self._damaged: dict[str, tuple[str, int]] = {}  # host -> the id whose data it lost, and what was committed then
-        self._copies: dict[str, tuple[SimDisk, tuple[str, ...]]] = {}  # the disk of a host, and the voters at that time
-        self._old_voters: dict[str, tuple[str, ...]] = {}  # that a host knew when its disk was restored
+        self._damaged: dict[str, Loss] = {}  # by host
+        self._copies: dict[str, tuple[SimDisk, tuple[str, ...]]] = {}  # host -> a disk copy, and the voters back then
+        self._old_voters: dict[str, tuple[str, ...]] = {}  # host -> the voters in the copy that was restored there
         self._starting: set[str] = set()  # hosts whose start is scheduled
         self._temporary: Host | None = None
         registry = self._host("registry")
@@ -196,7 +208,7 @@ class Cluster:
         host.start()
 
     def join_for(self, seconds: float) -> None:
-        """Start a node by mistake, and end it for good after so long."""
+        """Start an extra node, as a user might by mistake, and kill it for good after `seconds`."""
         if self._temporary is not None or not self.has_cluster or not self.registry_knows:
             return
         host = self._temporary = self._host("temporary")
@@ -205,7 +217,8 @@ class Cluster:
         self.clock.after(seconds, None, self._end_temporary)
 
     def _end_temporary(self) -> None:
-        """End the temporary node. If that would be one voter too many, try again later. After the faults it stays."""
+        """Kill the temporary node. If the cluster can't afford to lose another voter right now, try again later. Once
+        the faults are over, the node is left running."""
         if self.healed or self.node("temporary") is None:
             return
         if self.may_lose_data("temporary"):
@@ -253,7 +266,7 @@ class Cluster:
         return node
 
     def node(self, name: str) -> Node | None:
-        """The node that runs on the host `name`."""
+        """The node that is running on the host `name`, or None if it is down."""
         program = self.hosts[name].program
         return program if isinstance(program, Node) else None
 
@@ -282,28 +295,33 @@ class Cluster:
 
     @property
     def registry_knows(self) -> bool:
-        """Whether the registry knows the cluster. After it has lost its memory, no new node may start before it has
-        heard of the cluster again, or it would found a second one (discovery/founder_grant.py)."""
+        """Whether the registry is up and knows the cluster's id.
+
+        A registry whose disk was wiped must first learn of the cluster again. If a new node started before that, it
+        would found a second cluster (discovery/founder_grant.py).
+        """
         program = self.hosts["registry"].program
         return isinstance(program, RegistryProgram) and program.service.cluster is not None
 
     # --- what faults need
 
     def victim(self, where: float) -> str:
-        """The node that a fault hits, by a number from [0, 1)."""
+        """Choose the node that a fault hits. `where` is a random number in [0, 1), and low numbers choose the
+        leader."""
         if where < LEADER_SHARE and (leader := self.leader) in self.nodes:
             return leader
         return self.nodes[int(where * 1000) % len(self.nodes)]
 
     def nodes_from(self, where: float) -> list[str]:
-        """All nodes in random order, the victim first."""
+        """All nodes in an order that the random number `where` determines, with `victim(where)` first."""
         first = self.victim(where)
         others = [name for name in self.nodes if name != first]
         random.Random(int(where * 2**32)).shuffle(others)
         return [first, *others]
 
     def _may_be_damaged(self, hosts: set[str], votes_given_up: int) -> bool:
-        """Whether the others are a majority, also after so many more voters have left."""
+        """Whether a majority of voters remains if all `hosts` lose their data, and `votes_given_up` more voters leave.
+        This must hold in every configuration that a running node may still use."""
         rafts = [node.engine.replica.raft for node in self.running]
         configs = [config for raft in rafts for index, config in raft._configs if index > raft.commit]
         configs += [raft.config_at(raft.commit) for raft in rafts]
@@ -311,31 +329,36 @@ class Cluster:
         return len(hosts) <= (max(smallest - votes_given_up, min(smallest, VOTERS_MIN)) - 1) // 2
 
     def may_lose_data(self, name: str) -> bool:
-        """Whether the cluster survives if the disk of `name` loses durable data now. If so, it counts as damaged."""
+        """Whether the cluster would survive if the disk of `name` lost durable data now. If so, this also records the
+        host as damaged, because the caller is about to destroy that data."""
         if any(self.node(n) is None for n in self.nodes if n not in self.damaged):
-            return False  # it is unknown what the log of that node holds
+            return False  # another node is down, so we can't see which configuration its log has
         leaving = sum(node.is_leaving for node in self.running)
         if not self.has_cluster or not self._may_be_damaged({*self.damaged, name}, leaving):
             return False
         node = self.node(name)
         if node is None:
-            # The host may have a new member by now, which votes beside the lost one until that is forgotten.
+            # The node is down, so allow the fault only if this host already counts as damaged, and no other member has
+            # lived on it since. A new member there may be a voter while the lost one still is one, too.
             configs = [config for other in self.running for _, config in other.engine.replica.raft._configs]
             ids = {member.id for config in configs for member in config.members if member.name == name}
-            return name in self._damaged and ids <= {self._damaged[name][0]}  # otherwise another one's data is lost
-        if name in self._damaged and self._damaged[name][0] != node.identity.id:
+            # A second member's data would be a second loss.
+            return name in self._damaged and ids <= {self._damaged[name].id}
+        if name in self._damaged and self._damaged[name].id != node.identity.id:
             return False
-        self._damaged[name] = (node.identity.id, self.history.committed)
+        self._damaged[name] = Loss(node.identity.id, self.history.committed)
         return True
 
     @property
-    def damaged(self) -> dict[str, tuple[str, int]]:
-        """The hosts that have lost data and not recovered it yet: the member's id, and what was committed then."""
+    def damaged(self) -> dict[str, Loss]:
+        """The hosts that have lost data and not recovered yet. Each maps to the id of the member that lost it, and the
+        commit index at that time."""
         self._damaged = {host: was for host, was in self._damaged.items() if not self._has_recovered(host, *was)}
         return self._damaged
 
     def _has_recovered(self, name: str, id: str, committed: int) -> bool:
-        """Whether the member `id` has its data again, or is no member any more."""
+        """Whether the member `id` has caught up to the index `committed` again, or has been removed from the
+        cluster."""
         node = self.node(name)
         if node is not None and node.identity.id == id:
             return not node.engine.replica.state.corrupt and node.engine.replica.machine.applied >= committed
@@ -344,18 +367,21 @@ class Cluster:
             return False
         raft = leader.engine.replica.raft
         if any(node.engine.replica.raft.term > raft.term for node in self.running):
-            return False  # it has been replaced, and does not know that yet
+            return False  # this leader is outdated, so its configuration may be, too
         return raft.config_at(raft.commit).member(id) is None and raft.config.member(id) is None
 
     def copy_disk(self, name: str, voters: tuple[str, ...]) -> None:
-        """Copy the disk of `name`, which is down. The last node there knew these `voters`."""
+        """Keep a copy of the disk of the stopped host `name`, for `restore_disk`. `voters` are those that its node last
+        knew."""
         self._copies[name] = self.hosts[name].disk.copy(), voters
 
     def may_restore(self, name: str) -> bool:
-        """Whether there is a copy of the disk of `name`, and all other nodes have seen a later start of that node.
+        """Whether a fault may replace the disk of `name` by its older copy, without exceeding what ddb promises to
+        survive.
 
-        Nodes that go back to when they were a majority, perhaps a single one, would be a cluster of their own if they
-        reach none of the others.
+        All other running nodes must have seen a later start of that node, so that they recognize its data as old. And
+        the nodes with old data must not be a majority of the voters that they knew back then, or they could form a
+        second cluster.
         """
         node = self.node(name)
         if node is None or name not in self._copies:
@@ -400,13 +426,13 @@ class Cluster:
         node, host = self.node(name), self.hosts[name]
         damaged = set(self.damaged)
         if damaged and not self._may_be_damaged(damaged, votes_given_up=1):
-            return  # the leader may take the vote of this node before it notices that another one is gone
+            return  # this node might give up its vote while a damaged one still counts as a voter, leaving no majority
         if node is not None and not host.paused:
             self.restart_s[name] = restart_s
             host.happens(node.leave, ())
 
     def heal(self) -> None:
-        """End all faults, and start everything soon."""
+        """End all faults on all hosts and links. From now on, a program that exits is restarted within RESTART_S."""
         self.healed = True
         self.network.chances.loss = self.network.chances.repeat = self.network.chances.reorder = 0.0
         for host in list(self.hosts.values()):
@@ -419,7 +445,8 @@ class Cluster:
     # --- the operator
 
     def _exited(self, host: Host, error: BaseException | None) -> None:
-        """The program on `host` has ended with `error`, or has left if that is None."""
+        """React as an operator would when the program on `host` has ended: restart it, after wiping its disk if that is
+        needed. `error` is None after a graceful shutdown."""
         name = host.name
         why = str(error or "it has left")
         restart_s = self.restart_s.pop(name, RESTART_S)
@@ -428,13 +455,14 @@ class Cluster:
             host.die(power=host.rng.random() < 0.6)
             self.count("crash between two effects")
         elif isinstance(error, Removed):
-            if self.registry_knows:  # otherwise the operator waits, and the node is told again
+            # Wipe the node only if the registry knows the cluster. If not, it restarts as it is, and gets here again.
+            if self.registry_knows:
                 self.wipe(name)
                 self.count("removed node joined as a new one")
         elif isinstance(error, CorruptLog | CorruptStore | CorruptIdentity):
             if name not in self.corrupted:
                 raise Violation(UNDAMAGED, name, why)
-            if self.registry_knows:  # otherwise the operator waits: a node without data might found a second cluster
+            if self.registry_knows:  # otherwise wait, because a node without data might found a second cluster
                 self.wipe(name)
                 self.count("damaged node joined as a new one")
         elif isinstance(error, WritesLost) and not self.may_lose_writes:
@@ -497,7 +525,8 @@ class Cluster:
     # --- the end
 
     def why_not_settled(self) -> str | None:
-        """What is missing until all nodes agree and survive as many failures as they can. None if nothing is."""
+        """Say why the cluster has not fully recovered yet, or return None if it has. It has recovered when all nodes
+        run, follow one leader, have the same state, and survive as many failures as their number allows."""
         for name in self.nodes:
             if self.node(name) is None:
                 return f"{name} is down"

@@ -1,12 +1,11 @@
 """A disk in memory that loses unsynced data, tears writes, fills up and fails. The simulator and the tests use it.
 
-It is as unkind as POSIX allows:
-
-- Of what was written since a file's last fdatasync, any sectors may survive a crash. The file's length may be the old
+It shows the worst behaviour that POSIX allows:
+- Of the data written since a file's last fdatasync, any sectors may survive a crash. The file's length may be the old
   or the new one, and missing sectors are zeros. Each name that was created, replaced or removed since the directory's
   last fsync may be as it was before or as it is now.
-- An fdatasync that fails has thrown away what it should have saved, and the next one succeeds. Kernels do so (Rebello
-  et al., "Can Applications Recover from fsync Failures?", ATC 2020).
+- A failed fdatasync discards the data that it should have saved, and the next one reports success. Real kernels do that
+  (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
 - After `Crash` was raised, every operation raises it until the disk is started again. So a dead process changes
   nothing.
 
@@ -31,7 +30,8 @@ from ddb.storage.disk import Disk
 from ddb.tools.sim.sqlite import SimConnection, sqlite_error
 
 SECTOR_BYTES: Final = 16  # small, so that short records tear too
-SURVIVAL: Final = (0.0, 0.1, 0.5, 0.9, 1.0)  # how likely a sector survives a crash; drawn for each file
+# The probability that an unsynced sector survives a crash. One of these is drawn for each file.
+SURVIVAL: Final = (0.0, 0.1, 0.5, 0.9, 1.0)
 
 
 class Crash(BaseException):
@@ -50,7 +50,9 @@ class File:
         self.written: list[tuple[int, int]] = []
         self.version = 0  # changes whenever `now` does
         self.atomic = False  # the unsynced data is one commit of a database: it survives as a whole or not at all
-        self.maybe: tuple[bytes, bool] | None = None  # a commit that was interrupted or failed, and may have happened
+        # A database commit that was interrupted or failed, and so may or may not survive: its content, and whether it
+        # is atomic.
+        self.maybe: tuple[bytes, bool] | None = None
 
     def write(self, data: bytes, offset: int) -> None:
         """Write `data` at `offset`. A gap before it is filled with zeros."""
@@ -97,13 +99,15 @@ class File:
             self.sync()
 
     def fail_to_sync(self, rng: random.Random | None) -> None:
-        """Lose what was written since the last fdatasync, or the part that `rng` chooses. It stays visible."""
+        """Simulate a failed fdatasync. The unsynced data will never become durable, except for a part that `rng`
+        chooses. Reads still see all of it, as they would in the page cache."""
         if rng is not None:
             self.durable = self._survivors(rng)
         self.written.clear()
 
     def drop_cache(self) -> None:
-        """Make visible what a failed fdatasync has lost."""
+        """Simulate dropping the page cache: from now on, reads no longer see the data that a failed fdatasync has
+        lost."""
         left = self.durable[: len(self.now)].ljust(len(self.now), b"\0")
         for start, end in self.written:
             left[start:end] = self.now[start:end]
@@ -111,7 +115,8 @@ class File:
         self.version += 1
 
     def die(self, rng: random.Random) -> None:
-        """The process died. A commit that was under way has happened or not."""
+        """Simulate the death of the process. If a database commit was under way, `rng` decides whether it took
+        effect."""
         if self.maybe is not None:
             content, whole = self.maybe
             self.maybe = None
@@ -120,7 +125,7 @@ class File:
                 self.atomic = whole
 
     def crash(self, rng: random.Random) -> None:
-        """The machine lost its power: keep what survives."""
+        """Simulate a power loss: keep the durable content, and a random part of the unsynced writes."""
         self.die(rng)
         if self.written or self.now != self.durable:
             self.durable = self._survivors(rng)
@@ -150,7 +155,7 @@ class File:
 
 @dataclass(slots=True)
 class Fault:
-    """A failure to come (see `SimDisk.fail`)."""
+    """A planned failure of a disk operation. `SimDisk.fail` explains the fields."""
 
     operation: str
     errno: int
@@ -170,7 +175,7 @@ class Fault:
 class SimDisk(Disk):
     """A `ddb.storage.disk.Disk` for one process.
 
-    - `room_bytes` can still be allocated. None means no limit.
+    - `room_bytes` is the free space. None means no limit.
     - After `crash_at` changing operations, the next one raises Crash. `changes` counts them.
     - `on_change(operation, path)` is called before each change, and may raise Crash.
     - `calls` counts all operations by name. A commit of a database is called "commit".
@@ -260,7 +265,7 @@ class SimDisk(Disk):
         self.directories.update(dict.fromkeys(path.parents))
 
     def copy(self) -> SimDisk:
-        """A new disk without faults, on which all that is visible here is durable."""
+        """Return a new disk without faults that has the current content of this one, all of it durable."""
         other = SimDisk()
         other.directories.update(self.directories)
         for path, file in self.names.items():
@@ -380,7 +385,8 @@ class SimDisk(Disk):
         return bytes(file.now[offset : offset + count])
 
     def pwrite(self, handle: int, data: bytes, offset: int) -> int:
-        """If the write fails or a crash interrupts it, any part of it may be there."""
+        """Write `data` at `offset`. If the write fails or a crash interrupts it, any part of the data may be in the
+        file."""
         file = self._file(handle)
         if handle in self._reading:
             raise OSError(errno.EBADF, "Bad file descriptor")
@@ -418,7 +424,8 @@ class SimDisk(Disk):
             file.truncate(size)
 
     def fdatasync(self, handle: int) -> None:
-        """If it fails, it loses what it should have saved."""
+        """Make the file durable. If a planned fault makes this fail, the unsynced data is lost
+        (`File.fail_to_sync`)."""
         file = self._file(handle)
         try:
             self._called("fdatasync", file.path)
@@ -429,7 +436,8 @@ class SimDisk(Disk):
         file.sync()
 
     def database(self, path: Path) -> sqlite3.Connection:
-        """Connections to one file see each other's commits. If two write at once, the second can't commit."""
+        """Open the SQLite database at `path`. Connections to one file see each other's commits. If two write at once,
+        the second can't commit."""
         try:
             self._called("database", path)
             file = self._existing(path)
@@ -441,7 +449,8 @@ class SimDisk(Disk):
 
     @contextmanager
     def flushing(self, path: Path, handle: int) -> Iterator[None]:
-        """Nothing to do: here, no fsync delays another."""
+        """Does nothing. The real disk flushes a large file in the background so that it does not delay other fsyncs,
+        but simulated fsyncs never delay each other."""
         yield
 
     def commit(self, file: File, content: bytes, durable: bool) -> None:
@@ -480,7 +489,8 @@ class SimDisk(Disk):
             self._strike(operation, path)
 
     def _strike(self, operation: str, path: Path) -> None:
-        struck = [fault for fault in self.faults if fault.strikes(operation, path)]  # each one counts the call
+        # Ask every fault, even after one has struck, because each must count this call.
+        struck = [fault for fault in self.faults if fault.strikes(operation, path)]
         if struck:
             raise OSError(struck[0].errno, f"simulated failure of {operation}", str(path))
 
@@ -497,7 +507,8 @@ class SimDisk(Disk):
             raise
 
     def _fitting(self, data: bytes, grows: int) -> bytes:
-        """The part of `data` that there is room for, if the file would grow by `grows` bytes. Takes the room."""
+        """Return as much of `data` as fits on the disk, and subtract that from the free space. `grows` is by how many
+        bytes all of `data` would extend the file. Raises OSError if nothing fits."""
         assert self.room_bytes is not None
         grows = max(0, grows)
         if grows > self.room_bytes:
@@ -512,7 +523,7 @@ class SimDisk(Disk):
         self.connections.pop(handle, None)
 
     def _give_back(self, file: File | None) -> None:
-        """The file is deleted or replaced: its room is free again."""
+        """Add the size of a deleted or replaced `file` to the free space."""
         if self.room_bytes is not None and file is not None:
             self.room_bytes += len(file.now)
 
@@ -520,7 +531,7 @@ class SimDisk(Disk):
         return sum(len(file.now) for file in self.names.values())
 
     def _revive(self, used_before: int) -> None:
-        """Start again for a new process."""
+        """Bring the disk back up for a new process: close all handles and locks, and recompute the free space."""
         for handle in list(self.connections):
             self.connections[handle].close()
         for table in (self.handles, self.locks, self._reading):

@@ -1,8 +1,8 @@
 """The faults of a simulation: what goes wrong, when, and for how long.
 
-The schedule is drawn from the seed before the run begins, so it can be shown, shortened and replayed. Which node
-leads is only known when a fault strikes. Faults that destroy data never hit more members at a time than the cluster
-survives. All others may hit all members at once.
+The schedule is drawn from the seed before the run begins, so it can be printed, shortened and replayed. The node that a
+fault hits is chosen only when it strikes, because that depends on who leads. Faults that destroy data never hit more
+members at a time than the cluster survives. All other faults may hit all members at once.
 
 Each seed draws which kinds of faults it uses. Runs with a few kinds find more than runs with all of them, because
 faults mask one another (Groce et al., "Swarm Testing", ISSTA 2012).
@@ -25,21 +25,22 @@ Links = list[tuple[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault at `at_s`. It ends `for_s` later if it can be undone. `where` decides which hosts it hits, and `how` its
-    variant; both are numbers from [0, 1)."""
+    """A fault that strikes at the simulated time `at`. If it can be undone, it ends `for_s` later. `where` chooses the
+    hosts that it hits, and `how` its variant. Both are random numbers in [0, 1)."""
 
-    at_s: float
+    at: float
     kind: str
     for_s: float
     where: float
     how: float
 
     def __str__(self) -> str:
-        return f"{self.kind} at {self.at_s:.3f} s for {self.for_s:.3f} s"
+        return f"{self.kind} at {self.at:.3f} s for {self.for_s:.3f} s"
 
 
-def draw_faults(rng: random.Random, until_s: float, kinds: tuple[str, ...] | None) -> list[Fault]:
-    """The schedule of one run, in the order of time. Without `kinds`, some of `KINDS` are drawn."""
+def draw_faults(rng: random.Random, until: float, kinds: tuple[str, ...] | None) -> list[Fault]:
+    """Draw the faults of one run, sorted by time, up to the simulated time `until`. They are of the given `kinds`, or
+    else of a random subset of `KINDS`."""
     chosen = list(KINDS) if kinds is None else [kind for kind in ALL_KINDS if kind in kinds]
     if kinds is None:
         share = rng.choice([0.15, 0.3, 0.6, 1.0])
@@ -48,11 +49,11 @@ def draw_faults(rng: random.Random, until_s: float, kinds: tuple[str, ...] | Non
     if not chosen:
         return faults
     pause_s = rng.choice([0.3, 1.0, 3.0])
-    at_s = 1.0 + rng.expovariate(1 / pause_s)
-    while at_s < until_s:
+    at = 1.0 + rng.expovariate(1 / pause_s)
+    while at < until:
         for_s = rng.choice([0.05, 0.5, 2.0, 6.0, 12.0]) * (0.5 + rng.random())
-        faults.append(Fault(at_s, rng.choice(chosen), for_s, rng.random(), rng.random()))
-        at_s += rng.expovariate(1 / pause_s)
+        faults.append(Fault(at, rng.choice(chosen), for_s, rng.random(), rng.random()))
+        at += rng.expovariate(1 / pause_s)
     return faults
 
 
@@ -80,7 +81,8 @@ def _isolate(fault: Fault, cluster: Cluster) -> Undo:
 
 
 def _one_way(fault: Fault, cluster: Cluster) -> Undo:
-    """One node can't send, or can't receive: to or from all others, or a single one."""
+    """Block one direction only: a node can't send, or can't receive. That affects its links to all nodes, or to just
+    one."""
     victim, *others = cluster.nodes_from(fault.where)
     variant = int(fault.how * 4)
     links = [(victim, other) for other in (others[:1] if variant % 2 else others)]
@@ -173,7 +175,7 @@ def _set_chance(cluster: Cluster, name: str, chance: float) -> Undo:
 
 
 def _kill(fault: Fault, cluster: Cluster) -> None:
-    """kill -9, and a restart."""
+    """Kill a node as `kill -9` does, and restart it later."""
     cluster.kill(cluster.victim(fault.where), power=False, restart_s=fault.for_s)
 
 
@@ -194,7 +196,7 @@ def _blackout(fault: Fault, cluster: Cluster) -> None:
 
 
 def _crash_point(fault: Fault, cluster: Cluster) -> None:
-    """A program dies before one of its next effects."""
+    """Crash a node just before one of its next disk writes or network sends, and restart it later."""
     host = cluster.hosts[cluster.victim(fault.where)]
     host.crash_in = int(fault.how * 40)
     host.crash_only = (None, "send", "fdatasync", "pwrite", None)[int(fault.how * 1000) % 5]
@@ -202,7 +204,7 @@ def _crash_point(fault: Fault, cluster: Cluster) -> None:
 
 
 def _pause(fault: Fault, cluster: Cluster) -> Undo:
-    """SIGSTOP, and SIGCONT."""
+    """Freeze a node as SIGSTOP does, and let it continue when the fault ends."""
     host = cluster.hosts[cluster.victim(fault.where)]
     if host.program is None:
         return None
@@ -211,7 +213,7 @@ def _pause(fault: Fault, cluster: Cluster) -> Undo:
 
 
 def _restart(fault: Fault, cluster: Cluster) -> None:
-    """SIGTERM, and a restart."""
+    """Shut a node down gracefully as SIGTERM does, and restart it later."""
     cluster.terminate(cluster.victim(fault.where), restart_s=fault.for_s)
 
 
@@ -236,7 +238,7 @@ def _slow_disk(fault: Fault, cluster: Cluster) -> Undo:
 
 
 def _stalled_disk(fault: Fault, cluster: Cluster) -> Undo:
-    """One disk finishes no fsync of the log."""
+    """On one host, every fsync of the log hangs until the fault ends."""
     host = cluster.hosts[cluster.victim(fault.where)]
     host.is_stalled = True
     return lambda: setattr(host, "is_stalled", False)
@@ -271,20 +273,21 @@ def _flip(fault: Fault, cluster: Cluster) -> None:
         cluster.corrupted.add(name)
         path = files[int(fault.how * len(files))]
         last_group = max((line.group for line in lines(disk.content(path))), default=None)
-        disk.flip(path, cluster.rng, below=last_group)  # damage in the last group can't be told from a torn write
+        # Spare the records of the last fdatasync. A node would mistake damage there for a torn write, and cut them off.
+        disk.flip(path, cluster.rng, below=last_group)
         cluster.count(f"bit flipped in {'the log' if path.suffix == '.log' else 'the snapshot'}")
 
 
 def _lost_tail(fault: Fault, cluster: Cluster) -> None:
-    """A disk loses the end of the log, which it had called durable. A node can't tell that from a torn write, so
-    this shows what breaks on a disk that lies."""
+    """A disk loses the end of the log although it had reported it as durable. A node can't tell that from a torn write,
+    so this fault shows what breaks on a disk that lies."""
     name = cluster.victim(fault.where)
     disk = cluster.hosts[name].disk
     if not cluster.may_lose_data(name):
         return
     cluster.kill(name, power=True, restart_s=fault.for_s)
     cluster.may_lose_writes = True
-    cluster.history.forget(cluster.damaged[name][0])
+    cluster.history.forget(cluster.damaged[name].id)
     last = max((path for path in disk.names if path.suffix == ".log" and disk.content(path)), default=None)
     if last is not None:
         content = disk.content(last).rstrip(b"\0\n")
@@ -319,7 +322,7 @@ def _restore(fault: Fault, cluster: Cluster) -> None:
 
 
 def _registry_down(fault: Fault, cluster: Cluster) -> None:
-    """The registry dies, at once or before one of its next effects."""
+    """The registry crashes, either at once or just before one of its next disk writes or network sends."""
     registry = cluster.hosts["registry"]
     if fault.how > 0.7 and registry.program is not None:
         registry.crash_in = int((fault.how - 0.7) * 40)
@@ -329,7 +332,8 @@ def _registry_down(fault: Fault, cluster: Cluster) -> None:
 
 
 def _registry_wiped(fault: Fault, cluster: Cluster) -> None:
-    """The registry loses its memory while all nodes run, so that they can tell it again."""
+    """The registry loses its data. This happens only while all nodes are running, so that it can relearn the cluster
+    from them."""
     if cluster.all_belong:
         cluster.kill("registry", power=True, restart_s=fault.for_s)
         cluster.hosts["registry"].disk.wipe()
@@ -352,7 +356,7 @@ def _temporary_node(fault: Fault, cluster: Cluster) -> None:
 
 
 def _remove(fault: Fault, cluster: Cluster) -> None:
-    """An operator removes a member. If one has lost its data, that one is removed."""
+    """An operator removes a member. If a member has lost its data, the operator removes that member."""
     node = cluster.node(cluster.victim(fault.where))
     ids = [id for id, _ in cluster.damaged.values()] or ([node.identity.id] if node is not None else [])
     if ids:
@@ -412,4 +416,4 @@ ALL_KINDS: Final = {
     "lost-tail": _lost_tail,
     "registry-slow": _registry_slow,
 }
-"""Also those that strike only if `--faults` names them."""
+"""All kinds of faults: `KINDS`, and some more that occur only if `--faults` names them."""

@@ -1,11 +1,11 @@
 """A simulated host: clocks, a disk, and the one program that runs on it.
 
-A program sees its `SimOperatingSystem` and nothing else. Each change of the disk and each send is an *effect*. A crash
-can only make a difference between two effects, so crash points are counted in effects. A dead program has no more
-effects: neither its `finally` blocks nor its timers change anything.
+A program sees its `SimOperatingSystem` and nothing else. Each change of the disk and each send is an *effect*. Others
+can observe a program only by its effects, so a planned crash happens after a given number of them. A dead program has
+no more effects: neither its `finally` blocks nor its timers change anything.
 
-The program's threads take turns in the simulation. The loop still learns a moment later what a thread has done, and a
-program that is killed may have done part of what its threads were busy with.
+The program's threads are simulated by events on the same clock. As with real threads, the event loop learns of their
+results a moment later, and a program that is killed may have finished only part of their work.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ WALL_MS: Final = 1_700_000_000_000  # the time of day when a simulation begins
 FSYNC_S: Final = 0.001
 VERY_SLOW_FSYNC_S: Final = 0.6
 BACKGROUND_S: Final = 0.005
-SLOW_S: Final = 0.1  # for the second worker of a program, so that writes go on while it writes a checkpoint
+SLOW_S: Final = 0.1  # a job of a program's second worker takes this long, so that writes overlap with a checkpoint
 BUSY_S: Final = 0.002  # how long an event waits at most for a busy host
-SWITCH_S: Final = 0.00005  # from one thread to another
+SWITCH_S: Final = 0.00005  # the delay until the event loop learns a thread's result
 EFFECTS_CUT_SHORT: Final = 6  # how many effects a thread may still have when its program is killed
 
 Event = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class Program(Protocol):
-    """What runs on a host."""
+    """A program that runs on a host: a node or the registry."""
 
     def close(self) -> None:
         """End in an orderly way. May be called twice."""
@@ -63,28 +63,31 @@ class Host:
         self.disk.on_change = self.effect
         self.life = 0
         self.down = False
-        self.rate = 1.0  # of its monotonic clock
-        self.ahead_s = 0.0  # of its monotonic clock
+        self.rate = 1.0  # the speed of this host's monotonic clock, relative to simulated time
+        self.ahead_s = 0.0  # the offset of this host's monotonic clock from simulated time
         self.jumped_s = 0.0  # the sum of all jumps of its monotonic clock
         self.wall_ahead_ms = 0
         self.fsync_s = FSYNC_S
-        self.is_stalled = False  # its disk finishes no fsync of the log
+        self.is_stalled = False  # while this is set, fsyncs of the log hang
         self.dirty: list[Connection] = []
         self.ends: dict[int, Connection] = {}
         self.listener: Listener | None = None
-        self.crash_in: int | None = None  # crash after so many effects
-        self.crash_only: str | None = None  # count only effects of this kind
+        self.crash_in: int | None = None  # the program crashes after this many more effects
+        self.crash_only: str | None = None  # if set, only effects of this kind count for `crash_in`
         self.program: Program | None = None
         self.boot: Callable[[SimOperatingSystem], Program] | None = None
         self.on_turn_done: Callable[[Host], None] = lambda host: None
         self.on_exit: Callable[[Host, BaseException | None], None] = lambda host, error: None
-        self.superseded: Superseded | None = None  # why the last program gave its data up, if it did
+        self.superseded: Superseded | None = None  # the error, if the last program ended because its data was outdated
         self.paused = False
-        self.busy = 0.0  # how likely an event has to wait, and then shares a turn with those that come meanwhile
+        # The probability that an event is delayed. It is then handled in one turn with all events that arrive
+        # meanwhile.
+        self.busy = 0.0
         self.threads: list[SimWriter | SimBackground] = []
         self._cut_off: list[Connection] = []  # connections that the last loss of power ended silently
         self._waiting: list[Event] = []
-        self._waiting_since: float | None = None  # by its monotonic clock; also while the waiting events are handled
+        # When the first waiting event arrived, by this host's clock. It stays set while those events are being handled.
+        self._waiting_since: float | None = None
         self._posted: deque[Event] = deque()
         self._in_turn = False
         self._loop: SimLoop | None = None
@@ -94,12 +97,12 @@ class Host:
         return f"{self.name}: {self.program!r}" if self.program is not None else f"{self.name} is down"
 
     def now(self) -> float:
-        """The time of its monotonic clock."""
+        """The current time on this host's monotonic clock."""
         return self.ahead_s + self.rate * self.clock.now
 
     @property
     def arrived_at(self) -> float:
-        """When the bytes arrived that the program reads now, by its monotonic clock."""
+        """When the bytes that the program is now reading arrived, by this host's monotonic clock."""
         return self.now() if self._waiting_since is None else self._waiting_since
 
     def start(self) -> None:
@@ -140,8 +143,8 @@ class Host:
             self._waiting_since = None
 
     def _turn(self, events: list[Event]) -> None:
-        """One turn, in the order of `loop.Loop`: the events, posted calls, `on_turn`, then one send for each
-        connection."""
+        """Run one turn of the event loop, in the same order as `loop.Loop`: the events, the posted calls, the `on_turn`
+        callbacks, and then one send for each connection."""
         self._in_turn = True
         try:
             for fn, args in events:
@@ -189,7 +192,8 @@ class Host:
     # --- crashes, pauses and exits
 
     def effect(self, what: str, path: object = None) -> None:
-        """The program is about to have an effect. Raises Crash if it dies before that."""
+        """Count an effect (a disk change or a send) that the program is about to have. Raises Crash if the program is
+        dead, or if its planned crash is due."""
         if self.down:
             raise Crash
         if self.crash_in is not None and (self.crash_only is None or self.crash_only == what):
@@ -208,12 +212,12 @@ class Host:
         self.clock.after(0.0, None, self._catch_up, self.life)
 
     def die(self, power: bool) -> None:
-        """Kill the program. With `power` the host loses its power: unsynced writes are lost, and no connection is
-        closed."""
+        """Kill the program. With `power`, the whole host loses power: unsynced writes may be lost, and its peers are
+        not told that the connections have ended."""
         if not self.down:
             for thread in self.threads:
                 effects = self.rng.randrange(EFFECTS_CUT_SHORT + 1)
-                if effects:  # the last one is not done, or only in part
+                if effects:  # let the thread go on, and crash it at its last effect, which stays undone or partial
                     self.crash_in, self.crash_only = effects - 1, None
                     thread.cut_short()
         self.down = power
@@ -226,7 +230,7 @@ class Host:
             self.disk.restart(self.rng)
 
     def _end(self, error: Exception | None) -> None:
-        """The program ends by itself."""
+        """Clean up after a program that has exited without being killed, with `error` or gracefully."""
         program = self.program
         try:
             if program is not None:
@@ -274,7 +278,7 @@ class SimAlarm:
         self._fn = None
 
     def fire(self) -> None:
-        """The time has come."""
+        """Call the timer's function unless it was cancelled. A repeating timer schedules its next call first."""
         if self._fn is not None:
             if self._interval_s is not None:
                 self._host.clock.after(self._interval_s / self._host.rate, self._host, self.fire)
@@ -282,8 +286,8 @@ class SimAlarm:
 
 
 class SimLoop:
-    """The event loop of a program, for one life of it. It stands in the place of a `net.loop.Loop`, and
-    tests/tools/sim/test_contract.py holds both to the same behaviour."""
+    """The simulated event loop of one run of a program. It replaces `net.loop.Loop`, and
+    tests/tools/sim/test_contract.py checks that both behave the same."""
 
     def __init__(self, host: Host) -> None:
         self.on_turn: list[Callable[[], None]] = []
@@ -329,7 +333,7 @@ class SimLoop:
 
 
 class SimWriter(LogWriter):
-    """The log's writer. An event `fsync_s` later does the work of its thread."""
+    """A LogWriter without a thread. An event on the simulated clock does the thread's work, about `fsync_s` later."""
 
     def __init__(
         self,
@@ -342,9 +346,9 @@ class SimWriter(LogWriter):
         self._host = host
         self._busy = False
         host.threads.append(self)
-        super().__init__(log, self._tell, on_saved, on_failure, on_space)
+        super().__init__(log, self._post_to_loop, on_saved, on_failure, on_space)
 
-    def _tell(self, fn: Callable[..., None], *args: Any) -> None:
+    def _post_to_loop(self, fn: Callable[..., None], *args: Any) -> None:
         self._host.clock.after(SWITCH_S, self._host, fn, *args)
 
     def start(self) -> None:
@@ -352,8 +356,11 @@ class SimWriter(LogWriter):
 
     @property
     def is_quick(self) -> bool:
-        """Alternates, because a quick disk and a slow one have different crash points. A save in place takes no
-        simulated time, so a very slow disk is never quick."""
+        """Whether the next save may run directly on the event loop, instead of in the writer's thread.
+
+        The answer alternates, so that crashes are tested on both paths. A direct save takes no simulated time, so it is
+        never allowed on a very slow disk.
+        """
         host = self._host
         return self._last_save_id % 2 == 0 and not host.is_stalled and host.fsync_s < VERY_SLOW_FSYNC_S
 
@@ -371,7 +378,7 @@ class SimWriter(LogWriter):
     def _work(self) -> None:
         if not self._stopping.is_set():
             taken = self.take()
-            if not self.failed:  # a save in place may have failed: then nothing is written any more
+            if not self.failed:  # after a direct save has failed, nothing more may be written
                 self._try(taken)
 
     def _try(self, taken: int) -> None:
@@ -407,7 +414,7 @@ class SimWriter(LogWriter):
                 self.fail(error)
 
     def cut_short(self) -> None:
-        """The program is killed: go on until the next effect raises Crash."""
+        """Simulate the thread's last moments when the program is killed: work on until an effect raises Crash."""
         with contextlib.suppress(Crash):
             self._finish()
 
@@ -452,21 +459,21 @@ class SimBackground(Worker):
             return None, error
 
     def close(self) -> None:
-        """Do the queued jobs, and report none of them."""
+        """Run the queued jobs, without calling their `done` callbacks."""
         if not self._closed:
             self._closed = True
             while self._jobs:
                 self._do(self._jobs.popleft()[0])
 
     def cut_short(self) -> None:
-        """The program is killed: go on until the next effect raises Crash."""
+        """Simulate the thread's last moments when the program is killed: work on until an effect raises Crash."""
         if self._jobs and not self._closed:
             with contextlib.suppress(Crash):
                 self._do(self._jobs[0][0])
 
 
 class SimOperatingSystem(OperatingSystem):
-    """A host, as its program sees it."""
+    """The OperatingSystem that a simulated program gets. It gives access to the clock, disk and network of one host."""
 
     def __init__(self, host: Host) -> None:
         self.sim_loop = SimLoop(host)

@@ -5,7 +5,7 @@ sent (figure 2), so both are checked here. Clients may never notice a broken inv
 step in which it happens. They rely on what a node has sent, saved and applied, and as little as possible on its own
 bookkeeping.
 
-tests/mutants has the planted bugs that show what each check is good for.
+The planted bugs in tests/mutants show which bug each check catches.
 """
 
 from __future__ import annotations
@@ -81,21 +81,24 @@ class History:
 
     def __init__(self) -> None:
         self.committed = 0  # the highest index that was ever committed
-        self.applied: dict[int, tuple[int, int, bytes]] = {}  # first index -> last index, term and data of a batch
+        self.applied: dict[int, tuple[int, int, bytes]] = {}  # first index of a batch -> its last index, term and data
         self.applied_in: dict[int, int] = {}  # first index -> the term in which the batch was first applied
         self.digests: dict[int, int] = {}  # index -> digest of the state there
         self.configs: list[tuple[int, Configuration]] = []  # applied configurations, by index
         self.leaders: dict[int, str] = {}  # term -> leader
         self.votes: dict[tuple[str, int], str] = {}  # (voter, term) -> candidate
         self.terms: Counter[str] = Counter()  # id -> the highest term that it has sent
-        self.batches: dict[tuple[int, int], tuple[bytes, int]] = {}  # (first index, term) -> data, and the term before
+        self.batches: dict[tuple[int, int], tuple[bytes, int]] = {}  # (first index, term) -> data, previous term
         self.on_disk: defaultdict[str, dict[int, int]] = defaultdict(dict)  # id -> durable batches: last index -> term
-        self.lost: dict[str, dict[int, int]] = {}  # the same of the disks that were replaced by an older copy
+        self.lost: dict[str, dict[int, int]] = {}  # the old `on_disk` of members whose disk was restored from a copy
         self.cluster: str | None = None
 
     def forget(self, id: str) -> None:
-        """An older copy of the member's disk was restored, so it no longer knows its votes. A leader may still count
-        the entries that it acknowledged before: their loss is one failure, and the cluster survives it."""
+        """Forget the votes and the term of the member `id`, because its disk has gone back to an older state.
+
+        Its earlier acknowledgements are kept in `lost`, since a leader may still count them. That is allowed: the loss
+        counts as one failure, which the cluster survives.
+        """
         self.lost[id] = self.on_disk[id]
         del self.terms[id]
         for vote in [vote for vote in self.votes if vote[0] == id]:
@@ -115,18 +118,20 @@ class Invariants(Observer):
         self._commit = raft.commit
         self._role = raft.role
         self._end = (raft.durable, raft.log.last_index)
-        self._saving: list[tuple[int, Sequence[Batch]]] = []  # with their save ids
+        self._saving: list[tuple[int, Sequence[Batch]]] = []  # the saves under way: (save id, batches)
         self._votes: set[tuple[int, str]] = set()  # (term, voter)
-        self._pre_vote_id = -1  # of the latest ElectionRequest, and who has answered it without knowing a leader
-        self._supporters: set[str] = set()
-        self._asked_beside: dict[tuple[str, int], list[bool]] = {}
-        """ElectionRequests to be answered, by (member, ask): whether a leader was heard when each of them arrived."""
-        self._told_term = 0  # the highest term that others have sent
+        self._pre_vote_id = -1  # the id (`ask`) of this node's latest ElectionRequest
+        self._supporters: set[str] = set()  # the members that have answered it without knowing a leader
+        self._heard_leader_when_asked: dict[tuple[str, int], list[bool]] = {}
+        """For each unanswered ElectionRequest, by (member, ask): whether this node heard a leader when it arrived. It
+        is a list because the network may duplicate a request."""
+        self._received_term = 0  # the highest term in any message that this node has received
         self._told_to_campaign = False
-        self._compared = (0, 0)  # a term, and up to which index the log was compared with its leader's
-        self._round = 0  # the highest round that this leader has sent
-        self._echoed: dict[str, int] = {}  # member -> the highest round that it has answered
-        self._reads_asked: dict[tuple[str, int], int] = {}  # (member, request_id) -> the round at that time
+        # This node's log is known to match that of the leader of `_compared_term` up to `_compared_index`.
+        self._compared_term = self._compared_index = 0
+        self._round = 0  # the highest round of read confirmation that this leader has sent
+        self._echoed: dict[str, int] = {}  # member -> the highest round that the member has confirmed
+        self._reads_asked: dict[tuple[str, int], int] = {}  # (member, request_id) -> `_round` when it was asked
         self._reads: dict[int, int] = {}  # request_id -> what was committed when the read was asked
         if raft.term < history.terms[node.identity.id]:
             self.fail(TERM_BACK, f"term {history.terms[node.identity.id]} was sent: {raft}")
@@ -134,7 +139,7 @@ class Invariants(Observer):
         self.restored(node.engine.replica.machine)
 
     def fail(self, invariant: str, evidence: str) -> None:
-        """End the run."""
+        """End the simulation with a Violation of `invariant`."""
         raise Violation(invariant, self.host, evidence)
 
     # --- messages
@@ -147,10 +152,13 @@ class Invariants(Observer):
                 self._pre_vote_id = message.ask
                 self._supporters = set()
         elif kind is ElectionReply:
-            # The reply may have waited for the disk. It matters whether a leader was heard when the request came.
-            beside = self._asked_beside.get((message.dst, message.ask), [])
-            beside.sort(reverse=message.answer == "leader")  # answers to a repeated request may overtake each other
-            if beside and beside.pop(0) and message.answer == "yield":
+            # The reply may be sent late, after a save. So judge it by whether a leader was heard when the request
+            # arrived.
+            heard_leader = self._heard_leader_when_asked.get((message.dst, message.ask), [])
+            # Replies to a duplicated request may be sent in any order, so match this one with the arrival that fits it
+            # best.
+            heard_leader.sort(reverse=message.answer == "leader")
+            if heard_leader and heard_leader.pop(0) and message.answer == "yield":
                 self.fail(NOT_BESIDE, f"{message!r}: {raft}")
         elif getattr(message, "term", 0):
             self._check_promise(message)
@@ -159,8 +167,11 @@ class Invariants(Observer):
         elif kind is ReadReply:
             self._check_read(message.dst, message.ticket)
 
+    def _compared(self) -> str:
+        return f"({self._compared_term}, {self._compared_index})"
+
     def _check_promise(self, m: Any) -> None:
-        """Compare what `m` says with what is on disk."""
+        """Check that the term, vote or entries that the outgoing message `m` vouches for are already on disk."""
         id = self.node.identity.id
         kind = type(m)
         history = self.history
@@ -176,8 +187,8 @@ class Invariants(Observer):
             last = max(self.node.engine.log.last[0], store.meta.applied)
             if last < m.match:
                 self.fail(ACK_ON_DISK, f"{m!r}, and the disk has {last}")
-            if m.term == self.raft.term and self._compared[1] < m.match:
-                self.fail(ACK_CHECKED, f"{m!r}, and the log was compared up to {self._compared}")
+            if m.term == self.raft.term and self._compared_index < m.match:
+                self.fail(ACK_CHECKED, f"{m!r}, and the log was compared up to {self._compared()}")
         elif kind is VoteRequest or (kind is VoteReply and m.granted):
             candidate = id if kind is VoteRequest else m.dst
             if saved.term == m.term and saved.vote != candidate:
@@ -192,15 +203,15 @@ class Invariants(Observer):
         raft = self.raft
         self._before = (raft.term, raft.commit, kind is VoteRequest and raft.hears_leader(now))
         if kind is ElectionRequest:
-            self._asked_beside.setdefault((m.src, m.ask), []).append(raft.hears_leader(now))
+            self._heard_leader_when_asked.setdefault((m.src, m.ask), []).append(raft.hears_leader(now))
             return
-        self._told_term = max(self._told_term, m.term)
+        self._received_term = max(self._received_term, m.term)
         if kind is Append and m.term >= raft.term and not raft.ignores(m.src, now):
-            if self._compared[0] != m.term:
-                self._compared = (m.term, 0)
+            if self._compared_term != m.term:
+                self._compared_term, self._compared_index = m.term, 0
             if m.prev_index <= raft.log.base_index or raft.log.term_at(m.prev_index) == m.prev_term:
                 last = m.batches[-1].last if m.batches else m.prev_index
-                self._compared = (m.term, max(self._compared[1], last))
+                self._compared_index = max(self._compared_index, last)
         elif kind is AppendReply and m.term == raft.term:
             self._echoed[m.src] = max(self._echoed.get(m.src, 0), m.round)
         elif kind is ElectionReply and m.ask == self._pre_vote_id and m.answer != "leader":
@@ -210,7 +221,8 @@ class Invariants(Observer):
         elif kind is TimeoutNow:
             self._told_to_campaign = True
         elif kind is ReadRequest:
-            self._reads_asked.setdefault((m.src, m.ticket), self._round)  # it may arrive twice
+            # If the request is duplicated, the first arrival counts.
+            self._reads_asked.setdefault((m.src, m.ticket), self._round)
 
     def received(self, message: Any, now: float) -> None:
         m = message
@@ -219,13 +231,13 @@ class Invariants(Observer):
         term, commit, heard_leader = self._before
         if heard_leader and not m.transfer and raft.term != term:
             self.fail(NOT_BESIDE, f"{m!r}: {raft}")
-        if kind is Append and raft.commit > max(commit, self._compared[1]):
-            self.fail(ACK_CHECKED, f"{m!r}: {raft}, and the log was compared up to {self._compared}")
+        if kind is Append and raft.commit > max(commit, self._compared_index):
+            self.fail(ACK_CHECKED, f"{m!r}: {raft}, and the log was compared up to {self._compared()}")
 
     # --- reads
 
     def asking(self, request_id: int) -> None:
-        self._reads.setdefault(request_id, self.history.committed)  # it may be asked twice
+        self._reads.setdefault(request_id, self.history.committed)  # if the read is retried, the first attempt counts
         if self.raft.role is Role.LEADER:
             self._reads_asked[self.raft.id, request_id] = self._round
 
@@ -242,7 +254,7 @@ class Invariants(Observer):
         if asked is None or raft.role is not Role.LEADER:
             return
         followers = {raft.id, *(id for id, round_ in self._echoed.items() if round_ > asked)}
-        # The leader may have appended another configuration in the same turn.
+        # The leader may have appended a new configuration in this turn, so a majority of either of the last two counts.
         if not any(_is_majority(followers, config) for _, config in raft._configs[-2:]):
             self.fail(CONFIRMED, f"{raft} of {raft.config.voters}: asked in round {asked}, answered {self._echoed}")
 
@@ -328,7 +340,7 @@ class Invariants(Observer):
         if raft.term < self._term:
             self.fail(TERM_BACK, f"it was {self._term} before: {raft}")
         is_supported = raft.vote == raft.id and _is_majority(self._supporters | {raft.id}, raft.config)
-        if raft.term > max(self._told_term, 1) and not self._told_to_campaign and not is_supported:
+        if raft.term > max(self._received_term, 1) and not self._told_to_campaign and not is_supported:
             self.fail(ASKED_FIRST, f"{raft} of {raft.config.voters}, supported by {sorted(self._supporters)}")
         self._term = raft.term
         self._told_to_campaign = False
@@ -345,7 +357,8 @@ class Invariants(Observer):
                 self.fail(OWN_TERM, f"{raft} commits {last!r}")
             disks = [*self.history.on_disk.items(), *self.history.lost.items()]
             holders = {id for id, on_disk in disks if on_disk.get(last.last) == last.term}
-            # The leader may have appended another configuration in the same turn.
+            # The leader may have appended a new configuration in this turn, so a majority of the committed one counts,
+            # too.
             if not any(_is_majority(holders, config) for config in (raft.config, raft.config_at(raft.commit))):
                 self.fail(MAJORITY, f"{raft}: {last!r} is held by {sorted(holders)} of {raft.config.voters}")
         self.history.committed = max(self.history.committed, raft.commit)
@@ -373,8 +386,9 @@ class Invariants(Observer):
     def _check_end(self, end: tuple[int, int]) -> None:
         raft = self.raft
         log = self.raft.log
-        if raft.role is Role.LEADER and end[1] < self._end[1]:
-            self.fail(APPEND_ONLY, f"it ended at {self._end[1]} before: {raft}")
+        (_, last_index), (_, last_index_before) = end, self._end
+        if raft.role is Role.LEADER and last_index < last_index_before:
+            self.fail(APPEND_ONLY, f"it ended at {last_index_before} before: {raft}")
         self._end = end
         if raft.durable > log.base_index:
             term = log.term_at(raft.durable)

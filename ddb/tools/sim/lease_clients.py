@@ -1,8 +1,9 @@
 """Simulated clients with sessions and leases.
 
-A client with a session sends a write again under the same number until it knows the outcome. In the history that is one
-operation, so the checker refutes a write that was done twice. Keys with a lease disappear by themselves, so they are
-not in that history: lease_invariants.py judges the leases, and a LeaseClient looks at some of its keys.
+A client with a session resends a write under the same sequence number until it knows the outcome. The history records
+all attempts as one operation, so the checker notices if the write was applied twice. Keys with a lease disappear by
+themselves, so they are left out of that history. Instead, lease_invariants.py checks the leases, and a LeaseClient
+reads some of its keys back.
 """
 
 from __future__ import annotations
@@ -21,14 +22,15 @@ from ddb.tools.verify import hostile_values
 from ddb.tools.verify.history import Operation
 
 TTLS_S: Final = (0.3, 0.7, 1.5, 4.0)
-TRIES_MAX: Final = 8  # of one write
+TRIES_MAX: Final = 8  # a session client gives up on a write after this many attempts
 READS: Final = frozenset({"get", "scan", "count"})
 INVALID: Final = ("bad_request", "too_large")  # errors that mean: the write was not done, and never will be
-LEASED: Final = "~leased."  # begins all keys that have a lease
+LEASED: Final = "~leased."  # the prefix of all keys that have a lease
 
 
 class SessionClient(Client):
-    """A client that numbers its writes, repeats them until it knows their outcome, and repeats some after that."""
+    """A client that writes in a session, and retries each write until it knows the outcome. It also sends some writes
+    again on purpose, to test that the cluster applies them only once."""
 
     def __init__(
         self,
@@ -41,8 +43,8 @@ class SessionClient(Client):
         invariants: LeaseInvariants,
     ) -> None:
         super().__init__(host, addresses, keys, rng, pace_s, record)
-        self._retries = False  # see `_heard` instead
-        self._stays = False
+        self._retries = False  # `_answered` does the retrying, with the same sequence number
+        self._is_sticky = False
         self._invariants = invariants
         self._session = 0
         self._seq = 0
@@ -72,15 +74,15 @@ class SessionClient(Client):
         operation = self.pending = Operation(self.name, numbered, self._host.clock.now)
         self._send(operation, 0)
         if self._rng.random() < 0.2:
-            self._repeat(numbered)  # at the same time, to another node
+            self._repeat(numbered)  # send a duplicate at the same time, to a random node
 
     def _send(self, operation: Operation, tries: int) -> None:
         at = self._rng.choice(self._addresses) if self._rng.random() < 0.5 else None
         self._caller.call(
-            operation.request, at, self._timeout_s, lambda reply: self._heard(operation, tries + 1, reply)
+            operation.request, at, self._timeout_s, lambda reply: self._answered(operation, tries + 1, reply)
         )
 
-    def _heard(self, operation: Operation, tries: int, reply: Request | DdbError) -> None:
+    def _answered(self, operation: Operation, tries: int, reply: Request | DdbError) -> None:
         if not isinstance(reply, DdbError):
             self._invariants.answered(operation.request, reply)
             if self._rng.random() < 0.3:
@@ -118,15 +120,15 @@ class LeaseClient:
         self._addresses = addresses
         self._rng = rng
         self._invariants = invariants
-        self._stays = rng.random() < 0.5  # with the node that answered last
+        self._is_sticky = rng.random() < 0.5  # whether it keeps using the node that answered last
         self._served_by: str | None = None
         self._caller = Caller(host, ClusterView(list(addresses), discover=rng.random() < 0.5), rng)
         self._loop = SimLoop(host)
         self._lease = 0
         self._ttl_s = 0.0
-        self._left = 0  # keep-alives to send
+        self._left = 0  # how many more keep-alives it will send for this lease
         self._count = 0
-        self._own: Request | None = None  # the put of a key that nobody else writes
+        self._own: Request | None = None  # its latest successful put of a key that nobody else writes
         self._seen: Request | None = None  # the reply to a get of that key since the last keep-alive
         self._loop.call_later(rng.random(), self._grant)
 
@@ -136,7 +138,7 @@ class LeaseClient:
 
     def _call(self, request: Request, done: Callable[[Request | DdbError, float], None]) -> None:
         asked = self._host.clock.now
-        at = self._served_by if self._stays else None
+        at = self._served_by if self._is_sticky else None
         if at is None and self._rng.random() < 0.6:
             at = self._rng.choice(self._addresses)
 
@@ -182,7 +184,7 @@ class LeaseClient:
             request = {"op": "batch", "ops": [*puts, {"op": "put", "key": f"~free.{self.name}", "value": value}]}
         elif draw < 0.8:
             request = {"op": "txn", "if": [{"key": keys[0], "exists": False}], "then": puts, "else": puts[1:]}
-        else:  # the last part fails, so that nothing is done
+        else:  # the incr of a value that is no number fails, so the whole transaction must leave no trace
             delete = {"op": "delete", "key": keys[1]}
             incr = {"op": "incr", "key": keys[0]}
             request = {"op": "txn", "then": [*puts, delete, incr]}
@@ -218,10 +220,12 @@ class LeaseClient:
         if self._rng.random() < 0.2:
             self._attach()
         elif self._own is not None and self._rng.random() < 0.5:
-            self._call({"op": "get", "key": self._own["key"]}, self._looked)
+            self._call({"op": "get", "key": self._own["key"]}, self._read_back)
         else:
             self._loop.call_later(self._ttl_s * self._rng.choice([0.2, 0.4, 0.8]), self._keep)
 
-    def _looked(self, reply: Request | DdbError, asked: float) -> None:
-        self._seen = None if isinstance(reply, DdbError) else reply  # the next keep-alive tells whether the lease lived
+    def _read_back(self, reply: Request | DdbError, asked: float) -> None:
+        # A missing key is a violation only if the lease was still alive. So `_kept` judges this reply after the next
+        # keep-alive.
+        self._seen = None if isinstance(reply, DdbError) else reply
         self._soon(self._keep)

@@ -1,15 +1,15 @@
-"""What must be true of sessions and leases, after every entry that a member applies.
+"""The invariants of sessions and leases, which are checked after every entry that a member applies.
 
-Clients rarely notice that a write counted twice. These checks compare the replies of all members, whether a client
-asked for them or not. The log says nothing of time, so they also note when each keep-alive was asked for that was
-answered, and compare the end of the lease with that.
+Clients rarely notice that a write was applied twice. So these checks compare the replies that all members compute, even
+those that no client receives.
 
-A leader counts on its own monotonic clock. The simulator lets clocks run up to 3 % fast and jump forward, so a lease
-may end that much earlier than its ttl, and no more.
+A lease must not end early. The checks record when each successful keep-alive was sent, and compare the lease's end with
+that. A leader measures time on its own monotonic clock, which the simulator lets run up to 3 % fast and jump forward.
+So a lease may end that much before its ttl, but no earlier.
 
-A lease must also end in time, however often the leader changes. Only time in which a leader could commit counts for
-that: a term counts up to the last moment at which its leader had applied its whole log and was free to propose, if an
-entry that it proposed after that moment was committed.
+A lease must not end late either, however often the leader changes. Only time in which a leader could have ended it
+counts. For each term, that time runs up to the last moment when the leader had applied its whole log and was free to
+propose, provided that an entry which it proposed after that moment was committed.
 """
 
 from __future__ import annotations
@@ -38,15 +38,16 @@ BY_LOG: Final = "sessions are used and leases end by entries of the log (state/l
 COVERED: Final = "the digest covers all rows, sessions and leases (state/system_records.py)"
 ENDS: Final = "a lease ends when nobody keeps it alive, and its keys with it (engine/lease_expiry.py)"
 HELD: Final = "a key stays as it is while its lease is alive (state/leases.py)"
-RATE_MAX: Final = 1.03  # of a fast clock
+RATE_MAX: Final = 1.03  # the fastest that a simulated clock runs
 EPSILON_S: Final = 1e-6
-TERM_LOSS_S: Final = 0.5  # of each term: a step of the lease clock, and a tick
-LATE_S: Final = 2.0  # that a lease may outlive twice its ttl
+TERM_LOSS_S: Final = 0.5  # the time that each new leader may lose: one step of the lease clock, and one tick
+LATE_S: Final = 2.0  # a lease may live this much longer than twice its ttl
 
 
 @dataclass(slots=True)
 class _Lease:
-    """A lease whose time has run since `since` at the earliest, when the clocks had jumped by `jumped_s`."""
+    """A live lease. Its ttl counts from the simulated time `since` at the earliest. `jumped_s` is the sum of all clock
+    jumps up to that time."""
 
     ttl_s: float
     since: float
@@ -64,18 +65,17 @@ class LeaseInvariants(Observer):
         self._last = 0  # the highest index that was applied
         self._replies: dict[int, list[bytes]] = {}  # first index of a batch -> the replies to its entries
         self._first_replies: dict[tuple[int, int], bytes] = {}  # (session, seq) -> the reply to the write
-        self._ended: dict[int, tuple[float, _Lease]] = {}  # lease -> when it expired
-        self._leads_since: list[tuple[float, int]] = []  # when the leader of each term began to count
-        self._able_at: dict[
-            int, float
-        ] = {}  # by term: when its leader was last free to propose, with nothing under way
+        self._ended: dict[int, tuple[float, _Lease]] = {}  # lease -> when it expired, and its last state
+        self._leads_since: list[tuple[float, int]] = []  # (time, term): when each leader began to time the leases
+        # Term -> the last time when its leader had applied its whole log, and was free to propose.
+        self._able_at: dict[int, float] = {}
         self._proposed: dict[tuple[int, int], float] = {}  # (term, index) -> `_able_at` when that batch was proposed
-        self._led_until: dict[int, float] = {}  # by term: the same for its last batch that was committed
+        self._led_until: dict[int, float] = {}  # term -> the value in `_proposed` of its last committed batch
         self._renewed: dict[int, list[tuple[float, int, float]]] = {}
-        """Lease -> for each keep-alive: when, the leader's term, and how far the clocks had jumped."""
+        """For each lease, its keep-alives: the time, the leader's term, and the sum of all clock jumps until then."""
 
     def watch(self, node: Node) -> None:
-        """Observe how `node` counts leases while it leads."""
+        """Hook into `node`, to record when it begins to time leases as leader, renews one, and proposes entries."""
         expiry = node.engine.lease_expiry
         replica = node.engine.replica
         raft = replica.raft
@@ -104,32 +104,36 @@ class LeaseInvariants(Observer):
         hook(raft, "propose", after=proposed)
 
     def check_digest(self, host: str, node: Node) -> None:
-        """Compute the digest of `node` from its rows, and compare."""
+        """Recompute the digest of `node` from its rows, and raise a Violation if the node's running digest differs."""
         table = node.engine.replica.machine.table
         if node.engine.replica.state.corrupt:
             return
         try:
-            rows = [b"%b\n%b\n%d %d %d" % (key.encode(), *row[:4]) for key, row in table.rows()]
+            rows = [
+                b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version)
+                for key, (value, rev, created, version, _) in table.rows()
+            ]
         except CorruptStore:
-            return  # the node will notice that itself
+            return  # the node will detect the damage by itself
         records = [b"%b\n%b" % (name.encode(), value) for name, value in table.system_records.by_name.items()]
         digest = sum(crc32(text) ** 2 for text in rows + records) % 2**64
         if digest != table.digest:
             raise Violation(COVERED, host, f"the digest is {digest:016x}, and {node!r} says {table.digest:016x}")
 
-    # --- what clients hear
+    # --- replies that clients receive
 
     def answered(self, request: Mapping[str, Any], reply: Mapping[str, Any]) -> None:
-        """A client got the successful `reply` to its numbered `request`."""
+        """Check the successful `reply` that a client got for its session write `request`. It must equal the reply that
+        the members computed when they first applied that write."""
         first = self._first_replies.get((request["client"], request["seq"]))
-        said = {name: value for name, value in reply.items() if name not in ("leader", "id")}
+        fields = {name: value for name, value in reply.items() if name not in ("leader", "id")}
         if first is None:
-            raise Violation(BY_LOG, "a client", f"{dict(request)!r} is answered with {said!r}, and was never applied")
-        if wire.encode(said) != wire.encode(wire.decode(first)):
-            raise Violation(SAME_REPLY, "a client", f"{dict(request)!r}: {said!r}, and the first reply was {first!r}")
+            raise Violation(BY_LOG, "a client", f"{dict(request)!r} is answered with {fields!r}, and was never applied")
+        if wire.encode(fields) != wire.encode(wire.decode(first)):
+            raise Violation(SAME_REPLY, "a client", f"{dict(request)!r}: {fields!r}, and the first reply was {first!r}")
 
     def kept_alive(self, lease: int, asked: float) -> None:
-        """A client heard that the keep-alive for `lease`, sent at the time `asked`, succeeded."""
+        """Check and record a keep-alive for `lease` that a client sent at the time `asked`, and that has succeeded."""
         self._count("lease kept alive")
         current = max((term for at, term in self._leads_since if at < asked), default=0)
         renewed = self._renewed.get(lease, [])
@@ -167,7 +171,7 @@ class LeaseInvariants(Observer):
                 self._check_not_late(lease, known)
 
     def _check_not_late(self, lease: int, known: _Lease) -> None:
-        renewed = self._renewed.get(lease)  # also by keep-alives whose answers were lost
+        renewed = self._renewed.get(lease)  # includes keep-alives whose replies never reached the client
         since = renewed[-1][0] if renewed else known.since
         most_s = 2 * known.ttl_s + LATE_S
         if self._now() - since > most_s:
@@ -184,7 +188,7 @@ class LeaseInvariants(Observer):
         ok = reply.startswith(b'{"ok":true')
         if op == "level":
             self._apply(rev, command[2], reply)
-        elif op == "as":  # the rights were checked first
+        elif op == "as":  # a user's write, whose inner command runs only if the user has the right
             if ok or b'"forbidden"' not in reply[:50]:
                 self._apply(rev, command[2], reply)
         elif op == "once":
@@ -232,5 +236,5 @@ class LeaseInvariants(Observer):
             raise Violation(NOT_EARLY, host, evidence)
 
     def _jumped_s(self) -> float:
-        """How far all clocks have jumped forward, in sum."""
+        """The sum of the forward jumps of all hosts' clocks so far."""
         return sum(host.jumped_s for host in self._hosts.values())

@@ -10,7 +10,7 @@ from ddb.state.table import Row, Rows
 
 
 class MemoryTable:
-    """A `Table` of a dict and a sorted list of its keys. All rows are in `recent`."""
+    """A `Table` that is kept in a dict, with a sorted list of the keys for scans. All rows are in `recent`."""
 
     def __init__(self) -> None:
         self.digest = 0

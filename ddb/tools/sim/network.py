@@ -53,17 +53,17 @@ class Endpoint(Actor, Protocol):
     """A host, as the network sees it."""
 
     name: str
-    down: bool  # without power, or just losing it
+    down: bool  # the host has no power, or is crashing at this moment
     dirty: list[Connection]
     listener: Listener | None
     ends: dict[int, Connection]
 
     @property
     def arrived_at(self) -> float:
-        """When the bytes arrived that the program reads now, by its monotonic clock."""
+        """When the bytes that the program is now reading arrived, by this host's monotonic clock."""
 
     def effect(self, what: str) -> None:
-        """The program is about to send something."""
+        """Count a send that the program is about to make. Raises Crash if the program dies first."""
 
     def post(self, fn: Callable[..., None], *args: Any) -> None:
         """Have `fn(*args)` called in a turn of the program's loop."""
@@ -87,12 +87,12 @@ class Network:
         self.hosts: dict[str, Endpoint] = {}
         self.chances = Chances()
         self.slow: dict[tuple[str, str], float] = {}  # link -> additional latency
-        self.bytes_per_s: dict[tuple[str, str], float] = {}  # link -> how fast each connection over it is
+        self.bytes_per_s: dict[tuple[str, str], float] = {}  # link -> the bandwidth of each connection over it
         self._blocked: Counter[tuple[str, str]] = Counter()
         self._rng = rng
         self._on_fault = on_fault
         self._numbers = 0
-        self._orphans: list[Connection] = []  # closed by the program, with bytes that a blocked link holds back
+        self._orphans: list[Connection] = []  # connections that were closed while a blocked link still held their data
 
     # -- faults
 
@@ -123,12 +123,13 @@ class Network:
                 end.host.post(end.end, "Connection reset by peer")
 
     def orphan(self, end: Connection) -> None:
-        """The program has closed `end`. Its kernel still tries to send what is left."""
+        """Remember a connection that the program has closed, if it has unsent data. The kernel would keep sending
+        that."""
         if end.held:
             self._orphans.append(end)
 
     def power_lost(self, host: Endpoint) -> None:
-        """`host` loses what its kernel still had to send."""
+        """Drop the unsent data of the closed connections of `host`, which has lost power."""
         for end in self._orphans:
             if end.host is host:
                 end.lose()
@@ -141,11 +142,11 @@ class Network:
         return self._numbers
 
     def latency_s(self, src: str, dst: str) -> float:
-        """How long a message takes over the link now."""
+        """Draw the delay of one message from `src` to `dst`."""
         return LATENCY_S * (0.5 + self._rng.random()) + (self.slow.get((src, dst), 0.0) if self.slow else 0.0)
 
     def dial(self, near: Connection, address: tuple[str, int], timeout_s: float) -> None:
-        """Connect `near` with the listener at `address`."""
+        """Open the connection `near` to the listener at `address`, or make it fail as TCP would."""
         name = address[0]
         target = self.hosts.get(name)
         src = near.host.name
@@ -164,7 +165,8 @@ class Network:
         self.clock.after(delay_s, near.host, near.opened)
 
     def transmit(self, end: Connection, pieces: list[bytes], fin: bool) -> None:
-        """Send `pieces` to the other side, and with `fin` the end of the connection."""
+        """Send `pieces` from `end` to the other side. With `fin`, also signal the end of the connection, as TCP's FIN
+        does."""
         if end.lost:
             return
         far = end.far
@@ -185,25 +187,31 @@ class Network:
                 self.clock.after(2 * LATENCY_S, end.host, end.end, "Connection reset by peer")
             return
         if end.held:
-            end.held.append((pieces, fin))  # behind what TCP has to retransmit
+            end.held.append((pieces, fin))  # queue behind the data that waits for retransmission, to keep the order
             return
         self._carry(end, pieces, fin, self.latency_s(src, dst))
 
     def _carry(self, end: Connection, pieces: list[bytes], fin: bool, delay_s: float) -> None:
-        due = max(self.clock.now + delay_s, end.due)
+        due_at = max(self.clock.now + delay_s, end.due_at)
         if bytes_per_s := self.bytes_per_s.get((end.host.name, end.far.host.name)):
-            due += sum(map(len, pieces)) / bytes_per_s  # the sender sees nothing of this, as behind a proxy
-        end.due = due
+            due_at += (
+                sum(map(len, pieces)) / bytes_per_s
+            )  # only the arrival is delayed: the sender feels no backpressure
+        end.due_at = due_at
         if self.chances.loss or self.chances.repeat or self.chances.reorder:
-            pieces = self._by_chance(end, pieces)
+            pieces = self._inject_faults(end, pieces)
         if pieces:
-            self.clock.at(due, end.far.host, end.far.arrive, pieces)
+            self.clock.at(due_at, end.far.host, end.far.arrive, pieces)
         if fin:
-            self.clock.at(due, end.far.host, end.far.end, "closed by the other side")
+            self.clock.at(due_at, end.far.host, end.far.end, "closed by the other side")
 
-    def _by_chance(self, end: Connection, pieces: list[bytes]) -> list[bytes]:
-        """Lose, repeat or delay Raft messages. Returns the others. No message arrives before those sent earlier,
-        because the first one introduces the sender."""
+    def _inject_faults(self, end: Connection, pieces: list[bytes]) -> list[bytes]:
+        """Randomly lose, duplicate or delay the Raft messages among `pieces`, and return the pieces that arrive
+        normally.
+
+        A message is only ever delayed, never moved ahead. So the connection's first message, which identifies the
+        sender, still arrives first.
+        """
         kept: list[bytes] = []
         chances = self.chances
         rng = self._rng
@@ -216,16 +224,17 @@ class Network:
                 continue
             if rng.random() < chances.repeat:
                 self._on_fault("message repeated")
-                self.clock.at(end.due + rng.random() * 0.2, end.far.host, end.far.arrive, [piece])
+                self.clock.at(end.due_at + rng.random() * 0.2, end.far.host, end.far.arrive, [piece])
             if rng.random() < chances.reorder:
                 self._on_fault("message overtaken")
-                self.clock.at(end.due + rng.random() * 0.1, end.far.host, end.far.arrive, [piece])
+                self.clock.at(end.due_at + rng.random() * 0.1, end.far.host, end.far.arrive, [piece])
             else:
                 kept.append(piece)
         return kept
 
     def _send_again(self, end: Connection) -> None:
-        """A link is open again. TCP notices that at its next attempt."""
+        """Schedule the retransmission of the data that `end` has held back. TCP retries only after a while, so it does
+        not notice at once that a link works again."""
         self.clock.after(self._rng.random() * RETRANSMISSION_S, None, self._release, end)
 
     def _release(self, end: Connection) -> None:
@@ -250,7 +259,8 @@ class Network:
             self.clock.after(PEER_TIMEOUT_S, None, self._give_up, end, end.waiting_since)
 
     def _give_up(self, end: Connection, since: float) -> None:
-        """Break the connection, unless an acknowledgement has come since."""
+        """Time out the connection `end` if it is still waiting for the acknowledgement that it has awaited since
+        `since`."""
         if end.waiting_since == since:
             end.waiting_since = None
             end.lose()
@@ -259,12 +269,12 @@ class Network:
                 end.host.post(end.end, "Connection timed out")
 
     def failed(self, error: Exception) -> None:
-        """A connection's handler has raised `error`, which ends the connection."""
+        """Count that a connection's handler has raised `error`. The caller then closes the connection."""
         self._on_fault(f"a handler failed: {type(error).__name__}")
 
     def power_returned(self, cut_off: Sequence[Connection]) -> None:
-        """A host is back and has forgotten the connections `cut_off`. It resets those on which the other side still
-        sends."""
+        """A host has power again, and no longer knows the connections `cut_off`. A peer that still retransmits on one
+        of them gets a reset."""
         for end in cut_off:
             if end.far.held:
                 self._send_again(end.far)
@@ -277,7 +287,7 @@ class Connection:
         "_out",
         "closed",
         "dialled",
-        "due",
+        "due_at",
         "established",
         "far",
         "held",
@@ -307,12 +317,12 @@ class Connection:
         self.on_close: Callable[[], None] | None = None
         self.output_bytes = 0
         self.reason = ""
-        self.sock: object | None = network  # None once it has ended; the service checks that
-        self.closed = False  # it is closing, or has ended
+        self.sock: object | None = network  # there is no socket, but the service tests this for None, which means ended
+        self.closed = False  # True once the connection is closing or has ended
         self.lost = False  # this side lost its power or timed out: it sends nothing, not even a reset
         self.held: list[tuple[list[bytes], bool]] = []
-        self.waiting_since: float | None = None  # for an acknowledgement
-        self.due = 0.0  # when the last of what was sent arrives
+        self.waiting_since: float | None = None  # since when this side has been waiting for a TCP acknowledgement
+        self.due_at = 0.0  # when the data that was sent last will arrive
         self._out: list[bytes] = []
         self.on_payload: Callable[[bytes], None] | None = None
 
@@ -321,11 +331,11 @@ class Connection:
 
     @property
     def partial_bytes(self) -> int:
-        """Frames arrive whole."""
+        """Always 0, because the simulated network delivers whole frames."""
         return 0
 
     def opened(self) -> None:
-        """The other side has answered."""
+        """Finish connecting: the other side has accepted the connection."""
         self.established = True
         if self.closed:
             self.end("closed here")
@@ -355,7 +365,7 @@ class Connection:
             self._over("closed here")
 
     def arrive(self, pieces: list[bytes]) -> None:
-        """Bytes have arrived."""
+        """Parse the `pieces` that the network has delivered, and handle each complete frame."""
         if self.closed:
             return
         for piece in pieces:
@@ -391,15 +401,16 @@ class Connection:
             self._over(reason)
 
     def abandon(self, power: bool) -> None:
-        """The program is dead, or with `power` the whole host. Close the connection without calling `on_close`."""
+        """Close the connection because its program has died, without calling `on_close`. With `power`, the host has
+        lost power, so the other side is not told."""
         self.on_close = None
         if power:
             self.lose()
         self.end("lost")
 
     def lose(self) -> None:
-        """This side sends nothing any more. The other side notices by TCP's keepalive, unless it sends something
-        before."""
+        """Make this side go silent, without even a reset. The other side times out through TCP's keepalive, or notices
+        sooner if it sends something."""
         self.lost = True
         self.held.clear()
         if not self.far.reason:
@@ -443,12 +454,12 @@ class ServedConnection(Connection):
         self.is_local = False
         self.user: int | None = None
         self.pending: deque[Responder] = deque()
-        self.awaited: Responder | None = None  # the requests `later` wait for its reply
+        self.awaited: Responder | None = None  # until this request is answered, new ones wait in `later`
         self.later: deque[bytes] = deque()
         self.state: Any = None
         self.stream: Stream | None = None
         self.has_heartbeats = False
-        self._is_arriving = False  # a part of a request has come since the last `send_if_client_waits`
+        self._is_arriving = False  # whether part of a request has arrived since the last `send_if_client_waits`
 
     def arrive(self, pieces: list[bytes]) -> None:
         super().arrive(pieces)
@@ -481,7 +492,7 @@ class ServedConnection(Connection):
             self.host.dirty.append(self)
 
     def send(self, data: bytes) -> None:
-        """Finished replies are sent first."""
+        """Queue `data` for sending, behind the replies that are already finished."""
         self._collect()
         super().send(data)
 
@@ -491,7 +502,8 @@ class ServedConnection(Connection):
         self._is_arriving = False
 
     def flush(self) -> None:
-        """Replies are sent in the order of the requests."""
+        """Send the finished replies in the order of their requests, and resume a stream or requests that were
+        waiting."""
         self._collect()
         super().flush()
         if self.stream is not None and self.stream.is_ready:
@@ -511,11 +523,12 @@ class ServedConnection(Connection):
         self.close_when_flushed()
 
     def hand_over(self) -> Connection:
-        """Another member is on the other side."""
+        """Return the connection for use between members. The real one creates a new object, which is not needed
+        here."""
         return self
 
     def set_user(self, user: int | None) -> None:
-        """`user` uses this connection now."""
+        """Record which user has authenticated on this connection."""
         self.user = user
 
     def await_reply(self, responder: Responder) -> None:
@@ -539,7 +552,7 @@ class ServedConnection(Connection):
 
 
 class Listener:
-    """The port of a host."""
+    """The listening port of a simulated host. It replaces the real `Server`."""
 
     def __init__(self, host: Endpoint, address: tuple[str, int]) -> None:
         self.address = address

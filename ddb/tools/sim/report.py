@@ -17,7 +17,7 @@ from ddb.util.plural import plural
 LINES_SHOWN: Final = 20
 LINE_CHARACTERS_MAX: Final = 300
 VIOLATIONS_SHOWN: Final = 3
-BLOCK_SEEDS: Final = 32  # that each process gets at a time
+BLOCK_SEEDS: Final = 32  # seeds are handed to the process pool in blocks of this many per process
 FAULT: Final = "fault: "
 
 Say = Callable[[str], None]
@@ -47,7 +47,8 @@ class Tally:
             self.failures.append(result)
 
     def lines(self, timed: bool = True) -> Iterator[str]:
-        """For people. Without `timed`, the same seeds give the same text on every machine."""
+        """Yield the summary as lines of text. Without `timed`, the speed is left out, so that the same seeds give the
+        same text on every machine."""
         runs = plural(self.runs, "run")
         simulated = f"{self.simulated_s:,.1f} simulated seconds"
         if self.simulated_s >= 3600:
@@ -60,7 +61,8 @@ class Tally:
         yield f"events: {', '.join(events) or 'none'}"
 
     def to_json(self) -> dict[str, Any]:
-        """For programs. `met`, `rule` and `what` are the names that 4.0.0 gave to the fields before them."""
+        """The summary as JSON. `met`, `rule` and `what` repeat `events`, `invariant` and `evidence` under the names
+        that 4.0.0 used."""
         events = dict(sorted(self.events.items()))
         return {
             "runs": self.runs,
@@ -88,7 +90,8 @@ class Tally:
 
 
 def many(options: Options, count: int, jobs: int, say: Say, progress: Say) -> Tally:
-    """Run `count` seeds in `jobs` processes, beginning with that of `options`. Also reports if Ctrl-C interrupts it."""
+    """Run `count` consecutive seeds in `jobs` processes, from `options.seed` on, and print a summary. The summary is
+    printed even after Ctrl-C."""
     tally = Tally()
     try:
         for result, took_s in _results(options, count, jobs):
@@ -125,7 +128,8 @@ def _timed(options: Options) -> tuple[Result, float]:
 
 
 def one(options: Options, say: Say, trace: bool, shrink: bool, progress: Say) -> Tally:
-    """Run one seed. `trace` prints everything that happens. `shrink` finds the faults that a violation needs."""
+    """Run one seed, and print its summary. `trace` also prints every event. `shrink` first removes all faults that are
+    not needed to reproduce the violation."""
     began = time.process_time()
     if shrink:
         options = minimize(options, progress)
@@ -152,7 +156,8 @@ def one(options: Options, say: Say, trace: bool, shrink: bool, progress: Say) ->
 
 
 def describe(result: Result) -> Iterator[str]:
-    """A violation for people: the invariant, the evidence, the events before it, and how to replay it."""
+    """Yield the report on a violation: the invariant, the evidence, the events before it, and the command to replay
+    it."""
     violation = result.violation
     assert violation is not None
     yield f"VIOLATION: it must be true that {violation.invariant}"
@@ -167,7 +172,7 @@ def describe(result: Result) -> Iterator[str]:
 
 
 def fault_kinds(text: str | None) -> tuple[str, ...] | None:
-    """The kinds of faults in a list with commas. "none" means no faults. Raises ValueError."""
+    """Parse the value of --faults, a comma-separated list of kinds or "none". Raises ValueError."""
     if text is None:
         return None
     kinds = tuple(kind.strip() for kind in text.split(",")) if text != "none" else ()
@@ -178,7 +183,7 @@ def fault_kinds(text: str | None) -> tuple[str, ...] | None:
 
 
 def positions(text: str | None) -> tuple[int, ...] | None:
-    """The numbers in a list with commas. "none" means no numbers. Raises ValueError."""
+    """Parse the value of --keep, a comma-separated list of numbers or "none". Raises ValueError."""
     if text is None:
         return None
     try:

@@ -32,21 +32,23 @@ from ddb.util.plural import plural
 
 FAULTS_S: Final = 30.0
 SETTLE_S: Final = 90.0
-WATCHERS_S: Final = 30.0  # until all watchers have been told everything
+WATCHERS_S: Final = 30.0  # after the faults, the watchers must have received all changes within this time
 LEASES_END_S: Final = max(TTLS_S) * 1.1 + 2.0
 LAST_CALLS_S: Final = 10.0
 CHECK_EVERY_STEPS: Final = 50
 CONFIGURATIONS_MAX: Final = 4_000  # bounds the time that the checker takes for each key
 SETTLES: Final = "after the faults, the cluster elects a leader, converges and answers"
-TOLD: Final = "after the faults, all watchers are told everything"
+DELIVERED: Final = "after the faults, all watchers are told everything"
 LINEARIZABLE: Final = "the history of the clients is linearizable (Herlihy and Wing 1990)"
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What to simulate. None means: drawn from the seed. `keep` selects faults of the schedule by their positions;
-    None keeps all of them. The run ends at the step `until`, and the faults end after so many `steps`, if these
-    are given."""
+    """The options of a run. `nodes`, `election` and `faults` are drawn from the seed if they are None.
+
+    `keep` lists the positions of the scheduled faults to inject, and None means all. `until` ends the whole run at that
+    step. `steps` ends only the faults at that step.
+    """
 
     seed: int = 0
     nodes: int | None = None
@@ -57,7 +59,7 @@ class Options:
     steps: int | None = None
 
     def command(self, step: int) -> str:
-        """The command that shows the run up to `step`."""
+        """The command line that replays this run with a trace, up to `step`."""
         options = {
             "seed": self.seed,
             "nodes": self.nodes,
@@ -72,8 +74,8 @@ class Options:
 
 @dataclass(slots=True)
 class Result:
-    """The outcome of a run. `events` counts faults and rare events, `operations` those that clients have completed, and
-    `state` describes each node at the end."""
+    """The outcome of a run. `events` counts the faults and rare events by name. `operations` is the number of
+    operations that clients have completed. `state` describes each node at the end."""
 
     options: Options
     plan: Plan
@@ -99,8 +101,8 @@ class Simulation:
         self.events: Counter[str] = Counter()
         self._write = write
         self._clients_rng = random.Random(rng.getrandbits(64))
-        self._undo: list[Callable[[], None]] = []  # ends a fault that is not over yet
-        self._is_healing = False  # the rest of the schedule is left out
+        self._undo: list[Callable[[], None]] = []  # for each active fault, the function that ends it
+        self._is_healing = False  # once this is set, the remaining scheduled faults are skipped
         self.clock = Clock()
         self.cluster = Cluster(
             self.clock, self.plan, random.Random(rng.getrandbits(64)), self._count, self._trace if write else None
@@ -149,12 +151,12 @@ class Simulation:
         return self.options.until is not None and self.clock.steps >= self.options.until
 
     def _wait(self, for_s: float, condition: Callable[[], bool]) -> bool:
-        """Let time pass until `condition` holds, or for `for_s`. Returns whether it holds. The condition is only
-        checked now and then. True if the run is over."""
-        until_s, last = self.clock.now + for_s, self.options.until
+        """Simulate until `condition` holds, but for at most `for_s`. It is tested only every CHECK_EVERY_STEPS steps.
+        Returns whether it holds, and also True if the run has reached the step `until`."""
+        until, last = self.clock.now + for_s, self.options.until
         while True:
             steps = CHECK_EVERY_STEPS if last is None else min(CHECK_EVERY_STEPS, last - self.clock.steps)
-            if not self.clock.run(until_s, steps):
+            if not self.clock.run(until, steps):
                 return condition() or self._is_over
             if self._is_over or condition():
                 return True
@@ -165,7 +167,7 @@ class Simulation:
         keep = self.options.keep
         for number, fault in enumerate(self.faults):
             if keep is None or number in keep:
-                self.clock.at(fault.at_s, None, self._strike, fault)
+                self.clock.at(fault.at, None, self._strike, fault)
         self.clock.at(0.5, None, self.cluster.start_clients, self._clients_rng)
         steps = self.options.steps
         self._wait(FAULTS_S, lambda: steps is not None and self.clock.steps >= steps)
@@ -190,7 +192,8 @@ class Simulation:
     # --- after the faults
 
     def _settle(self) -> None:
-        """End all faults, and wait for what the cluster must then achieve."""
+        """End all faults, and check that the cluster recovers in time: the nodes agree, a write succeeds, the watchers
+        catch up, and the leases expire."""
         cluster, invariants = self.cluster, self.cluster.lease_invariants
         for name in cluster.nodes:
             node = cluster.node(name)
@@ -213,8 +216,8 @@ class Simulation:
         if not self._wait(10.0, lambda: bool(replies)) or (replies and isinstance(replies[0], DdbError)):
             raise Violation(SETTLES, "the cluster", f"a write is answered with {replies}")
         last = cluster.history.committed
-        if not self._wait(WATCHERS_S, lambda: all(watcher.told >= last for watcher in cluster.watchers)):
-            raise Violation(TOLD, "the cluster", f"{WATCHERS_S:g} s after revision {last}: {cluster.watchers}")
+        if not self._wait(WATCHERS_S, lambda: all(watcher.received_rev >= last for watcher in cluster.watchers)):
+            raise Violation(DELIVERED, "the cluster", f"{WATCHERS_S:g} s after revision {last}: {cluster.watchers}")
         for watcher in cluster.watchers:
             watcher.stop()
         if not self._wait(LEASES_END_S, lambda: not invariants.leases and not self._leased_keys()):
@@ -241,7 +244,7 @@ def run(options: Options, write: Callable[[str], None] | None = None) -> Result:
     level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     collects = gc.isenabled()
-    gc.disable()  # a run is short
+    gc.disable()  # for speed; a run is too short to pile up much garbage
     try:
         return Simulation(options, write).run()
     finally:
@@ -256,7 +259,7 @@ def minimize(options: Options, progress: Callable[[str], None]) -> Options:
     if first.violation is None:
         return options
     keep = list(options.keep if options.keep is not None else range(len(first.faults)))
-    keep = [number for number in keep if first.faults[number].at_s <= first.simulated_s]
+    keep = [number for number in keep if first.faults[number].at <= first.simulated_s]
     size = max(1, len(keep) // 2)
     while True:
         position = 0

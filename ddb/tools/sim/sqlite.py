@@ -37,7 +37,7 @@ class Disk(Protocol):
         """Replace what `file` holds. Raises sqlite3.OperationalError if the disk refuses it."""
 
     def closed(self, handle: int) -> None:
-        """The connection `handle` is closed."""
+        """Forget the connection `handle`, which has been closed."""
 
 
 def expect_serialize() -> None:
@@ -50,8 +50,8 @@ def expect_serialize() -> None:
 
 
 class SimConnection:
-    """The part of `sqlite3.Connection` that ddb uses. All rows of a statement are fetched at once, so they show one
-    moment even if the file changes meanwhile."""
+    """The part of `sqlite3.Connection` that ddb uses. A statement fetches all its rows at once, so they are consistent
+    even if the file changes while the caller iterates."""
 
     __slots__ = ("_disk", "_file", "_handle", "_loaded", "_open", "_sqlite", "_synchronous", "_version")
 
@@ -62,7 +62,7 @@ class SimConnection:
         self._open = True
         self._sqlite = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self._loaded = b""
-        self._version = -1  # of the file, when it was loaded
+        self._version = -1  # the file's version when it was last loaded
         self._synchronous = SYNCHRONOUS_FULL
 
     @property
@@ -70,7 +70,7 @@ class SimConnection:
         return self._open and self._sqlite.in_transaction
 
     def execute(self, sql: str, parameters: Parameters = (), /) -> sqlite3.Cursor:
-        """Returns a cursor from which rows can be read, and nothing else."""
+        """Run a statement. The result supports only reading rows, not the rest of a cursor's interface."""
         self._refresh()
         cursor = self._sqlite.execute(sql, parameters)
         rows = None if cursor.description is None else _Rows(cursor.fetchall())
@@ -98,14 +98,14 @@ class SimConnection:
         target._write_back("BACKUP")
 
     def close(self) -> None:
-        """Changes nothing on the disk, and works even if the disk is down."""
+        """Close the connection. This changes nothing on the disk, and works even if the disk is down."""
         if self._open:
             self._open = False
             self._sqlite.close()
             self._disk.closed(self._handle)
 
     def _refresh(self) -> None:
-        """Load the file if it has changed. An open transaction keeps what it sees."""
+        """Reload the database if its file has changed, except within a transaction, which keeps its snapshot."""
         self._disk.expect_up()
         if not self._open:
             raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
@@ -157,8 +157,8 @@ def sqlite_error(code: int, text: str) -> sqlite3.OperationalError:
 
 
 def _unsigned(content: bytes) -> bytes:
-    """`content` without the version of SQLite that wrote it last (fileformat2.html §1.3.14), to be the same
-    everywhere."""
+    """Zero the header field that records which version of SQLite wrote the database (fileformat2.html §1.3.14). So the
+    bytes, and with them the simulation, are the same on every machine."""
     return content[:96] + bytes(4) + content[100:]
 
 

@@ -1,6 +1,6 @@
-"""What a simulated run tells: a trace of all that a node does, and how often rare things happened.
+"""Observers of a simulated node: `Trace` prints all that it does, and `RareEvents` counts unusual situations.
 
-The rare events show what many seeds have covered. tests/tools/sim/test_run.py expects all of them.
+The counts show which situations a set of seeds has covered. tests/tools/sim/test_run.py expects each of them to occur.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Trace(Observer):
 
 def brief(message: Message) -> str:
     """`message` in one line, without empty fields and checksums."""
-    said = []
+    parts = []
     for part in fields(message):
         value = getattr(message, part.name)
         if part.name in ("src", "dst", "sha256", "digest") or value in (None, False, 0, ()):
@@ -59,8 +59,8 @@ def brief(message: Message) -> str:
             value = f"{len(value)} bytes"
         elif isinstance(value, tuple):
             value = " ".join(v.decode() if isinstance(v, bytes) else repr(v) for v in value)
-        said.append(f"{part.name}={value}")
-    return f"{type(message).__name__}({', '.join(said)})"
+        parts.append(f"{part.name}={value}")
+    return f"{type(message).__name__}({', '.join(parts)})"
 
 
 class RareEvents(Observer):
@@ -69,7 +69,7 @@ class RareEvents(Observer):
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
         self._raft = node.engine.replica.raft
         self._count = count
-        self._leading_in = 0  # the term in which the node led at its last turn
+        self._leading_in = 0  # the term in which the node led after its last turn, or 0 if it did not lead
         self._voters = set(self._raft.config.voters)
 
     def sending(self, message: Any) -> None:

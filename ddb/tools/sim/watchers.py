@@ -1,9 +1,8 @@
-"""Simulated watchers: each watches through any node, resumes at another, and must be told each change once.
+"""Simulated watchers. Each watches through any node, resumes at another, and must receive each change exactly once.
 
-A watcher resumes as docs/protocol.md says. It knows the last revision that it was told something of, and how many
-changes of that revision. From this and the applied log follows what it must be told next. So a change that is left
-out, repeated or out of order is noticed at once. If the nodes no longer have what comes next, the watcher starts
-anew, as a program would.
+A watcher resumes as docs/protocol.md describes: it remembers the last revision from which it received changes, and how
+many. The applied log tells which change must come next. So a change that is missing, repeated or out of order is
+noticed at once. If the nodes no longer have the next change, the watcher starts a new watch, as a real program would.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ from ddb.tools.sim.invariants import History, Violation
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tools.sim.network import Connection
 
-SILENCE_MAX_S: Final = 6.0  # there is progress every 5 s
+SILENCE_MAX_S: Final = 6.0  # a healthy watch gets a progress message every 5 s
 RETRY_S: Final = 0.3
-REFUSALS_MAX: Final = 3  # so many nodes must say "compacted" before a watcher starts anew
+REFUSALS_MAX: Final = 3  # after more "compacted" answers than this, a watcher starts a new watch
 
 ONCE: Final = "a watcher is told every change once and in order (docs/protocol.md)"
 BEGINS: Final = "a new watch begins after all that was committed when it was asked for (docs/protocol.md)"
@@ -47,8 +46,8 @@ class Changes:
         """Add what was applied since the last call."""
         applied, machine = self.history.applied, self._machine
         while (known := applied.get(machine.applied + 1)) is not None:
-            batch = codec.decode_batch(known[2])
-            machine.apply_batch(replace(batch, data=known[2]))
+            _, _, data = known
+            machine.apply_batch(replace(codec.decode_batch(data), data=data))
 
     def _take(self, batch: Batch, changes: list[Change]) -> None:
         for rev, key, row, _, _ in changes:
@@ -56,8 +55,9 @@ class Changes:
             if row is None:
                 self.events.append({"event": "delete", "key": key, "rev": rev})
             else:
-                value = wire.decode_trusted(row[0])
-                self.events.append({"event": "put", "key": key, "value": value, "rev": rev, "version": row[3]})
+                encoded, _, _, version, _ = row
+                value = wire.decode_trusted(encoded)
+                self.events.append({"event": "put", "key": key, "value": value, "rev": rev, "version": version})
 
 
 class Watcher:
@@ -79,25 +79,25 @@ class Watcher:
         self._changes = changes
         self._count = count
         self._trace = trace
-        self._stays = rng.random() < 0.3
+        self._is_sticky = rng.random() < 0.3
         self.prefix = rng.choice(["", "", "a", "n", "b"])
         self._loop = SimLoop(host)
         self._channel: Connection | None = None
         self._alarm: SimAlarm | None = None
-        self.told = -1  # it was told all changes up to here; -1: nothing yet
-        self._place = 0  # in `changes.events`
-        self._skipped = 0  # changes of `_last` that this connection is to repeat
-        self._last = 0  # the last revision of which it was told something
-        self._of_last = 0  # how many changes of that revision
+        self.received_rev = -1  # the revision of its last change or progress message; -1 before the watch has begun
+        self._place = 0  # the index in `changes.events` from which the next expected change is searched
+        self._repeats_expected = 0  # how many changes of `_last_rev` a resumed watch will send again
+        self._last_rev = 0  # the revision of the last change that it received
+        self._received_of_last_rev = 0  # how many changes of that revision it has received
         self._asked_committed = 0
-        self._fresh = True
+        self._awaits_reply = True
         self._refusals = 0
         self._opened = False
         self._stopped = False
         self._loop.call_later(rng.random(), self._connect)
 
     def __repr__(self) -> str:
-        return f"{self.name} watches {self.prefix!r} at {self.told}"
+        return f"{self.name} watches {self.prefix!r} at {self.received_rev}"
 
     def stop(self) -> None:
         """Stop watching."""
@@ -110,25 +110,25 @@ class Watcher:
         if self._stopped or self._channel is not None:
             return
         rng = self._rng
-        address = self._addresses[0] if self._stays else rng.choice(self._addresses)
-        self._fresh = True
+        address = self._addresses[0] if self._is_sticky else rng.choice(self._addresses)
+        self._awaits_reply = True
         self._channel = channel = self._loop.connect(wire.parse_address(address))
-        channel.on_open, channel.on_close, channel.on_payload = self._ask, self._again, self._took
-        self._expect()
+        channel.on_open, channel.on_close, channel.on_payload = self._ask, self._reconnect, self._received
+        self._restart_timer()
 
     def _ask(self) -> None:
         request: dict[str, Any] = {"op": "watch", "prefix": self.prefix}
-        self._skipped = 0
-        if self.told >= 0:
-            resumes_within = self._last == self.told and self._of_last > 0
-            request["from"] = self._last if resumes_within else self.told + 1
-            self._skipped = self._of_last if resumes_within else 0
+        self._repeats_expected = 0
+        if self.received_rev >= 0:
+            resumes_within = self._last_rev == self.received_rev and self._received_of_last_rev > 0
+            request["from"] = self._last_rev if resumes_within else self.received_rev + 1
+            self._repeats_expected = self._received_of_last_rev if resumes_within else 0
             self._count("watch resumed")
         self._asked_committed = self._changes.history.committed
         assert self._channel is not None
         self._channel.send(wire.frame(wire.encode(request)))
 
-    def _again(self) -> None:
+    def _reconnect(self) -> None:
         self._channel = None
         if self._alarm is not None:
             self._alarm.cancel()
@@ -142,8 +142,8 @@ class Watcher:
             channel.on_close = None
             channel.close()
 
-    def _expect(self) -> None:
-        """Give up the connection if it stays silent for longer than progress takes."""
+    def _restart_timer(self) -> None:
+        """Restart the timer that drops the connection if nothing arrives for SILENCE_MAX_S."""
         if self._alarm is not None:
             self._alarm.cancel()
         self._alarm = self._loop.call_later(SILENCE_MAX_S, self._silent)
@@ -151,76 +151,76 @@ class Watcher:
     def _silent(self) -> None:
         self._count("watch fell silent")
         self._drop()
-        self._again()
+        self._reconnect()
 
-    # --- what it is told
+    # --- incoming messages
 
-    def _took(self, payload: bytes) -> None:
+    def _received(self, payload: bytes) -> None:
         if self._stopped or self._channel is None:
             return
-        self._expect()
-        said = wire.decode_trusted(payload)
+        self._restart_timer()
+        message = wire.decode_trusted(payload)
         if self._trace is not None:
             self._trace(f"{self.name} is told {payload.decode()}")
         self._changes.advance()
-        if self._fresh:
-            self._fresh = False
-            self._begin(said)
-        elif said["event"] == "progress":
-            self._progress(said["rev"])
-        elif said["event"] == "error":
-            self._count(f"watch ended: {said['error']}")
+        if self._awaits_reply:
+            self._awaits_reply = False
+            self._begin(message)
+        elif message["event"] == "progress":
+            self._progress(message["rev"])
+        elif message["event"] == "error":
+            self._count(f"watch ended: {message['error']}")
             self._drop()
-            self._again()
+            self._reconnect()
         else:
-            self._event(said)
+            self._event(message)
 
-    def _begin(self, said: dict[str, Any]) -> None:
-        if not said["ok"]:
-            self._count(f"watch refused: {said['error']}")
-            if said["error"] == "compacted":
+    def _begin(self, message: dict[str, Any]) -> None:
+        if not message["ok"]:
+            self._count(f"watch refused: {message['error']}")
+            if message["error"] == "compacted":
                 self._refusals += 1
                 if self._refusals > REFUSALS_MAX:
-                    self.told, self._last, self._of_last = -1, 0, 0
+                    self.received_rev, self._last_rev, self._received_of_last_rev = -1, 0, 0
             self._drop()
-            self._again()
+            self._reconnect()
             return
         self._refusals = 0
-        if self.told < 0:
-            if said["rev"] < self._asked_committed:
-                self._fail(BEGINS, f"{said}, and {self._asked_committed} was committed before")
-            self.told = said["rev"]
-            self._place = bisect_left(self._changes.revs, self.told + 1)
+        if self.received_rev < 0:
+            if message["rev"] < self._asked_committed:
+                self._fail(BEGINS, f"{message}, and {self._asked_committed} was committed before")
+            self.received_rev = message["rev"]
+            self._place = bisect_left(self._changes.revs, self.received_rev + 1)
 
     def _progress(self, rev: int) -> None:
         wanted = self._next()
         if wanted is not None and wanted["rev"] <= rev:
             self._fail(PROGRESS, f"progress {rev}, before {wanted}")
-        if self._skipped and rev >= self._last:
-            self._fail(ONCE, f"{self._skipped} changes of revision {self._last} are not repeated")
-        self.told = max(self.told, rev)
+        if self._repeats_expected and rev >= self._last_rev:
+            self._fail(ONCE, f"{self._repeats_expected} changes of revision {self._last_rev} are not repeated")
+        self.received_rev = max(self.received_rev, rev)
 
-    def _event(self, said: dict[str, Any]) -> None:
-        more = said.pop("more", False)
-        if self._skipped and said["rev"] == self._last:
-            self._skipped -= 1
+    def _event(self, message: dict[str, Any]) -> None:
+        more = message.pop("more", False)
+        if self._repeats_expected and message["rev"] == self._last_rev:
+            self._repeats_expected -= 1
             return
-        if said["rev"] <= self.told and said["rev"] != self._last:
-            self._fail(PROGRESS, f"progress {self.told}, before {said}")
+        if message["rev"] <= self.received_rev and message["rev"] != self._last_rev:
+            self._fail(PROGRESS, f"progress {self.received_rev}, before {message}")
         wanted = self._next()
-        if said != wanted:
-            self._fail(ONCE, f"{said}, and the next is {wanted}")
+        if message != wanted:
+            self._fail(ONCE, f"{message}, and the next is {wanted}")
         self._place += 1
-        rev = said["rev"]
-        self._of_last = self._of_last + 1 if rev == self._last else 1
-        self._last = self.told = rev
+        rev = message["rev"]
+        self._received_of_last_rev = self._received_of_last_rev + 1 if rev == self._last_rev else 1
+        self._last_rev = self.received_rev = rev
         following = self._next()
         if more != (following is not None and following["rev"] == rev):
-            self._fail(MORE, f"`more` is {more} in {said}, and the next is {following}")
+            self._fail(MORE, f"`more` is {more} in {message}, and the next is {following}")
         self._count("change told")
 
     def _next(self) -> dict[str, Any] | None:
-        """The next change that it must be told, if there is one."""
+        """The next change that this watcher must receive, or None if it has received all so far."""
         events = self._changes.events
         while self._place < len(events):
             if events[self._place]["key"].startswith(self.prefix):

@@ -6,13 +6,14 @@ moment after its call, or never.
 
 How it works:
 
-1. `components` splits the keys into groups that no operation connects. Each is judged by itself.
+1. `components` splits the keys into groups that no operation connects. Each is checked by itself.
 2. `search` looks for an order, and asks `specification` at each step whether the reply is right.
-3. If there is no order, the smallest part of the history without one is shown. The operation whose return ends it is
-   the *culprit*: everything that returned before can be explained, so no client could have known earlier.
+3. If there is no order, it shows the shortest beginning of the history that has none. The operation whose return
+   ends that part is the *culprit*: its reply is the first that can't be explained.
 4. `revisions` finds contradictions between the revisions of different keys.
 
-"Linearizable" and "not linearizable" are never guesses. If there is too much to try, the verdict is undecided.
+The verdicts "linearizable" and "not linearizable" are always proven. If the search is too large, the verdict is
+"undecided".
 """
 
 from __future__ import annotations
@@ -29,16 +30,18 @@ from ddb.util.plural import plural
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
-    """The smallest part of a component's history that no order explains."""
+    """The shortest beginning of a component's history that is not linearizable."""
 
     keys: tuple[str, ...]
     operations: tuple[Operation, ...]
-    """Those called before the culprit returned. The outcome of those that returned later counts as unknown."""
+    """The operations that were called before the culprit returned. Those that returned after it count as having an
+    unknown outcome."""
     culprit: Operation
     explained: tuple[Operation, ...]
-    """An order of all that returned before the culprit."""
+    """A valid order of all operations that returned before the culprit."""
     rows: Mapping[str, str | None]
-    """The values after `explained`, as JSON texts: None if absent, empty if nobody saw the value."""
+    """Each key's value after `explained`, as JSON. None means absent, and an empty string a value that no client
+    read."""
 
     def __str__(self) -> str:
         keys = ", ".join(self.keys[:5]) + (", …" if len(self.keys) > 5 else "")
@@ -52,10 +55,10 @@ class Counterexample:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What `check` found."""
+    """The result of checking a history."""
 
     linearizable: bool | None
-    """None if there was too much to try."""
+    """None if the search reached its limit without an answer."""
     judged: int
     tried: int
     """How many configurations the search went through."""
@@ -105,11 +108,12 @@ def check(history: Iterable[Operation], configurations_max: int = CONFIGURATIONS
 
 
 def _smallest(component: Component, history: Sequence[Operation], configurations_max: int) -> Counterexample:
-    """The smallest part of a refuted component that is refuted. It ends with a return, which a binary search finds."""
+    """Find the shortest beginning of a non-linearizable component that is itself not linearizable. It ends with the
+    return of some operation, so this is a binary search over the returns."""
     returns = sorted((m.operation for m in component.moves if m.operation.outcome is Outcome.DONE), key=returned_at)
 
     def until(number: int) -> list[Component]:
-        """What the clients knew when the return with this number came."""
+        """The history up to the return with this `number`. Operations that returned later get an unknown outcome."""
         end = returned_at(returns[number])
         known = {id(operation) for operation in returns[: number + 1]}
         called = [move.operation for move in component.moves if move.operation.called <= end]
@@ -137,7 +141,8 @@ def _smallest(component: Component, history: Sequence[Operation], configurations
 def _explain(
     parts: Sequence[Component], configurations_max: int
 ) -> tuple[tuple[Operation, ...], dict[str, str | None]] | None:
-    """An order that explains all parts, and the rows after it. None if there is no order."""
+    """Find a valid order for each of the `parts`, and return the operations in that order with the keys' final values.
+    Returns None if some part has no valid order."""
     explained: tuple[Operation, ...] = ()
     rows: dict[str, str | None] = {}
     for component in parts:
@@ -145,7 +150,9 @@ def _explain(
         order = search.run()
         if order is not None:
             explained += tuple(component.moves[number].operation for number in order)
-            rows.update(zip(component.keys, (row and row[0] for row in search.final[1]), strict=True))
+            _, final_rows = search.final
+            for key, row in zip(component.keys, final_rows, strict=True):
+                rows[key], _, _, _ = row or (None, 0, 0, 0)
         elif search.exhausted:
             return None
     return explained, rows

@@ -4,7 +4,7 @@ A component is a set of keys that no operation connects with any other key. A hi
 is (Herlihy and Wing 1990, theorem 1), and small components are quick to search. Most have one key. A transaction, a
 batch or a scan connects several.
 
-Operations that surely never happened, and reads without a reply, say nothing. They become no moves.
+Operations that definitely failed, and reads without a reply, give no information. They are left out.
 """
 
 from __future__ import annotations
@@ -42,27 +42,29 @@ NUMBERS: Final = frozenset({"rev", "created", "version"})
 
 @dataclass(slots=True)
 class Move:
-    """An operation that the search can place."""
+    """An operation as the search uses it: one step that can be placed somewhere in the order."""
 
     operation: Operation
     command: Command
-    told: Reply | None
-    """What the reply said, as far as it is judged. None if the outcome is unknown."""
+    observed: Reply | None
+    """The fields of the client's reply that are checked. None if the outcome is unknown."""
     rev: int | None
-    """The revision of the write, if its client or a reader was told it."""
+    """The revision of the write, if its own reply or a later read has revealed it."""
     seen_rev: int | None
     """The revision of the state that a scan or count saw."""
     choices: tuple[bool, ...]
-    """Whether its condition held. Both if nobody knows."""
-    steady: bool
-    """Whether it changed nothing."""
+    """The results of its condition that the search must try: the one in the reply, or both if the outcome is
+    unknown."""
+    changes_nothing: bool
+    """Whether the operation is known to have left the state unchanged, like a read."""
 
     @property
     def order(self) -> float:
-        """Where it should be in the order of revisions, as far as that is known."""
+        """A sort key that estimates the move's position from its revision. A read sorts just after the write that it
+        saw, and a move without a revision comes last."""
         if self.rev is not None:
             return self.rev
-        seen = self.seen_rev if self.seen_rev is not None else (self.told or {}).get("rev")
+        seen = self.seen_rev if self.seen_rev is not None else (self.observed or {}).get("rev")
         return float("inf") if seen is None else seen + 0.5
 
 
@@ -73,7 +75,8 @@ class Component:
     keys: tuple[str, ...]
     moves: list[Move]
     free_revs: Mapping[int, int] = field(default_factory=dict)
-    """For each revision that is known to be of some write, the next one that is not."""
+    """Maps each revision that a known write has taken to the next higher revision that none has. A write whose revision
+    is unknown can only have such a free one."""
 
     @property
     def initial(self) -> State:
@@ -81,23 +84,24 @@ class Component:
         return 0, (None,) * len(self.keys)
 
     def successors(self, state: State, move: Move) -> tuple[State, ...]:
-        """The states after `move`. There are none if its reply can't be right in `state`."""
+        """The possible states after applying `move` in `state`. There are none if its reply is impossible there."""
         last, before = state
         if (move.rev is not None and move.rev <= last) or (move.seen_rev is not None and move.seen_rev < last):
             return ()
-        if not move.steady:
+        if not move.changes_nothing:
             last = self.free_revs.get(last + 1, last + 1) if move.rev is None else move.rev
         found: dict[State, None] = {}
         for choice in move.choices:
             rows = list(before)
             reply = move.command.run(rows, Stamp(~(last - 1) if move.rev is None else move.rev, choice))
-            if reply is not None and (move.told is None or agrees(reply, move.told)):
+            if reply is not None and (move.observed is None or agrees(reply, move.observed)):
                 found[last, tuple(rows)] = None
         return tuple(found)
 
 
 def components(history: Sequence[Operation], revs: Iterable[int] = ()) -> list[Component]:
-    """The components of `history`, sorted by their first keys. `revs` are revisions of writes that are not in it.
+    """Split `history` into components, sorted by their first keys. `revs` are revisions that writes outside of this
+    history have taken.
 
     Raises BadHistory if a reply makes no sense.
     """
@@ -121,8 +125,9 @@ def _is_evidence(operation: Operation) -> bool:
 
 
 def _connected(history: Sequence[Operation]) -> Iterator[tuple[tuple[str, ...], list[Operation]]]:
-    """The finest division of the keys that no operation crosses: union-find, over keys and operations."""
-    touched = [set(_keys_of(operation.request)) | set(_keys_told(operation.reply)) for operation in history]
+    """Group the keys into the smallest sets such that no operation touches two sets, and yield each set with its
+    operations. This is union-find over keys and operations."""
+    touched = [set(_keys_of(operation.request)) | set(_keys_in_reply(operation.reply)) for operation in history]
     every = sorted(set().union(*touched))
     parents: dict[str | int, str | int] = {key: key for key in every}
 
@@ -159,17 +164,17 @@ def _keys_of(request: Mapping[str, Any]) -> Iterator[str]:
             yield from _keys_of(operation)
 
 
-def _keys_told(reply: Mapping[str, Any] | None) -> Iterator[str]:
+def _keys_in_reply(reply: Mapping[str, Any] | None) -> Iterator[str]:
     """The keys that a reply's items name."""
     if reply is not None:
         for item in _listed(reply.get("items")):
             yield item["key"]
         for result in _listed(reply.get("results")):
-            yield from _keys_told(result)
+            yield from _keys_in_reply(result)
 
 
 def _ranges_of(request: Mapping[str, Any]) -> Iterator[Callable[[str], bool]]:
-    """For each range of keys that a request reads, what is inside."""
+    """For each range of keys that a request reads, yield a function that tests whether a key is in that range."""
     if request.get("op") in ("scan", "count"):
         yield _range(request)
     for part in ("then", "else"):
@@ -198,15 +203,15 @@ class _Reader:
         self._keys = keys
         self._positions = {key: position for position, key in enumerate(keys)}
         self._operations = operations
-        self._seen: set[str] = set()  # JSON texts of values that a client was told, or compares with
-        self._ordered = False  # whether a condition asks for the order of values, so that all strings matter
+        self._seen: set[str] = set()  # the values, as JSON, that a client has read or used in a condition
+        self._ordered = False  # whether a condition uses < or >, so that even unseen strings must stay distinct
 
     def component(self) -> Component:
-        told = [self._told(op.reply) if op.outcome is Outcome.DONE else None for op in self._operations]
+        observed = [self._observed(op.reply) if op.outcome is Outcome.DONE else None for op in self._operations]
         for operation in self._operations:
             self._note_uses(operation.request)
         moves = []
-        for operation, reply in zip(self._operations, told, strict=True):
+        for operation, reply in zip(self._operations, observed, strict=True):
             try:
                 moves.append(self._move(operation, reply))
             except (TypeError, ValueError, AttributeError, KeyError) as error:
@@ -214,20 +219,20 @@ class _Reader:
         _find_revisions(moves)
         return Component(self._keys, moves)
 
-    def _told(self, reply: Mapping[str, Any] | None) -> Reply:
-        """The fields of a reply that are judged, with values as texts."""
-        told: Reply = {}
+    def _observed(self, reply: Mapping[str, Any] | None) -> Reply:
+        """Extract the fields of `reply` that are checked, with each value encoded as JSON."""
+        observed: Reply = {}
         for name, value in (reply or {}).items():
             if name in JUDGED_FIELDS:
                 if name in NUMBERS and type(value) is not int:
                     raise BadHistory(f"`{name}` is a whole number, not {value!r}.")
-                told[name] = self._saw(value) if name == "value" else value
+                observed[name] = self._saw(value) if name == "value" else value
         if reply and "results" in reply:
-            told["results"] = [self._told(result) for result in _listed(reply["results"])]
+            observed["results"] = [self._observed(result) for result in _listed(reply["results"])]
         if reply and "items" in reply:
-            told["more"] = reply.get("more")
-            told["items"] = [{"key": item["key"], **self._told(item)} for item in _listed(reply["items"])]
-        return told
+            observed["more"] = reply.get("more")
+            observed["items"] = [{"key": item["key"], **self._observed(item)} for item in _listed(reply["items"])]
+        return observed
 
     def _saw(self, value: Any) -> str:
         text = text_of(value)
@@ -235,7 +240,7 @@ class _Reader:
         return text
 
     def _note_uses(self, request: Mapping[str, Any]) -> None:
-        """Note with which values a request compares."""
+        """Add the values in the conditions of `request` to `_seen`."""
         for condition in _listed(request.get("if")):
             if "value" in condition:
                 self._saw(condition["value"])
@@ -245,28 +250,34 @@ class _Reader:
                 self._note_uses(operation)
 
     def _text_to_write(self, value: Any) -> str:
-        """The text of a value. All strings that nobody saw become the same, so that fewer states differ."""
+        """Encode a written value as JSON. Strings, booleans and nulls that no client ever saw all become UNSEEN. States
+        that differ only in such values are then equal, which shrinks the search."""
         text = text_of(value)
         unseen = isinstance(value, str | bool | None) and text not in self._seen and not self._ordered
         return UNSEEN if unseen else text
 
-    def _move(self, operation: Operation, told: Reply | None) -> Move:
+    def _move(self, operation: Operation, observed: Reply | None) -> Move:
         request, reply = operation.request, operation.reply or {}
         command = self._command(request)
         conditional = isinstance(command, Txn) or getattr(command, "conditions", None) is not None
         seen_rev = None
-        if told is not None:
+        if observed is not None:
             if conditional and not isinstance(command, Txn):
-                told.setdefault("applied", True)
+                observed.setdefault("applied", True)
             if reply.get("key", request.get("key")) != request.get("key"):
-                told["key"] = reply["key"]  # the answer to another request, which no right reply has
+                # The reply is about another key, and this extra field makes it fail the check.
+                observed["key"] = reply["key"]
             if isinstance(command, Range):
-                seen_rev = told.pop("rev", None)
-        steady = told is not None and _changes_nothing(command, told)
-        held = (told or {}).get("applied", (told or {}).get("succeeded"))
+                seen_rev = observed.pop("rev", None)
+        changes_nothing = observed is not None and _changes_nothing(command, observed)
+        held = (observed or {}).get("applied", (observed or {}).get("succeeded"))
         choices = (True,) if not conditional else (True, False) if held is None else (bool(held),)
-        rev = None if told is None or isinstance(command, Get) or told.get("applied") is False else told.get("rev")
-        return Move(operation, command, told, rev, seen_rev, choices, steady and rev is None)
+        rev = (
+            None
+            if observed is None or isinstance(command, Get) or observed.get("applied") is False
+            else observed.get("rev")
+        )
+        return Move(operation, command, observed, rev, seen_rev, choices, changes_nothing and rev is None)
 
     def _command(self, request: Mapping[str, Any]) -> Command:
         op = request.get("op")
@@ -316,26 +327,26 @@ def _parts(command: Command) -> Iterator[Command]:
         yield command
 
 
-def _changes_nothing(command: Command, told: Reply) -> bool:
+def _changes_nothing(command: Command, observed: Reply) -> bool:
     if isinstance(command, Txn):
-        taken = command.then if told.get("succeeded", True) else command.otherwise
-        return "succeeded" in told and not _write(taken)
-    return not _write([command]) or told.get("applied") is False or told.get("deleted") == 0
+        taken = command.then if observed.get("succeeded", True) else command.otherwise
+        return "succeeded" in observed and not _write(taken)
+    return not _write([command]) or observed.get("applied") is False or observed.get("deleted") == 0
 
 
 def _find_revisions(moves: Sequence[Move]) -> None:
-    """Find the revisions of writes with an unknown outcome. If only one move can have written a value, and somebody was
-    told the value and its revision, that write happened, and its revision is known."""
+    """Fill in the revisions of writes whose outcome is unknown. If a read returned a value that only one move can have
+    written, then that write happened, at the revision that the read reported."""
     writers: dict[Value, Move | None] = {}
     counters = {part.position for move in moves for part in _parts(move.command) if isinstance(part, Incr)}
     for move in moves:
-        for part in _parts(move.command) if not move.steady else ():
+        for part in _parts(move.command) if not move.changes_nothing else ():
             if isinstance(part, Put):
                 value = part.position, part.value
                 writers[value] = None if value in writers or part.position in counters else move
     for move in moves:
-        told = move.told or {}
-        if isinstance(move.command, Get) and "value" in told and told.get("rev"):
-            writer = writers.get((move.command.position, told["value"]))
-            if writer is not None and writer.told is None:
-                writer.rev = told["rev"]
+        observed = move.observed or {}
+        if isinstance(move.command, Get) and "value" in observed and observed.get("rev"):
+            writer = writers.get((move.command.position, observed["value"]))
+            if writer is not None and writer.observed is None:
+                writer.rev = observed["rev"]

@@ -1,9 +1,9 @@
 """The faults of `ddb verify --faults`: one node after another is killed, frozen or told to leave.
 
-- Only one node has a fault at a time, and the next fault comes when that node is back. So of three nodes or more, a
-  majority could always serve.
-- Half of the faults hit the leader, because these find most.
-- If a node ends by itself, that is a bug and no fault. It is reported as `trouble`.
+- Only one node has a fault at a time, and the next fault comes when that node is back. So with three or more nodes, a
+  majority is always able to serve.
+- Half of the faults are aimed at the leader, because those find the most bugs.
+- A node that exits without a fault shows a bug. It is reported in `trouble`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from ddb.tools.admin import cluster_status
 from ddb.tools.local.child import Child
 from ddb.tools.verify.workload import Fault
 
-FIRST_S: Final = (0.3, 0.8)  # until the first fault, at least and at most
+FIRST_S: Final = (0.3, 0.8)  # the range from which the delay before the first fault is drawn
 PAUSE_S: Final = (0.3, 1.2)
 LEAVE_TIMEOUT_S: Final = 15.0
-LASTS_S: Final = {  # some long enough for another leader to be elected
+# The range of each fault's duration. Some faults last long enough for another leader to be elected.
+LASTS_S: Final = {
     Fault.KILL: (0.1, 1.5),
     Fault.STOP: (0.2, 4.0),
     Fault.RESTART: (LEAVE_TIMEOUT_S, LEAVE_TIMEOUT_S),
@@ -34,7 +35,8 @@ POLL_S: Final = 0.05
 class Nemesis:
     """Injects `faults` into the `nodes` of a running cluster. Call `tick` many times a second, and `heal` at the end.
 
-    `done` counts the faults. `trouble` says what no fault explains, and is empty if there was nothing.
+    `done` counts the injected faults. `trouble` describes the first failure of a node that no fault explains, or is
+    empty.
     """
 
     def __init__(self, nodes: Sequence[Child], faults: Sequence[Fault], rng: random.Random) -> None:
@@ -45,8 +47,8 @@ class Nemesis:
         self._rng = rng
         self._victim: Child | None = None
         self._fault = faults[0]
-        self._faulty = False  # else the victim is coming back
-        self._due_s = time.monotonic() + rng.uniform(*FIRST_S)
+        self._faulty = False  # False once the fault has ended, while the victim is still coming back
+        self._due_at = time.monotonic() + rng.uniform(*FIRST_S)
 
     def __str__(self) -> str:
         if self._victim is None:
@@ -57,31 +59,31 @@ class Nemesis:
     def tick(self) -> None:
         """Begin or end a fault if it is time."""
         self._check_processes()
-        now_s = time.monotonic()
+        now = time.monotonic()
         if self._victim is None:
-            if now_s >= self._due_s and not self.trouble:
-                self._begin(now_s)
+            if now >= self._due_at and not self.trouble:
+                self._begin(now)
         elif self._faulty:
             left = self._fault is Fault.RESTART and not self._victim.running
-            if left or now_s >= self._due_s:
+            if left or now >= self._due_at:
                 self._end(left)
         elif _is_back(self._victim):
             self._victim = None
-            self._due_s = now_s + self._rng.uniform(*PAUSE_S)
+            self._due_at = now + self._rng.uniform(*PAUSE_S)
 
     def heal(self, timeout_s: float) -> bool:
         """End the fault, and wait up to `timeout_s` for the node to come back. Returns whether all nodes are well."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         self._faults = ()
-        while self._victim is not None and not self.trouble and time.monotonic() < deadline_s:
+        while self._victim is not None and not self.trouble and time.monotonic() < deadline:
             if self._fault is not Fault.RESTART:
-                self._due_s = 0.0
+                self._due_at = 0.0
             self.tick()
             time.sleep(POLL_S)
         self._check_processes()
         return self._victim is None and not self.trouble
 
-    def _begin(self, now_s: float) -> None:
+    def _begin(self, now: float) -> None:
         if not self._faults:
             return
         fault, victim, aimed = (
@@ -96,7 +98,7 @@ class Nemesis:
             )
             victim = next((node for node in self._nodes if leader and node.address == leader.address), victim)
         self._victim, self._fault, self._faulty = victim, fault, True
-        self._due_s = now_s + lasts_s
+        self._due_at = now + lasts_s
         self.done[fault] += 1
         if fault is Fault.STOP:
             victim.freeze()
@@ -126,7 +128,7 @@ class Nemesis:
                 self._report(f"{node.name} ended by itself, {_how(node)}: {node.last_message()}")
 
     def _report(self, trouble: str) -> None:
-        self.trouble = self.trouble or trouble  # the first one explains most
+        self.trouble = self.trouble or trouble  # keep the first report, since later ones are often its consequences
 
 
 def _how(node: Child) -> str:

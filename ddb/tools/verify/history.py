@@ -1,8 +1,8 @@
-"""A history: what clients asked, what they were told, and when.
+"""A history: the requests that clients sent, the replies that they got, and the times of both.
 
 A history contains only what clients saw. An operation whose outcome its client does not know may take effect at any
-moment after its call, or never. Only an error that says "surely not done" (`definite` in errors.py) rules that out. If
-a client tries again, that is another operation, and both may take effect.
+moment after its call, or never. Only a *definite* error (errors.py) guarantees that an operation had no effect. If a
+client tries again, that is another operation, and both may take effect.
 
 All clients share one clock. An operation that returned at 5 came before one that was called at 6, but overlaps with one
 that was called at 5.
@@ -19,7 +19,8 @@ from typing import Any, Final
 from ddb.errors import BY_CODE, DdbError, SessionExpired
 
 DEFINITE: Final = frozenset(code for code, kind in BY_CODE.items() if kind.definite) - {SessionExpired.code}
-"""The code of `SessionExpired` is also that of `SessionLost`: an earlier attempt at the write may have been done."""
+"""The error codes which guarantee that an operation had no effect. The code of `SessionExpired` is left out, because
+`SessionLost` shares it, and then an earlier attempt of the write may have been applied."""
 
 
 class BadHistory(DdbError):
@@ -51,7 +52,8 @@ class Operation:
 
     @property
     def outcome(self) -> Outcome:
-        """Whether it was done, according to the reply."""
+        """Whether the operation was done, was definitely not done, or has an unknown outcome, according to its
+        reply."""
         if self.reply is None:
             return Outcome.UNKNOWN
         if self.reply.get("ok", True) is True:
@@ -59,7 +61,7 @@ class Operation:
         return Outcome.NOT_DONE if self.reply.get("error") in DEFINITE else Outcome.UNKNOWN
 
     def to_json(self) -> dict[str, Any]:
-        """For programs."""
+        """The operation as JSON, for `ddb verify --json`."""
         asked = {"client": self.client, "call": self.called, "return": self.returned, "request": self.request}
         return {**asked, "reply": self.reply}
 
@@ -79,7 +81,7 @@ def validate(reply: Mapping[str, Any]) -> None:
             validate(part)
 
 
-# --------------------------------------------------------------- for people
+# ------------------------------------------------------------ readable text
 
 
 def printable(text: str) -> str:
@@ -88,7 +90,7 @@ def printable(text: str) -> str:
 
 
 def request_text(request: Mapping[str, Any]) -> str:
-    """A request for people: `put a=1 if rev=3`."""
+    """Format a request as short readable text, like `put a=1 if rev=3`."""
     op, key = request.get("op"), request.get("key")
     match op:
         case "put":
@@ -118,7 +120,7 @@ def request_text(request: Mapping[str, Any]) -> str:
 
 
 def reply_text(operation: Operation, revisions: bool = True) -> str:
-    """A reply for people: `1 (rev 3)`, or `1` without `revisions`."""
+    """Format the reply of `operation` as short readable text, like `1 (rev 3)`, or just `1` without `revisions`."""
     reply = operation.reply
     if operation.outcome is not Outcome.DONE or reply is None:
         return operation.outcome.value

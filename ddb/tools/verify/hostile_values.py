@@ -24,16 +24,18 @@ STRINGS: Final = (
     "x" * 70 + '"',
     "x" * 70 + "\x1f",
 )
-"""The last ones are longer than `wire.SHORT_STRING`, up to which strings are encoded in another way."""
+"""Awkward strings. The last three are longer than `wire.SHORT_STRING`, so they take the encoder's path for long
+strings."""
 
 SCALARS: Final = (None, True, False, 0, -1, 10**30, -(10**30), 1.5, -0.0, 1e300, 5e-324)
 DEEP: Final[Any] = [[[[[[[["deep", {"a\\b": [{}]}]]]]]]]]
 
 KEYS: Final = ('a"\\', "b\n\u2028", "c\0\U0001f600", "d\\u0041", "e%2F/ ?#", "f{}[],:")
-"""None is a prefix of another."""
+"""Awkward keys. None is a prefix of another, so a scan for one of them finds only that key."""
 
 
 def marked(mark: str, number: int) -> Any:
-    """The hostile value with this number. It contains `mark`, so that nobody else writes the same."""
+    """Build an awkward value, whose shape depends on `number`. It contains `mark`, so a unique mark gives a unique
+    value."""
     text, scalar = STRINGS[number % len(STRINGS)], SCALARS[number % len(SCALARS)]
     return (mark + text, text + mark, {text: [scalar, mark]}, [DEEP, mark])[number % 4]

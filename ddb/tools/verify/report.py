@@ -1,6 +1,6 @@
 """What `ddb verify` found, as text, as JSON and as an exit code.
 
-"Linearizable" is said only if operations were judged, and nothing went wrong meanwhile.
+The report says "Linearizable" only if some operations were acknowledged and checked, and all keys could be read back.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ class Findings:
     def __init__(self, seed: int, prefix: str) -> None:
         self.seed = seed
         self.prefix = prefix
-        self.seconds = 0.0  # of load
+        self.seconds = 0.0  # how long the clients sent requests
         self.outcomes: Counter[Outcome] = Counter()
         self.kinds: Counter[str] = Counter()
         self.faults: Counter[str] | None = None
         self.judged = 0
         self.judging_s = 0.0
         self.rounds = 0
-        self.verdict: Verdict | None = None  # the last one
-        self.unread = 0  # keys that no node would read once more at the end of a round
+        self.verdict: Verdict | None = None  # the verdict on the latest round
+        self.unread = 0  # how many keys could not be read back at the end of a round
         self.trouble = ""
-        self.directory: Path | None = None  # that was kept as evidence
+        self.directory: Path | None = None  # the test cluster's directory, if it was kept as evidence
         self._trouble_code = 0
 
     def count(self, history: Sequence[Operation]) -> None:
@@ -56,7 +56,7 @@ class Findings:
         self.verdict = verdict
 
     def fail(self, trouble: str, exit_code: int = 1) -> None:
-        """Note what went wrong, and the exit code for that. The first call counts."""
+        """Record a failure of the run, and its exit code. Only the first failure is kept."""
         if not self.trouble:
             self.trouble = trouble
             self._trouble_code = exit_code
@@ -95,7 +95,8 @@ class Findings:
     # As text
 
     def lines(self, colour: bool = False) -> Iterator[str]:
-        """The findings for people: the verdict, a picture of a counterexample, and figures."""
+        """Yield the report as lines of text: the verdict, a diagram of the counterexample if there is one, and
+        figures."""
         yield self._headline(colour)
         if self.verdict is not None and self.verdict.counterexample is not None:
             yield ""
@@ -147,7 +148,7 @@ class Findings:
         return timeline.to_html(self.verdict)
 
     def to_json(self) -> dict[str, Any]:
-        """The findings for programs."""
+        """The findings as JSON, for `--json`."""
         verdict, found = self.verdict, self.verdict.counterexample if self.verdict is not None else None
         return {
             "ok": self.exit_code == 0,

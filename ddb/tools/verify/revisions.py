@@ -1,11 +1,11 @@
-"""Finds contradictions between the revisions that clients were told, in any order of the operations.
+"""Checks that the revisions in the replies are consistent with each other. This needs no search for an order.
 
-A revision is an index in the one log of all keys. So revisions connect keys, which are judged separately otherwise:
-
+A revision is an index in the one log that all keys share. So these rules hold across keys, which the search checks
+separately:
 - No two writes have the same revision.
-- An operation that was called after somebody had been told a revision gets a higher one if it writes. If it reads the
-  state as a whole (scan, count), it sees at least that one.
-- At one revision, a key has one value, one version and one creation, also in stale reads.
+- If some client has received revision R, then a write that is called later gets a higher revision. A scan or count that
+  is called later sees at least R.
+- At one revision, a key has one value, one version and one revision of creation, even in stale reads.
 - A stale read of a key sees every write of it that was acknowledged `lag` seconds ago or earlier.
 """
 
@@ -15,8 +15,8 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from operator import itemgetter
-from typing import Any, Final
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 from ddb.tools.verify.history import Operation, Outcome
 
@@ -37,10 +37,18 @@ class Contradiction:
         return f"{self.rule}: {self.one}, but {self.other}."
 
 
+class _Acknowledged(NamedTuple):
+    """An `operation` whose reply came at the time `at`, with the revision `rev`."""
+
+    at: float
+    rev: int
+    operation: Operation
+
+
 def contradictions(history: Sequence[Operation]) -> tuple[Contradiction, ...]:
     """The contradictions in `history`, one for each rule and operation at most."""
     done = [operation for operation in history if operation.outcome is Outcome.DONE]
-    return (*_shared(done), *_against_the_clock(done), *_different_facts(done), *_older_than_said(done))
+    return (*_shared(done), *_against_the_clock(done), *_different_facts(done), *_older_than_lag(done))
 
 
 def _shared(done: Sequence[Operation]) -> Iterator[Contradiction]:
@@ -52,52 +60,58 @@ def _shared(done: Sequence[Operation]) -> Iterator[Contradiction]:
 
 
 def _against_the_clock(done: Sequence[Operation]) -> Iterator[Contradiction]:
-    told = [(operation.returned, _rev(operation), operation) for operation in done]
-    returns = sorted(((at, rev, op) for at, rev, op in told if at is not None and rev is not None), key=lambda t: t[0])
-    highest: tuple[int, Operation] | None = None
+    replies = [
+        _Acknowledged(operation.returned, rev, operation)
+        for operation in done
+        if operation.returned is not None and (rev := _rev(operation)) is not None
+    ]
+    replies.sort(key=attrgetter("at"))
+    highest: _Acknowledged | None = None  # among the replies that came before the call of `operation`
     position = 0
     for operation in sorted(done, key=lambda operation: operation.called):
-        while position < len(returns) and returns[position][0] < operation.called:
-            _, rev, earlier = returns[position]
-            if highest is None or rev > highest[0]:
-                highest = rev, earlier
+        while position < len(replies) and replies[position].at < operation.called:
+            if highest is None or replies[position].rev > highest.rev:
+                highest = replies[position]
             position += 1
         if highest is None:
             continue
         written, seen = written_at(operation), _whole_seen_at(operation)
-        if written is not None and written <= highest[0]:
-            yield Contradiction("a later write has no higher revision", highest[1], operation)
-        elif seen is not None and seen < highest[0]:
-            yield Contradiction("a later read saw an older state", highest[1], operation)
+        if written is not None and written <= highest.rev:
+            yield Contradiction("a later write has no higher revision", highest.operation, operation)
+        elif seen is not None and seen < highest.rev:
+            yield Contradiction("a later read saw an older state", highest.operation, operation)
 
 
 def _different_facts(done: Sequence[Operation]) -> Iterator[Contradiction]:
     known: dict[tuple[str, int, str], tuple[Any, Operation]] = {}
     for operation in done:
         for key, rev, name, value in _facts(operation):
-            first, told_to = known.setdefault((key, rev, name), (value, operation))
+            first, earlier = known.setdefault((key, rev, name), (value, operation))
             if first != value or isinstance(first, bool) is not isinstance(value, bool):
-                yield Contradiction(f"at revision {rev}, {key} has two answers to its {name}", told_to, operation)
+                yield Contradiction(f"at revision {rev}, {key} has two answers to its {name}", earlier, operation)
                 break
 
 
-def _older_than_said(done: Sequence[Operation]) -> Iterator[Contradiction]:
-    newest = defaultdict[Any, list[tuple[float, int, Operation]]](list)  # of each key, in the order of their returns
+def _older_than_lag(done: Sequence[Operation]) -> Iterator[Contradiction]:
+    # For each key, the writes that raised its highest acknowledged revision, in the order of their replies.
+    newest = defaultdict[Any, list[_Acknowledged]](list)
     for operation in sorted(done, key=lambda operation: operation.returned or 0.0):
         rev, known = written_at(operation), newest[operation.request.get("key")]
-        if rev is not None and operation.returned is not None and (not known or rev > known[-1][1]):
-            known.append((operation.returned, rev, operation))
+        if rev is not None and operation.returned is not None and (not known or rev > known[-1].rev):
+            known.append(_Acknowledged(operation.returned, rev, operation))
     for operation in done:
         reply = operation.reply or {}
         if operation.request.get("op") == "get" and reply.get("found") and isinstance(reply.get("lag"), int | float):
             known = newest[operation.request["key"]]
-            position = bisect_left(known, operation.called - reply["lag"] - LAG_ROUNDED_S, key=itemgetter(0))
-            if position and known[position - 1][1] > reply["rev"]:
-                yield Contradiction("a stale read is older than its `lag` says", known[position - 1][2], operation)
+            position = bisect_left(known, operation.called - reply["lag"] - LAG_ROUNDED_S, key=attrgetter("at"))
+            if position and known[position - 1].rev > reply["rev"]:
+                yield Contradiction(
+                    "a stale read is older than its `lag` says", known[position - 1].operation, operation
+                )
 
 
 def _facts(operation: Operation) -> Iterator[tuple[str, int, str, Any]]:
-    """All that the operation was told about keys: key, revision, field and value."""
+    """Yield what the reply of `operation` reveals about keys, as (key, revision, field, value)."""
     request, reply = operation.request, operation.reply or {}
     op = request.get("op")
     rows: Sequence[Mapping[str, Any]] = ()
@@ -122,7 +136,7 @@ def _rev(operation: Operation) -> int | None:
 
 
 def written_at(operation: Operation) -> int | None:
-    """The revision of a write, if its client was told one."""
+    """The revision at which `operation` wrote. None if it is no write, was not applied, or has no reply."""
     applied = (operation.reply or {}).get("applied", True)
     return (
         _rev(operation)

@@ -1,14 +1,14 @@
 """`ddb verify`: checks whether what clients see of a running cluster is linearizable.
 
-Clients ask all nodes for a while, and the checker judges what they were told. Errors show only where clients meet, so
-few keys are in use at a time, and the clients send their requests at regular moments, close together. In the end every
-key is read once more, so that a lost write is noticed.
+Clients send requests to all nodes for a while, and the checker then examines the replies. Bugs show only if clients use
+the same key at the same time. So few keys are in use at once, and all clients send at the same regular moments. At the
+end every key is read once more, so that a lost write is noticed.
 
 - The cluster's own data is not touched. All keys have a new prefix, and are removed at the end.
-- An operation of unknown outcome is never repeated. Each one may double what the checker has to try, so keys with
-  several of them are replaced by new ones.
-- A long run is judged in rounds with their own keys, so memory and time are bounded.
-- The first Ctrl-C ends the load, and what was seen is judged. The second one ends everything.
+- An operation of unknown outcome is never repeated. Each such operation may double the checker's work, so keys that
+  have had several are replaced by new ones.
+- A long run is checked in rounds, each with its own keys, so memory and time are bounded.
+- The first Ctrl-C stops the clients, and the operations so far are checked. The second one ends everything.
 
 With `faults`, a cluster of its own is started in a temporary directory, and its nodes are killed, frozen and restarted.
 """
@@ -46,14 +46,14 @@ ROUND_OPERATIONS: Final = 20_000
 FAMILY_OPERATIONS: Final = 300
 FAMILY_UNKNOWN_MAX: Final = 3
 CLIENTS_OF_FAMILY: Final = 4
-CONFIGURATIONS_MAX: Final = 50_000  # of one family: some seconds
-LOOK_S: Final = 0.05
+CONFIGURATIONS_MAX: Final = 50_000  # the search limit for one family of keys, which takes a few seconds
+POLL_S: Final = 0.05
 SILENCE_S: Final = 10.0
-TIMEOUT_S: Final = 5.0  # for requests that are no part of the load
+TIMEOUT_S: Final = 5.0  # the timeout for setup and cleanup requests
 UNREACHABLE_S: Final = 1.0
-RETURN_S: Final = 20.0  # for a node to come back after a fault
+RETURN_S: Final = 20.0  # how long a node may take to come back after a fault
 MESSAGE_CHARACTERS_MAX: Final = 300
-ANY_NODE_SHARE: Final = 0.4  # of the requests; the client chooses the node for the others
+ANY_NODE_SHARE: Final = 0.4  # this fraction of requests goes to a random node, and the rest where the client chooses
 AVOIDED_S: Final = 1.5  # how long, at most, a client avoids a node that did not answer
 
 Progress = Callable[[str], None]
@@ -63,8 +63,8 @@ Progress = Callable[[str], None]
 class Settings:
     """The options of `ddb verify`. With `faults`, a cluster of `nodes` is started, and `servers` are not asked.
 
-    `rate` is the number of operations a second of all clients. `keys` are in use at a time, rounded up to whole
-    families. None means a family for every four clients, and at least two.
+    `rate` limits the operations per second of all clients together. `keys` is the number of keys in use at a time,
+    rounded up to whole families of three (workload.py). None means one family for every four clients, but at least two.
     """
 
     servers: tuple[str, ...]
@@ -108,7 +108,7 @@ def run(settings: Settings, progress: Progress) -> Findings:
 
 
 def _with_own_cluster(settings: Settings, findings: Findings, interrupts: Interrupts, progress: Progress) -> None:
-    """Start a cluster and verify it. Its data and logs stay if something was found."""
+    """Start a temporary cluster and verify it. If the run finds a problem, the cluster's data and logs are kept."""
     directory = Path(tempfile.mkdtemp(prefix="ddb-verify-"))
     wanted = local_cluster.Settings(
         directory, settings.nodes, port=0, election=settings.election, throwaway=True, secure=settings.secure
@@ -146,7 +146,7 @@ def _nodes_of(servers: Sequence[str]) -> list[str]:
 
 
 class _Run:
-    """Rounds of load, each of which is judged, until the time is up or something is found."""
+    """Runs rounds of requests and checks each round, until the time is up or a problem is found."""
 
     def __init__(
         self,
@@ -164,7 +164,7 @@ class _Run:
         self._progress = progress
         self._nemesis = nemesis
         self._keys = _Keys(settings.families)
-        self._origin_s = time.monotonic()
+        self._began_at = time.monotonic()
         self._left_s = settings.seconds
         self._silent_s = 0.0
         self._clients = [
@@ -199,32 +199,32 @@ class _Run:
         self._judge(history)
 
     def _clock(self) -> float:
-        return round(time.monotonic() - self._origin_s, 6)
+        return round(time.monotonic() - self._began_at, 6)
 
     def _load(self) -> list[Operation]:
-        """One round of load. Returns what the clients did."""
+        """Run all clients for one round, and return their operations."""
         stopping = threading.Event()
         threads = [threading.Thread(target=client.work, args=(stopping,), daemon=True) for client in self._clients]
-        began_s = looked_s = time.monotonic()
-        end_s = began_s + self._left_s
+        began_at = polled_at = time.monotonic()
+        end_at = began_at + self._left_s
         acknowledged = -1
         try:
             for thread in threads:
                 thread.start()
-            while looked_s < end_s and (working := next((thread for thread in threads if thread.is_alive()), None)):
-                working.join(LOOK_S)
-                now_s = time.monotonic()
+            while polled_at < end_at and (working := next((thread for thread in threads if thread.is_alive()), None)):
+                working.join(POLL_S)
+                now = time.monotonic()
                 before, acknowledged = acknowledged, sum(client.acknowledged for client in self._clients)
-                self._check_silence(before != acknowledged, min(now_s - looked_s, 10 * LOOK_S))
-                looked_s = now_s
+                self._check_silence(before != acknowledged, min(now - polled_at, 10 * POLL_S))
+                polled_at = now
                 if self._interrupts.requested or self._findings.trouble or any(c.failure for c in self._clients):
                     break
                 if self._nemesis is not None:
                     self._nemesis.tick()
-                self._progress(self._status(self._findings.seconds + looked_s - began_s))
+                self._progress(self._status(self._findings.seconds + polled_at - began_at))
         finally:
             stopping.set()
-        took_s = time.monotonic() - began_s
+        took_s = time.monotonic() - began_at
         for thread in threads:
             thread.join()
         self._left_s -= took_s
@@ -267,15 +267,15 @@ class _Run:
                 self._findings.fail(self._nemesis.trouble or f"Not all is well after {RETURN_S:g} s: {self._nemesis}.")
 
     def _read_all(self) -> list[Operation]:
-        """Read each key of the round, in turn at all nodes. A node that fails is asked again only if all have failed.
+        """Read back each key of the round, spread over all nodes. A node that fails is skipped until all have failed.
 
-        If none answers for `SILENCE_S`, the other keys stay unread. An election takes less time than that.
+        If no node answers for `SILENCE_S`, which is longer than an election takes, the remaining keys stay unread.
         """
         self._progress("reading all keys once more")
         keys = [key for family in self._keys.used for key in family.keys]
         history: list[Operation] = []
         addresses = list(self._addresses)
-        answered_s = self._clock()
+        answered_at = self._clock()
         with connect(addresses, discover=False, timeout_s=self._settings.timeout_s) as client:
             while (number := len(history)) < len(keys):
                 at = addresses[number % len(addresses)]
@@ -283,12 +283,12 @@ class _Run:
                 operation, error = _ask(client, "end", request, self._findings.prefix, at, self._clock)
                 if error is None:
                     history.append(operation)
-                    answered_s = self._clock()
+                    answered_at = self._clock()
                 elif len(addresses) > 1:
                     addresses.remove(at)
-                elif self._clock() - answered_s < SILENCE_S:
+                elif self._clock() - answered_at < SILENCE_S:
                     addresses = list(self._addresses)
-                    time.sleep(LOOK_S)
+                    time.sleep(POLL_S)
                 else:
                     self._findings.unread = len(keys) - number
                     self._fail_silent(error)
@@ -297,22 +297,22 @@ class _Run:
 
     def _judge(self, history: list[Operation]) -> None:
         self._progress(f"checking {plural(len(history), 'operation')}")
-        began_s = time.monotonic()
+        began_at = time.monotonic()
         try:
             verdict = check(history, configurations_max=CONFIGURATIONS_MAX)
         except BadHistory as error:
-            self._findings.verdict = None  # the one on the round before would look like a pass
+            self._findings.verdict = None  # the previous round's verdict would make this run look like a pass
             self._findings.fail(
                 f"The cluster gave an answer that makes no sense: {error.message[:MESSAGE_CHARACTERS_MAX]}"
             )
         else:
-            self._findings.judge(verdict, time.monotonic() - began_s)
+            self._findings.judge(verdict, time.monotonic() - began_at)
 
 
 class _Worker:
-    """One client of the load. It keeps what it was told.
+    """One client thread, which sends random requests and records each with its reply.
 
-    `error` is the error of its last operation, None if that was acknowledged. `failure` is an unexpected exception.
+    `error` is the error of its last operation, or None if that succeeded. `failure` is an unexpected exception.
     """
 
     def __init__(
@@ -341,14 +341,15 @@ class _Worker:
         self.failure: BaseException | None = None
 
     def work(self, stopping: threading.Event) -> None:
-        """Do one round, on its own thread."""
+        """Send this client's share of one round's requests, or stop early when `stopping` is set. Runs in its own
+        thread."""
         try:
             for _ in range(self._quota):
                 self._operation()
-                moment_s = self._clock()
-                if stopping.wait(self._step_s - moment_s % self._step_s):
+                now = self._clock()
+                if stopping.wait(self._step_s - now % self._step_s):
                     return
-        except BaseException as failure:  # the main thread raises it
+        except BaseException as failure:  # `_Run._load` raises it again in the main thread
             self.failure = failure
 
     def _operation(self) -> None:
@@ -361,7 +362,7 @@ class _Worker:
             self._avoided_until[at] = self._clock() + self._rng.uniform(0, AVOIDED_S)
         if operation.outcome is Outcome.DONE:
             self.acknowledged += 1
-            self._script.heard(request, operation.reply or {})
+            self._script.remember(request, operation.reply or {})
         elif operation.outcome is Outcome.NOT_DONE:
             self.failed += 1
         else:
@@ -369,13 +370,13 @@ class _Worker:
             self._keys.add_unknown(family)
 
     def _place(self, request: Request) -> str | None:
-        """The node to ask. None if the client chooses."""
+        """Choose the node for `request`, or return None to leave the choice to the client."""
         anywhere = self._rng.random() < ANY_NODE_SHARE or request.get("read") == "stale"
         at = self._rng.choice(self._addresses)
         return at if anywhere and self._avoided_until[at] <= self._clock() else None
 
     def take(self) -> list[Operation]:
-        """What it did since the last call."""
+        """Return the operations that were recorded since the last call, and forget them."""
         history, self._history = self._history, []
         return history
 
@@ -387,8 +388,10 @@ class _Worker:
 def _ask(
     client: Client, name: str, request: Request, prefix: str, at: str | None, clock: Callable[[], float]
 ) -> tuple[Operation, DdbError | None]:
-    """Do one operation on keys with `prefix`. Returns it without the prefix, and its error. Its request names the node
-    if the client did not choose it."""
+    """Send `request` with `prefix` before its keys, and return the recorded Operation and the error, if any.
+
+    The record leaves out the prefix. If `at` names the node to ask, the recorded request has that as its field "at".
+    """
     asked, whole = request if at is None else {**request, "at": at}, _prefixed(request, prefix)
     called = clock()
     try:
@@ -409,7 +412,7 @@ def _prefixed(request: Request, prefix: str) -> Request:
 
 
 def _without(value: Any, prefix: str) -> Any:
-    """A JSON value without `prefix` in its strings."""
+    """Remove `prefix` from the start of every string within the JSON `value`."""
     if isinstance(value, str):
         return value.removeprefix(prefix)
     if isinstance(value, dict):
@@ -418,13 +421,14 @@ def _without(value: Any, prefix: str) -> Any:
 
 
 class _Keys:
-    """The families of keys in use, `width` at a time. All threads share them.
+    """Hands out the families of keys (workload.py) to the client threads. `width` families are in use at a time.
 
-    A family is replaced after some hundred operations, or when the outcome of several is unknown.
+    To keep the checker fast, a family is replaced after a few hundred operations, or after several with unknown
+    outcome.
     """
 
     def __init__(self, width: int) -> None:
-        self.used: list[Family] = []  # in this round
+        self.used: list[Family] = []  # all families that this round has used
         self._active: list[Family] = []
         self._picked: Counter[Family] = Counter()
         self._unknown: Counter[Family] = Counter()

@@ -1,14 +1,13 @@
-"""The search for an order of operations that explains what all clients were told.
+"""Searches for an order of the operations in which every reply is correct.
 
-An operation takes effect at one moment between its call and its return. Wing and Gong (1993) try at each step all
-operations that may come next, and go back when none fits. Three additions keep that fast:
+An operation takes effect at one moment between its call and its return. The algorithm of Wing and Gong (1993) tries at
+each step all operations that may come next, and backtracks if none fits. Three additions keep that fast:
+- A *configuration* (a point in the search) that was tried before is not tried again (Lowe 2017).
+- An operation is placed as late as possible: only when the search reaches a return (Lowe 2017).
+- An operation that changed nothing is placed as soon as its reply fits, because that can't rule out any other.
 
-- A configuration that was tried before is not tried again (Lowe 2017).
-- An operation is placed as late as possible: only when one must be, because it returns now (Lowe 2017).
-- Operations that changed nothing are placed as soon as they fit, because that can't prevent anything.
-
-The revisions that clients were told say where to look first. It never decides that an order is right: `explains` plays
-each order that was found once more.
+The revisions in the replies suggest which moves to try first. As a safeguard, `explains` replays each order that the
+search finds.
 """
 
 from __future__ import annotations
@@ -23,11 +22,12 @@ from ddb.tools.verify.history import Operation, Outcome
 from ddb.tools.verify.specification import Command, State
 
 CONFIGURATIONS_MAX: Final = 500_000
-"""A configuration takes some 500 bytes."""
+"""The default limit of the search. It bounds the memory, since each configuration takes about 500 bytes."""
 
 
 def explains(component: Component, order: Sequence[int]) -> bool:
-    """Whether this `order` of moves contains all that were done, respects their times, and makes each reply right."""
+    """Check an `order` of moves: it must contain every acknowledged operation, respect the times of calls and returns,
+    and make every reply correct."""
     moves = component.moves
     placed = set(order)
     done = {number for number, move in enumerate(moves) if move.operation.outcome is Outcome.DONE}
@@ -44,14 +44,15 @@ def explains(component: Component, order: Sequence[int]) -> bool:
 
 
 def returned_at(operation: Operation) -> float:
-    """When an operation returned. One of unknown outcome may still take effect, so it never returned."""
+    """When `operation` returned. If its outcome is unknown, it may take effect at any later time, so this is
+    infinity."""
     if operation.returned is None or operation.outcome is not Outcome.DONE:
         return float("inf")
     return operation.returned
 
 
 _Path = tuple["_Path", int] | None
-"""The path before, and the move that was placed last."""
+"""The moves placed so far, as a linked list: (the earlier path, the number of the last move)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,24 +76,25 @@ class Search:
         self.configurations_max = configurations_max
         self.tried = 0
         self.exhausted = False
-        """Whether there is no order, because everything was tried."""
+        """True if the search has tried everything, which proves that no valid order exists."""
         self.final = component.initial
         """The state after the order that was found."""
         self._moves = component.moves
         times = []
         for number, move in enumerate(self._moves):
             times.append((move.operation.called, False, number))
-            if move.told is not None:
+            if move.observed is not None:
                 times.append((returned_at(move.operation), True, number))
         self._events = [(number, is_return) for _, is_return, number in sorted(times)]
         """Calls and returns in the order of time. At equal times calls come first, because the two may overlap."""
         self._unknown = [
-            (event, number) for event, (number, _) in enumerate(self._events) if self._moves[number].told is None
+            (event, number) for event, (number, _) in enumerate(self._events) if self._moves[number].observed is None
         ]
 
     def run(self) -> list[int] | None:
-        """An order that explains everything, as numbers of moves. None if there is none, or too much to try."""
-        met: dict[tuple[int, State, frozenset[int]], list[frozenset[int]]] = {}
+        """Return a valid order, as a list of move numbers. Returns None if there is none (`exhausted` is then set), or
+        if the search has reached its limit."""
+        visited: dict[tuple[int, State, frozenset[int]], list[frozenset[int]]] = {}
         start = _Configuration(0, self.component.initial, frozenset(), frozenset(), None)
         stack: list[Iterator[_Configuration]] = [iter([start])]
         while stack:
@@ -107,9 +109,9 @@ class Search:
                 invariant(explains(self.component, order), "an order that is found explains every reply")
                 return order
             key = configuration.event, configuration.state, configuration.waiting
-            before = met.setdefault(key, [])
+            before = visited.setdefault(key, [])
             if any(used <= configuration.used for used in before):
-                continue  # with more unknown moves left, nothing was found either
+                continue  # this point was already tried with at least as many unknown moves still available
             if self.tried >= self.configurations_max:
                 return None
             self.tried += 1
@@ -119,14 +121,15 @@ class Search:
         return None
 
     def _advance(self, at: _Configuration) -> _Configuration:
-        """Go on to the next return of a move that is not placed, or to the end."""
+        """Skip ahead to the first return of a move that is not placed yet, or to the end. Moves that are called on the
+        way become `waiting`, except for those that change nothing and already fit, which are placed at once."""
         waiting, path = set(at.waiting), at.path
         for event in range(at.event, len(self._events)):
             number, is_return = self._events[event]
             if is_return:
                 if number in waiting:
                     return _Configuration(event, at.state, frozenset(waiting), at.used, path)
-            elif self._moves[number].told is not None:
+            elif self._moves[number].observed is not None:
                 if self._fits(at.state, self._moves[number]):
                     path = path, number
                 else:
@@ -134,7 +137,7 @@ class Search:
         return _Configuration(len(self._events), at.state, frozenset(waiting), at.used, path)
 
     def _fits(self, state: State, move: Move) -> bool:
-        return move.steady and bool(self.component.successors(state, move))
+        return move.changes_nothing and bool(self.component.successors(state, move))
 
     def _next(self, at: _Configuration) -> Iterator[_Configuration]:
         """The configurations after placing one more move, the most promising first."""
@@ -142,7 +145,7 @@ class Search:
         known = [*at.waiting, *(number for number in unknown if self._moves[number].rev is not None)]
         for number in sorted(known, key=lambda number: self._moves[number].order):
             yield from self._place(at, number, known)
-        guesses: dict[Command, int] = {}  # of moves that ask for the same, the one called first
+        guesses: dict[Command, int] = {}  # unknown moves with equal commands are interchangeable, so try only the first
         for number in unknown:
             if self._moves[number].rev is None:
                 guesses.setdefault(self._moves[number].command, number)
@@ -150,19 +153,21 @@ class Search:
             yield from self._place(at, number, known)
 
     def _place(self, at: _Configuration, number: int, known: Sequence[int]) -> Iterator[_Configuration]:
-        """The configurations after placing this move. There are none if it doesn't fit, or if another one can't any
-        more."""
+        """Yield the configurations that result from placing the move `number` next. There are none if its reply doesn't
+        fit, or if it would use up the revision of another move in `known`."""
         move, moves = self._moves[number], self._moves
+        _, rows_before = at.state
         for state in self.component.successors(at.state, move):
-            if move.told is None and state[1] == at.state[1]:
-                continue  # it may as well not have happened
-            if any((rev := moves[n].rev) is not None and rev <= state[0] for n in known if n != number):
+            last_rev, rows = state
+            if move.observed is None and rows == rows_before:
+                continue  # an unknown move that changes no row can just as well be left out
+            if any((rev := moves[n].rev) is not None and rev <= last_rev for n in known if n != number):
                 continue
             fitting = [n for n in at.waiting if n != number and self._fits(state, moves[n])]
             path: _Path = (at.path, number)
             for n in fitting:
                 path = path, n
-            used = at.used | {number} if move.told is None else at.used
+            used = at.used | {number} if move.observed is None else at.used
             yield _Configuration(at.event, state, at.waiting.difference(fitting, (number,)), used, path)
 
 

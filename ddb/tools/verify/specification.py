@@ -1,11 +1,11 @@
 """The sequential specification: what a reply must say if operations are done one after the other.
 
-It shares no code with the state machine that it judges, so a mistake made there is not repeated here. It never blames
-what may be right: a field that a reply leaves out is not checked, and a revision that nobody was told agrees with every
-later one.
+It shares no code with the state machine that it checks, so a mistake there is not repeated here. It never rejects a
+reply that may be right: a field that a reply leaves out is not checked, and a revision that no reply has revealed
+matches any sufficiently high one.
 
-A *row* is what is known of a key, a *state* is all rows, and a *command* changes a copy of the rows and returns the
-right reply. `agrees` compares that with what a client was told.
+A *row* is what is known of a key, and a *state* is all rows. A *command* changes a copy of the rows, and returns the
+correct reply. `agrees` compares that with the reply that the client got.
 """
 
 from __future__ import annotations
@@ -16,33 +16,39 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 UNSEEN: Final = ""
-"""Stands for all values that nobody saw. No JSON text is empty."""
+"""A placeholder for any value that no client has read. It can't clash with a real value, because JSON is never
+empty."""
 
 Row = tuple[str, int, int, int]
-"""Value (JSON text with sorted names), revision, revision of the creation, version.
+"""A key's value (as JSON with sorted names), its revision, the revision of its creation, and its version.
 
-A revision that nobody was told is `~n`, a negative number. It is higher than `n`, and nothing else is known of it."""
+If no reply has revealed a revision, it is stored as the negative number `~n`, which means "some revision above n".
+"""
+
+_ABSENT: Final[Row] = ("null", 0, 0, 0)
+"""The fields that replies and conditions use for a key that does not exist."""
 
 Rows = list[Row | None]
 State = tuple[int, tuple[Row | None, ...]]
-"""The lowest revision that the log can have reached, and a row for each key, None if it is absent."""
+"""A lower bound for the log's latest revision, and the row of each key, or None if the key is absent."""
 
 Value = tuple[int, str]
-"""The position of a row, and its value."""
+"""A value in a particular key: the position of the key's row, and the value as JSON."""
 
 Reply = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """A command's revision, and whether its condition holds if that can't be known."""
+    """What the search assumes about one run of a command: `rev` is its revision, and `choice` is the result of its
+    condition in case the rows can't decide that."""
 
     rev: int
     choice: bool
 
 
 class Command(Protocol):
-    """A request in terms of rows."""
+    """A request, translated into an operation on rows."""
 
     def run(self, rows: Rows, stamp: Stamp) -> Reply | None:
         """Change `rows`, and return the right reply. None if the command is refused, like an `incr` of a string."""
@@ -55,7 +61,7 @@ def is_integer(text: str) -> bool:
 
 
 def text_of(value: Any) -> str:
-    """A JSON value as the one text that stands for it here."""
+    """Encode a value as canonical JSON, with sorted names and no spaces, so that values can be compared as strings."""
     return json.dumps(value, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
 
 
@@ -72,21 +78,23 @@ class Condition:
     wanted: Any
 
     def holds(self, rows: Rows) -> bool | None:
-        """Whether it holds. None if nobody knows."""
+        """Whether the condition holds for `rows`. None if it depends on a revision that is unknown."""
         row = rows[self.position]
         if self.subject == "exists":
             return _compare(row is not None, self.op, self.wanted)
         if self.subject == "value":
             return self._value_holds(row)
-        number = 0 if row is None else row[1] if self.subject == "rev" else row[3]
+        _, rev, _, version = row or _ABSENT
+        number = rev if self.subject == "rev" else version
         return None if number < 0 else _compare(number, self.op, self.wanted)
 
     def _value_holds(self, row: Row | None) -> bool:
-        if row is None or row[0] == UNSEEN:
+        text, _, _, _ = row or _ABSENT
+        if row is None or text == UNSEEN:
             return self.op == "!="
         if self.op in ("=", "!="):
-            return (row[0] == self.wanted or same(json.loads(row[0]), json.loads(self.wanted))) is (self.op == "=")
-        held, wanted = json.loads(row[0]), json.loads(self.wanted)
+            return (text == self.wanted or same(json.loads(text), json.loads(self.wanted))) is (self.op == "=")
+        held, wanted = json.loads(text), json.loads(self.wanted)
         ordered = (isinstance(held, str) and isinstance(wanted, str)) or (_is_number(held) and _is_number(wanted))
         return ordered and _compare(held, self.op, wanted)
 
@@ -131,7 +139,7 @@ def same(one: Any, other: Any) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """`put`."""
+    """A `put` of `value` into the row at `position`, if its `conditions` hold."""
 
     position: int
     value: str
@@ -141,13 +149,13 @@ class Put:
         old = rows[self.position]
         if self.conditions is not None and not _decided(self.conditions, rows, stamp):
             return _not_applied(old)
-        row = rows[self.position] = _written(old, self.value, stamp)
-        return {"applied": True, "rev": stamp.rev, "version": row[3]}
+        _, _, _, version = rows[self.position] = _written(old, self.value, stamp)
+        return {"applied": True, "rev": stamp.rev, "version": version}
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """`delete`."""
+    """A `delete` of the row at `position`, if its `conditions` hold."""
 
     position: int
     conditions: tuple[Condition, ...] | None
@@ -162,31 +170,30 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Incr:
-    """`incr`. An absent key counts as 0."""
+    """An `incr` of the row at `position`. An absent key counts as 0."""
 
     position: int
     by: int
 
     def run(self, rows: Rows, stamp: Stamp) -> Reply | None:
         old = rows[self.position]
-        text = "0" if old is None else old[0]
+        text, _, _, _ = old or ("0", 0, 0, 0)
         if not is_integer(text):
             return None
-        row = rows[self.position] = _written(old, str(int(text) + self.by), stamp)
-        return {"value": row[0], "rev": stamp.rev, "version": row[3]}
+        value, _, _, version = rows[self.position] = _written(old, str(int(text) + self.by), stamp)
+        return {"value": value, "rev": stamp.rev, "version": version}
 
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """`get`."""
+    """A `get` of the row at `position`."""
 
     position: int
 
     def run(self, rows: Rows, stamp: Stamp) -> Reply | None:
         row = rows[self.position]
-        if row is None:
-            return {"found": False, "value": "null", "rev": 0, "created": 0, "version": 0}
-        return {"found": True, "value": row[0], "rev": row[1], "created": row[2], "version": row[3]}
+        value, rev, created, version = row or _ABSENT
+        return {"found": row is not None, "value": value, "rev": rev, "created": created, "version": version}
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,17 +204,17 @@ class Range:
     positions: tuple[int, ...]
 
     def run(self, rows: Rows, stamp: Stamp) -> Reply | None:
-        items = [
-            {"key": key, "value": row[0], "rev": row[1], "created": row[2], "version": row[3]}
-            for key, position in zip(self.keys, self.positions, strict=True)
-            if (row := rows[position]) is not None
-        ]
+        items = []
+        for key, position in zip(self.keys, self.positions, strict=True):
+            if (row := rows[position]) is not None:
+                value, rev, created, version = row
+                items.append({"key": key, "value": value, "rev": rev, "created": created, "version": version})
         return {"items": items, "count": len(items), "rev": stamp.rev}
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """`batch`: puts and deletes."""
+    """A `batch`: several puts and deletes at one revision."""
 
     commands: tuple[Command, ...]
 
@@ -242,20 +249,21 @@ def _decided(conditions: Sequence[Condition], rows: Rows, stamp: Stamp) -> bool:
 
 
 def _not_applied(old: Row | None) -> Reply:
-    if old is None:
-        return {"applied": False, "found": False, "value": "null", "rev": 0}
-    return {"applied": False, "found": True, "value": old[0], "rev": old[1]}
+    value, rev, _, _ = old or _ABSENT
+    return {"applied": False, "found": old is not None, "value": value, "rev": rev}
 
 
 def _written(old: Row | None, value: str, stamp: Stamp) -> Row:
     if old is None:
         return value, stamp.rev, stamp.rev, 1
-    return value, stamp.rev, old[2], old[3] + 1
+    _, _, created, version = old
+    return value, stamp.rev, created, version + 1
 
 
-def agrees(right: Reply, told: Mapping[str, Any]) -> bool:
-    """Whether a client can have been `told` this if the reply on the `right` is correct."""
-    for name, value in told.items():
+def agrees(right: Reply, observed: Mapping[str, Any]) -> bool:
+    """Whether the reply that a client has `observed` matches the `right` reply. Only the observed fields are
+    compared."""
+    for name, value in observed.items():
         if name == "more":
             continue
         if name not in right:
@@ -264,19 +272,20 @@ def agrees(right: Reply, told: Mapping[str, Any]) -> bool:
             if len(value) != len(right["results"]) or not all(map(agrees, right["results"], value)):
                 return False
         elif name == "items":
-            if not _items_agree(right["items"], value, told["more"]):
+            if not _items_agree(right["items"], value, observed["more"]):
                 return False
         elif right[name] != value and not _is_later(value, right[name]):
             return False
     return True
 
 
-def _is_later(told: Any, unknown: Any) -> bool:
-    """Whether `unknown` is a revision that nobody was told before, and may be the one `told` here."""
-    return isinstance(unknown, int) and unknown < 0 and isinstance(told, int) and told > ~unknown
+def _is_later(observed: Any, unknown: Any) -> bool:
+    """Whether `unknown` is an unknown revision `~n` (see `Row`), and `observed` is above n and so may be that
+    revision."""
+    return isinstance(unknown, int) and unknown < 0 and isinstance(observed, int) and observed > ~unknown
 
 
-def _items_agree(right: list[Reply], told: Sequence[Mapping[str, Any]], more: bool | None) -> bool:
-    if len(told) > len(right) or (more is not None and more is not (len(told) < len(right))):
+def _items_agree(right: list[Reply], observed: Sequence[Mapping[str, Any]], more: bool | None) -> bool:
+    if len(observed) > len(right) or (more is not None and more is not (len(observed) < len(right))):
         return False
-    return all(map(agrees, right, told))
+    return all(map(agrees, right, observed))

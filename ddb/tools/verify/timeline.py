@@ -1,7 +1,8 @@
 """Draws a counterexample as text or HTML: a row for each client, and a bar for each operation.
 
-The picture shows the culprit, what overlaps with it, what it contradicts, and what came last. For linearizability only
-the order of calls and returns counts, so each moment takes one step on the axis, however long it lasted.
+The diagram shows the culprit (the first operation whose reply can't be explained), the operations that overlap or
+contradict it, and the last ones before it. Linearizability depends only on the order of calls and returns. So the axis
+shows that order, and is not to scale.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class Bar:
 
 
 Rows = list[tuple[str, list[Bar]]]
-"""A client in each row, and its bars from left to right, which do not overlap."""
+"""The rows of the diagram. Each has a client's name, and bars from left to right that do not overlap."""
 
 
 def shown(counterexample: Counterexample) -> list[Operation]:
@@ -81,7 +82,7 @@ def shown(counterexample: Counterexample) -> list[Operation]:
 
 
 def _marks(fields: Mapping[str, Any]) -> set[tuple[str, str]]:
-    """The values and revisions, which may connect two operations."""
+    """The value and the revision in a request or a reply. Two operations that share one are probably related."""
     return {(name, repr(fields[name])) for name in ("value", "rev") if fields.get(name) not in (None, 0)}
 
 
@@ -91,7 +92,8 @@ def _keys(operation: Operation) -> set[Any]:
 
 
 def layout(operations: Sequence[Operation], culprit: Operation) -> Rows:
-    """Place the bars. One of unknown outcome reaches to the right edge, so its client may need several rows."""
+    """Arrange the operations as bars in rows. The bar of an operation with unknown outcome reaches to the right edge,
+    so its client may need several rows."""
     labels = [_label(operation) for operation in operations]
     ends = [o.returned if o.returned is not None and o.outcome is Outcome.DONE else None for o in operations]
     moments = sorted({o.called for o in operations} | {end for end in ends if end is not None})
@@ -121,8 +123,8 @@ def layout(operations: Sequence[Operation], culprit: Operation) -> Rows:
 def _label(operation: Operation) -> str:
     text = request_text(operation.request)
     if operation.outcome is Outcome.DONE:
-        told = reply_text(operation, revisions=False)
-        text += "" if told == "ok" else f" → {told}"
+        reply = reply_text(operation, revisions=False)
+        text += "" if reply == "ok" else f" → {reply}"
     text = printable(text)
     return text if len(text) <= LABEL_CHARACTERS_MAX else text[: LABEL_CHARACTERS_MAX - 1] + "…"
 
@@ -221,9 +223,9 @@ def _svg_bar(bar: Bar, margin: float, top: float) -> str:
     left, right = (margin + column * CHARACTER_PX for column in (bar.start, bar.end))
     kind = "culprit" if bar.culprit else "bar unknown" if bar.open else "bar"
     operation = bar.operation
-    told = f"{operation}\n{_time(operation.called)} … {_time(operation.returned)}"
+    tooltip = f"{operation}\n{_time(operation.called)} … {_time(operation.returned)}"
     return (
-        f"<g><title>{escape(told)}</title>"
+        f"<g><title>{escape(tooltip)}</title>"
         f'<rect class="{kind}" x="{left:.1f}" y="{top + 3}" width="{right - left:.1f}" height="{ROW_PX - 6}" rx="4"/>'
         f'<text x="{left + 1.5 * CHARACTER_PX:.1f}" y="{top + ROW_PX / 2 + 4}">{escape(bar.label)}</text></g>'
     )

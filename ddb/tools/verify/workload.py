@@ -1,10 +1,10 @@
 """The requests that the clients of `ddb verify` send.
 
-- Every put writes a new value, so a reader knows whose it is.
-- Keys come in *families* of three, and no request touches two families. So each family is judged by itself, and
-  quickly.
-- A condition that always or never holds tests little. So a client asks for what it was told last: that holds unless
-  another client came in between.
+- Every put writes a unique value, so a read shows which write it saw.
+- Keys come in *families* of three, and no request touches two families. So each family can be checked by itself, which
+  is fast.
+- A condition that always or never holds tests little. So a client's conditions compare with what it last saw of the
+  key. They hold unless another client has written in between.
 - The same random numbers and replies give the same requests.
 """
 
@@ -37,11 +37,12 @@ REMEMBERED_KEYS_MAX: Final = 64
 
 Request = dict[str, Any]
 Seen = Mapping[str, Any]
-"""What a reply told of a key: `found`, and then `value`, `rev` and `version`."""
+"""What a reply has revealed about a key: `found`, and if that is true, `value`, `rev` and `version`."""
 
 
 class Fault(Enum):
-    """What can happen to a node: SIGKILL, SIGSTOP and a later SIGCONT, or SIGTERM. It always comes back."""
+    """The faults of `ddb verify --faults`: KILL sends SIGKILL, STOP sends SIGSTOP and later SIGCONT, and RESTART sends
+    SIGTERM. The node always comes back."""
 
     KILL = "kill"
     STOP = "stop"
@@ -56,12 +57,12 @@ class Family:
 
     @property
     def registers(self) -> tuple[str, str]:
-        """The keys with any value."""
+        """The two keys that hold arbitrary values."""
         return f"{self.prefix}{KEYS[0]}", f"{self.prefix}{KEYS[1]}"
 
     @property
     def counter(self) -> str:
-        """The key with an integer."""
+        """The key that holds an integer, for `incr`."""
         return f"{self.prefix}n"
 
     @property
@@ -71,7 +72,7 @@ class Family:
 
 
 class Script:
-    """The requests of one client."""
+    """Generates the random requests of one client. `mix` has the weight of each kind of request."""
 
     def __init__(self, client: str, mix: Mapping[str, int], rng: random.Random) -> None:
         self._client = client
@@ -97,8 +98,8 @@ class Script:
         (kind,) = self._rng.choices(self._kinds, self._weights)
         return self._builders[kind](family)
 
-    def heard(self, request: Request, reply: Mapping[str, Any]) -> None:
-        """Remember what a successful `reply` told of a key."""
+    def remember(self, request: Request, reply: Mapping[str, Any]) -> None:
+        """Remember what a successful `reply` reveals about the request's key, for use in later conditions."""
         key = request.get("key")
         if key is None or request.get("read") == "stale":
             return
@@ -146,19 +147,20 @@ class Script:
             return {"exists": self._rng.random() < 0.5}
         if not seen.get("found"):
             return self._rng.choice([{"rev": 0}, {"exists": False}])
-        told = [{name: seen[name]} for name in ("rev", "version", "value") if name in seen]
-        return self._rng.choice([*told, {"exists": True}])
+        conditions = [{name: seen[name]} for name in ("rev", "version", "value") if name in seen]
+        return self._rng.choice([*conditions, {"exists": True}])
 
     def _txn(self, family: Family) -> Request:
-        """Move a value from one register to the other, or count the writes."""
+        """A conditional transaction that writes one register, and either deletes the other one or increments the
+        counter."""
         one, other = self._rng.sample(family.registers, 2)
         condition = {"key": one, **self._condition(one)}
-        look = {"op": "get", "key": other}
+        get = {"op": "get", "key": other}
         put = {"op": "put", "key": other, "value": self._value()}
         if self._rng.random() < 0.5:
-            return {"op": "txn", "if": [condition], "then": [look, put, {"op": "delete", "key": one}], "else": [look]}
+            return {"op": "txn", "if": [condition], "then": [get, put, {"op": "delete", "key": one}], "else": [get]}
         count = {"op": "incr", "key": family.counter, "by": 1}
-        return {"op": "txn", "if": [condition], "then": [put, count], "else": [count, look]}
+        return {"op": "txn", "if": [condition], "then": [put, count], "else": [count, get]}
 
     def _batch(self, family: Family) -> Request:
         return {"op": "batch", "ops": [{"op": "put", "key": key, "value": self._value()} for key in family.registers]}
@@ -189,7 +191,7 @@ def parse_mix(text: str) -> dict[str, int]:
 
 
 def mix_shown(mix: Mapping[str, int]) -> str:
-    """The weights as `parse_mix` reads them."""
+    """Format the weights as `get=5,put=3`, which `parse_mix` can read."""
     return ",".join(f"{name}={weight}" for name, weight in mix.items())
 
 

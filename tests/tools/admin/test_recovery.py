@@ -186,7 +186,11 @@ class OneNode:
         self.offsets.append(offset)
         if offset and number not in self.copies:
             raise Compacted(backup_copy.GONE)
-        copy = self.content[: backups.NUMBER_AT] + number.to_bytes(4, "big") + self.content[backups.NUMBER_AT + 4 :]
+        copy = (
+            self.content[: backups.COPY_NUMBER_OFFSET]
+            + number.to_bytes(4, "big")
+            + self.content[backups.COPY_NUMBER_OFFSET + 4 :]
+        )
         self.copies[number] = copy
         data = base64.b64encode(copy[offset : offset + 10_000]).decode()
         return {"ok": True, "rev": 1, "size": len(copy), "sha256": hashlib.sha256(copy).hexdigest(), "data": data}

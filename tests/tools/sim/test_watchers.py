@@ -43,14 +43,14 @@ def watcher(changes: Changes, prefix: str = "") -> Watcher:
     one.prefix = prefix
     one._channel = mock.MagicMock()
     one._loop = mock.MagicMock()
-    one.told = 0
-    one._fresh = True
+    one.received_rev = 0
+    one._awaits_reply = True
     return one
 
 
 def tell(one: Watcher, *said: dict[str, Any]) -> None:
     for each in said:
-        one._took(json.dumps(each).encode())
+        one._received(json.dumps(each).encode())
 
 
 BEGUN = {"ok": True, "watch": True, "rev": 0}
@@ -59,10 +59,10 @@ BEGUN = {"ok": True, "watch": True, "rev": 0}
 def test_the_right_changes_violate_nothing(changes: Changes) -> None:
     one = watcher(changes)
     tell(one, BEGUN, *EVENTS[:2], {"event": "progress", "rev": 2}, *EVENTS[2:], {"event": "progress", "rev": 4})
-    assert one.told == 4
+    assert one.received_rev == 4
     other = watcher(changes, "b")
     tell(other, BEGUN, EVENTS[1], EVENTS[3], {"event": "progress", "rev": 4})
-    assert other.told == 4
+    assert other.received_rev == 4
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_progress_ahead_of_the_changes_is_noticed(changes: Changes) -> None:
 
 def test_a_watch_that_begins_in_the_past_is_noticed(changes: Changes) -> None:
     one = watcher(changes)
-    one.told = -1
+    one.received_rev = -1
     one._asked_committed = 4
     with pytest.raises(Violation) as caught:
         tell(one, {"ok": True, "watch": True, "rev": 3})
@@ -109,12 +109,12 @@ def test_a_watch_that_begins_in_the_past_is_noticed(changes: Changes) -> None:
 def test_a_watcher_resumes_within_a_revision_and_skips_what_it_knows(changes: Changes) -> None:
     one = watcher(changes)
     tell(one, BEGUN, *EVENTS[:3])
-    one._fresh = True
+    one._awaits_reply = True
     one._ask()
     asked = json.loads(one._channel.send.call_args.args[0].partition(b"\n")[2])  # type: ignore[union-attr, attr-defined]
     assert asked == {"op": "watch", "prefix": "", "from": 3}
     tell(one, {"ok": True, "watch": True, "rev": 2}, EVENTS[2], EVENTS[3], EVENTS[4])
-    assert one.told == 4
+    assert one.received_rev == 4
     with pytest.raises(Violation):
         tell(one, EVENTS[4])
 
@@ -122,7 +122,7 @@ def test_a_watcher_resumes_within_a_revision_and_skips_what_it_knows(changes: Ch
 def test_a_change_that_is_not_repeated_after_resumption_is_noticed(changes: Changes) -> None:
     one = watcher(changes)
     tell(one, BEGUN, *EVENTS[:3])
-    one._fresh = True
+    one._awaits_reply = True
     one._ask()
     with pytest.raises(Violation) as caught:
         tell(one, {"ok": True, "watch": True, "rev": 2}, EVENTS[4])

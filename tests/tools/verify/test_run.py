@@ -607,7 +607,7 @@ def asked(seed: int, count: int = 500) -> list[dict[str, Any]]:
         request = script.next(Family(f"{number // 100}/"))
         reply = database({name: value for name, value in request.items() if name != "read"})
         assert reply["ok"] is True, (request, reply)
-        script.heard(request, reply)
+        script.remember(request, reply)
         requests.append({**request, "reply": reply})
     return requests
 

@@ -3,7 +3,8 @@
 Invariants:
 - Only one page is in memory at a time.
 - FILE appears when it is complete and on disk. Until then it is FILE.part, from which the same command resumes.
-- If the nodes no longer have the changes made during the export, the last line and a message say so.
+- The changes made during the export are appended, so that it is a consistent snapshot. If the nodes no longer have
+  those changes, both the file's last line and a message report that it is not consistent.
 """
 
 from __future__ import annotations
@@ -35,8 +36,9 @@ from ddb.util.plural import plural
 PAGE_ITEMS: Final = 2000
 VERSION: Final = 1
 LINE_BYTES_MAX: Final = 64 << 20
-MARK: Final = "ddb"  # the field that a line has which is about the export itself
-MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))  # its values, each with another field
+MARK: Final = "ddb"  # lines with this field describe the export itself, and hold no key
+# The kinds of such lines: the value of MARK, and one more field that a line of this kind must have.
+MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))
 
 
 @command(
@@ -62,9 +64,11 @@ def export(client: Client, args: argparse.Namespace) -> int:
     """
     with Progress(sys.stderr) as progress:
         work = Exporter(client, key_range(args), args.timeout, progress.show)
-        said = work.to_stream(sys.stdout.buffer) if args.file == "-" else _to_file(work, new_file(args), args.restart)
+        summary = (
+            work.to_stream(sys.stdout.buffer) if args.file == "-" else _to_file(work, new_file(args), args.restart)
+        )
     if not args.quiet or not work.is_consistent:
-        complain(said)
+        complain(summary)
     return OK
 
 
@@ -78,11 +82,11 @@ def _to_file(work: Exporter, target: Path, restart: bool) -> str:
             out.truncate(0)
         elif work.resume(out):
             complain(f"Resuming {part} after {plural(work.sums.keys, 'key')}. To start over, add --restart.")
-        said = work.to_stream(out)
+        summary = work.to_stream(out)
         os.fsync(out.fileno())
     part.replace(target)
     _sync_directory(target.parent)
-    return said
+    return summary
 
 
 def _lock(file: BinaryIO) -> bool:
@@ -95,7 +99,7 @@ def _lock(file: BinaryIO) -> bool:
             return True
         with contextlib.suppress(ImportError):
             windows = importlib.import_module("msvcrt")
-            file.seek(0)  # it locks the bytes from there on
+            file.seek(0)  # msvcrt locks bytes from the current position on
             windows.locking(file.fileno(), windows.LK_NBLCK, 1)
     except (BlockingIOError, PermissionError):
         return False
@@ -114,8 +118,8 @@ def _sync_directory(path: Path) -> None:
 
 
 class Exporter:
-    """An export of the `keys` that the fields of a scan name: `prefix`, or `start` and `end`. Each page may take
-    `patience_s`."""
+    """Exports a range of keys. `keys` has the fields of a scan request: `prefix`, or `start` and `end`. If the cluster
+    does not answer, each page is retried for `patience_s`."""
 
     def __init__(self, client: Client, keys: dict[str, str], patience_s: float, show: Show) -> None:
         self.sums = Sums()
@@ -125,14 +129,14 @@ class Exporter:
         self._patience_s = patience_s
         self._show = show
         self._cluster = str(client.status().get("cluster"))
-        self._from_rev = 0  # of the first page
+        self._from_rev = 0  # the revision at which the first page was read
         self._last_key: str | None = None
 
     def to_stream(self, out: BinaryIO) -> str:
         """Write all lines, or those after what `resume` has read. Returns a message about the result. Raises DdbError,
         OSError.
         """
-        sums, rev, began_s, before = self.sums, self._from_rev, time.monotonic(), self.sums.keys
+        sums, rev, began_at, before = self.sums, self._from_rev, time.monotonic(), self.sums.keys
         for page in self._pages():
             rev = int(page["rev"])
             if not self._from_rev:
@@ -140,18 +144,18 @@ class Exporter:
                 about = {"version": VERSION, "cluster": self._cluster, "from": rev, "range": self._range}
                 self._write(out, [_line({MARK: "export", **about})], about_keys=False)
             self._write(out, [put(i["key"], value_to_copy(i)) for i in page["items"] if not is_held(i["key"])])
-            rate = (sums.keys - before) / max(time.monotonic() - began_s, 1e-9)
+            rate = (sums.keys - before) / max(time.monotonic() - began_at, 1e-9)
             self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
         is_consistent = self.is_consistent = self._changes(out, rev)
         counted = {"keys": sums.keys, "changes": sums.changes, "crc32": sums.crc, "sha256": sums.pages.hexdigest()}
         self._write(out, [_line({MARK: "end", "rev": rev, "consistent": is_consistent, **counted})], about_keys=False)
-        said = plural(sums.keys, "key")
+        summary = plural(sums.keys, "key")
         if sums.changes:
-            said += f" and {plural(sums.changes, 'concurrent change')}"
+            summary += f" and {plural(sums.changes, 'concurrent change')}"
         if is_consistent:
-            return f"{said}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
+            return f"{summary}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
         return (
-            f"{said}. The nodes no longer have all concurrent changes, so this is not a consistent snapshot: "
+            f"{summary}. The nodes no longer have all concurrent changes, so this is not a consistent snapshot: "
             f"each key is as it was at some revision from {self._from_rev} to {rev}."
         )
 
@@ -164,7 +168,8 @@ class Exporter:
         request: dict[str, Any] = {"op": "scan", **self._range, "limit": PAGE_ITEMS}
         if self._last_key is not None:
             request = next_page(request, self._last_key)
-        patience_s = min(self._patience_s, TIMEOUT_S)  # a cluster that is away from the beginning is an error
+        # Retry the first page only briefly: if the cluster is down from the start, the user should get an error soon.
+        patience_s = min(self._patience_s, TIMEOUT_S)
         while True:
             page = insist(self._client, request, patience_s, self._show)
             yield page
@@ -173,7 +178,8 @@ class Exporter:
             request, patience_s = next_page(request, page["items"][-1]["key"]), self._patience_s
 
     def _changes(self, out: BinaryIO, to_rev: int) -> bool:
-        """Write the changes after the first page, up to `to_rev`. Returns whether the nodes still have them."""
+        """Append the changes that were made while the pages were read, up to the revision `to_rev`. Returns False if
+        the nodes' history no longer reaches back that far."""
         if to_rev == self._from_rev:
             return True
         fields = {"prefix": self._range.get("prefix", ""), "from": self._from_rev + 1, "to": to_rev}
@@ -186,18 +192,21 @@ class Exporter:
                 lines = [put(c["key"], value_to_copy(c)) if "value" in c else deleted(c["key"]) for c in changes]
                 self._write(out, lines)
                 self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
-        except (Compacted, BadRequest):  # BadRequest: a node that has no history
+        except (Compacted, BadRequest):  # a node without history answers BadRequest
             return False
         return True
 
     def _has(self, key: str) -> bool:
-        """Whether the changes of `key` belong to the export. The history knows prefixes, but no other ranges."""
+        """Whether a change of `key` belongs in the export. A history request can filter only by prefix, so --start and
+        --end are applied here."""
         end = self._range.get("end")
         return self._range.get("start", "") <= key and (end is None or key < end) and not is_held(key)
 
     def resume(self, file: BinaryIO) -> bool:
-        """Go on with an interrupted export in `file`, without what is incomplete there. Empties `file` and returns
-        False if it has none of the same keys and cluster, or if the nodes no longer have the changes since then.
+        """Prepare to continue the interrupted export in `file`, and cut off whatever follows its last complete key.
+
+        Returns False and empties `file` if that is not possible: if it is no export of the same keys and cluster, or if
+        the nodes no longer have the changes since it began.
         """
         file.seek(0)
         head = file.readline(LINE_BYTES_MAX)
@@ -219,7 +228,8 @@ class Exporter:
         self.sums.add([head], about_keys=False)
         last = b""
         for line in iter(lambda: file.readline(LINE_BYTES_MAX), b""):
-            if not line.endswith(b"\n") or not line.startswith(b'{"key":'):  # what follows the pages is written anew
+            # Stop at a half-written line, or where the keys end. The changes and the last line are written again.
+            if not line.endswith(b"\n") or not line.startswith(b'{"key":'):
                 break
             self.sums.add([line])
             last = line
@@ -269,42 +279,42 @@ def deleted(key: str) -> bytes:
 
 
 def read(line: bytes, into: str = "") -> dict[str, Any]:
-    """Decode a line, and put `into` before its key. Raises BadRequest."""
+    """Decode and check a line of an export, and prepend `into` to its key. Raises BadRequest."""
     return checked(decoded(line), into)
 
 
 def decoded(line: bytes) -> dict[str, Any]:
-    """The object in a line. Raises BadRequest."""
+    """Parse a line, which must be a JSON object. Raises BadRequest."""
     if len(line) > LINE_BYTES_MAX:
         raise BadRequest(f"The line is longer than {LINE_BYTES_MAX >> 20} MiB.")
     try:
-        said = wire.decode_value(line)
+        record = wire.decode_value(line)
     except (BadRequest, TooLarge) as error:
         raise BadRequest(error.message.replace("The message", "The line")) from None
-    if not isinstance(said, dict):
+    if not isinstance(record, dict):
         raise BadRequest("The line is not a JSON object.")
-    return said
+    return record
 
 
-def is_about_export(said: dict[str, Any]) -> bool:
-    """Whether a decoded line is about the export itself."""
-    return "key" not in said and any(said.get(MARK) == mark and name in said for mark, name in MARKS)
+def is_about_export(record: dict[str, Any]) -> bool:
+    """Whether a decoded line is metadata of the export, such as its first or last line, and holds no key."""
+    return "key" not in record and any(record.get(MARK) == mark and name in record for mark, name in MARKS)
 
 
-def checked(said: dict[str, Any], into: str = "") -> dict[str, Any]:
-    """Check a decoded line, and put `into` before its key. Raises BadRequest."""
-    if is_about_export(said):
-        if said[MARK] == "export" and said.get("version") != VERSION:
+def checked(record: dict[str, Any], into: str = "") -> dict[str, Any]:
+    """Check a decoded line, and prepend `into` to its key. Raises BadRequest."""
+    if is_about_export(record):
+        if record[MARK] == "export" and record.get("version") != VERSION:
             raise BadRequest(
-                f"The line is from an export of version {said.get('version')!r}, which this ddb can't read."
+                f"The line is from an export of version {record.get('version')!r}, which this ddb can't read."
             )
-        return said
-    key = said.get("key")
+        return record
+    key = record.get("key")
     if not isinstance(key, str) or not key:
         raise BadRequest('The line has no "key", or an empty one. Write it like {"key":"city","value":"Oslo"}.')
-    said["key"] = key = into + key
+    record["key"] = key = into + key
     if len(key) > KEY_BYTES_MAX // 4 and len(key.encode()) > KEY_BYTES_MAX:
         raise BadRequest(f"The line has a key of more than {KEY_BYTES_MAX:,} bytes{', with --into' if into else ''}.")
-    if ("value" in said) == (said.get("deleted") is True):
+    if ("value" in record) == (record.get("deleted") is True):
         raise BadRequest('The line must have either "value" or "deleted":true.')
-    return said
+    return record

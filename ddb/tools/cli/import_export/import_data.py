@@ -1,11 +1,12 @@
 """`ddb import`: store the keys of a file or of standard input, which import_source.py reads.
 
-A batch whose answer is lost is repeated under the same number of a session, so it is done once. The session of an
-interrupted import is closed before the import resumes, so a late batch can't undo a later line.
+The keys are sent in batches, each with a sequence number in a session. If a reply is lost, the batch is sent again with
+the same number, and the cluster applies it only once. An import that resumes first closes the old session, so that a
+delayed batch of the old run can't overwrite newer values.
 
 Invariants:
-- In the end, every key is as its last line says.
-- FILE.import has the length and checksum of what is stored. The same command resumes after that.
+- If a key appears on several lines, the last one wins.
+- FILE.import records the length and checksum of the input that is stored so far. The same command resumes from there.
 - If a line is wrong, the error names it, and all lines before it are stored.
 - An import that has sent nothing leaves no FILE.import.
 """
@@ -34,7 +35,7 @@ from ddb.util.plural import plural
 BATCH_OPS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
 SAVED_EVERY_S: Final = 0.5
-SESSION_IDLE_S: Final = 600.0  # the nodes forget a session after an hour
+SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, since the nodes drop it after an hour
 
 
 @command(
@@ -71,22 +72,22 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     with contextlib.ExitStack() as stack:
         stream = sys.stdin.buffer if args.file == "-" else stack.enter_context(open(args.file, "rb"))
         source = Source(stream, args.file, args.into, args.format)
-        said = _show(source) if args.dry_run else _store(client, source, args)
+        summary = _show(source) if args.dry_run else _store(client, source, args)
     if not args.quiet:
-        complain(f"{said} The input was read as {source.description}.")
+        complain(f"{summary} The input was read as {source.description}.")
     for note in source.notes:
         complain(note)
-    if source.lacks:
-        complain(source.lacks)
-    return ERROR if source.lacks else OK
+    if source.export_problem:
+        complain(source.export_problem)
+    return ERROR if source.export_problem else OK
 
 
 def _show(source: Source) -> str:
     """Print what an import would do. Returns a message about the result."""
     count = 0
-    for said, _ in source.lines():
-        key = one_key(said["key"])
-        say(f"put\t{key}\t{one_line(said['value'])}" if "value" in said else f"delete\t{key}")
+    for record, _ in source.lines():
+        key = one_key(record["key"])
+        say(f"put\t{key}\t{one_line(record['value'])}" if "value" in record else f"delete\t{key}")
         count += 1
     return f"{plural(count, 'key')} would be written."
 
@@ -99,31 +100,32 @@ def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
         Importer(client, source, state, args.timeout, progress.show, args.restart) as work,
     ):
         work.run()
-    return f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_s:.1f} s."
+    return f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_at:.1f} s."
 
 
 class Importer:
-    """An import of `source`. The file `state`, if any, keeps the progress. Each batch may take `patience_s`. With
-    `restart`, it begins at the first line whatever was done before.
+    """Stores the keys of `source` in batches, and saves its progress in the file `state`, if one is given.
+
+    If the cluster does not answer, each batch is retried for `patience_s`. With `restart`, saved progress is ignored.
     """
 
     def __init__(
         self, client: Client, source: Source, state: Path | None, patience_s: float, show: Show, restart: bool = False
     ) -> None:
         self.written = 0
-        self.began_s = time.monotonic()
+        self.began_at = time.monotonic()
         self._client = client
         self._source = source
         self._state = state
         self._patience_s = patience_s
         self._show = show
         self._restart = restart
-        self._of = {"cluster": str(client.status().get("cluster")), "into": source.into, "format": source.form}
+        self._identity = {"cluster": str(client.status().get("cluster")), "into": source.into, "format": source.form}
         self._done = Place()
         self._has_sent = False
-        self._saved_s = 0.0
+        self._saved_at = 0.0
         self._session = self._number = 0
-        self._used_s = float("-inf")
+        self._session_used_at = float("-inf")
 
     def __enter__(self) -> Importer:
         former = self._resume()
@@ -145,62 +147,66 @@ class Importer:
         while True:
             before = self._source.place
             try:
-                said, line = next(lines, (None, b""))
+                record, line = next(lines, (None, b""))
             except UsageError:
                 self._write(ops, first, before)
                 raise
             more = weight(line, BATCH_BYTES)
-            old_log = None if said is None else replaced_log(said["key"], said.get("value"))
-            if said is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
+            old_log = None if record is None else replaced_log(record["key"], record.get("value"))
+            if record is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
                 self._write(ops, first, before)
                 ops, size, first = [], 0, before.lines + 1
-            if said is None:
+            if record is None:
                 break
             if old_log:
                 self._client.delete_prefix(old_log, timeout_s=self._patience_s)
-            op = {"op": "put" if "value" in said else "delete", "key": said["key"]}
-            ops.append({**op, "value": said["value"]} if "value" in said else op)
+            op = {"op": "put" if "value" in record else "delete", "key": record["key"]}
+            ops.append({**op, "value": record["value"]} if "value" in record else op)
             size += more
         if self._state is not None:
             self._state.unlink(missing_ok=True)
             self._state = None
 
-    def _write(self, ops: list[dict[str, Any]], first: int, behind: Place) -> None:
-        """Store the lines from `first` to `behind`."""
+    def _write(self, ops: list[dict[str, Any]], first: int, end: Place) -> None:
+        """Send `ops` as one batch, and record the progress. They come from the input between line `first` and `end`."""
         if ops:
-            if time.monotonic() - self._used_s > SESSION_IDLE_S:  # the input was silent for long
+            # A slow pipe has left the session idle, so it may expire.
+            if time.monotonic() - self._session_used_at > SESSION_IDLE_S:
                 self._open_session()
             self._number += 1
             self._has_sent = True
-            request = {"op": "batch", "ops": ops} if len(ops) > 1 else ops[0]  # a value may be as large as a request
+            # Send a single operation without a batch around it, so that even a value of the maximum size fits.
+            request = {"op": "batch", "ops": ops} if len(ops) > 1 else ops[0]
             try:
                 self._call({**request, "client": self._session, "seq": self._number})
             except (BadRequest, TooLarge) as error:
-                self._has_sent = self.written > 0  # nothing of this batch was done
-                raise UsageError(f"{self._source.span(first, behind.lines)}: {error.message}") from None
+                self._has_sent = self.written > 0  # the cluster has refused the whole batch
+                raise UsageError(f"{self._source.span(first, end.lines)}: {error.message}") from None
         self.written += len(ops)
-        self._done = behind
-        if time.monotonic() - self._saved_s > SAVED_EVERY_S:
+        self._done = end
+        if time.monotonic() - self._saved_at > SAVED_EVERY_S:
             self._save()
-        rate = self.written / max(time.monotonic() - self.began_s, 1e-9)
-        self._show(f"{plural(behind.lines, self._source.unit)}, {behind.bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+        rate = self.written / max(time.monotonic() - self.began_at, 1e-9)
+        self._show(f"{plural(end.lines, self._source.unit)}, {end.bytes >> 20:,} MiB, {rate:,.0f} keys/s")
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Send a request until it is done. A cluster that is away from the beginning is an error."""
+        """Send a request, with retries. Until the first keys are stored, retry only briefly: if the cluster is down
+        from the start, the user should get an error soon."""
         patience_s = self._patience_s if self.written else min(self._patience_s, TIMEOUT_S)
         reply = insist(self._client, request, patience_s, self._show)
-        self._used_s = time.monotonic()
+        self._session_used_at = time.monotonic()
         return reply
 
     def _open_session(self) -> None:
         self._session, self._number = self._call({"op": "session_open"})["client"], 0
 
     def _resume(self) -> int | None:
-        """Go on where an import into this cluster was interrupted. Returns its session."""
+        """Load the progress of an interrupted import into this cluster, and skip the input that it has stored. Returns
+        the id of that import's session, or None if there is nothing to resume."""
         try:
             kept = json.loads(self._state.read_bytes()) if self._state else {}
-            kept = {"format": "jsonl", **kept}  # earlier versions knew no other
-            if {name: kept[name] for name in self._of} != self._of:
+            kept = {"format": "jsonl", **kept}  # files from older versions have no "format"
+            if {name: kept[name] for name in self._identity} != self._identity:
                 return None
             place = Place(kept["bytes"], kept["lines"], kept["crc"])
             session = int(kept["session"])
@@ -218,12 +224,12 @@ class Importer:
         return session
 
     def _save(self) -> None:
-        """Keep the progress, unless the import is complete or has sent nothing."""
+        """Write the progress to the state file, unless the import is complete or has sent nothing yet."""
         if self._state is None or not self._has_sent:
             return
-        self._saved_s = time.monotonic()
+        self._saved_at = time.monotonic()
         beside = self._state.with_name(f"{self._state.name}.new")
-        kept = {**self._of, **self._done._asdict(), "session": self._session}
+        kept = {**self._identity, **self._done._asdict(), "session": self._session}
         try:
             beside.write_text(json.dumps(kept), encoding="utf-8")
             os.replace(beside, self._state)

@@ -1,11 +1,12 @@
 """The input of `ddb import`: a file in any format, as a series of lines like those of an export.
 
-A file with a record in each line is read line by line, so it may have any length. Any other file is read and checked as
-a whole first, and its entries then stand for the lines.
+A file with one record per line is streamed, so it may be of any size. Any other file is first parsed and checked as a
+whole, and each of its entries is then turned into one line.
 
 Invariants:
-- A `Place` in a file of UTF-8 without a byte order mark is the one that 4.0.0 and 5.0.0 saved, so their imports resume.
-- The checksum of an export does not depend on the encoding, the line ends or empty lines.
+- For a UTF-8 file without a byte order mark, a `Place` is computed as in 4.0.0 and 5.0.0. So an import that one of
+  those versions began can be resumed.
+- The checksum of an export does not depend on the encoding, the line endings or empty lines.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from ddb.tools.cli.import_export.import_formats.documents import Document, Entry
 from ddb.tools.cli.import_export.import_formats.records import Records
 from ddb.util import text
 
-WHOLE_BYTES_MAX: Final = 256 << 20  # of a file that must fit into the memory
+WHOLE_BYTES_MAX: Final = 256 << 20  # the size limit for a file that must be parsed as a whole
 
 
 class Place(NamedTuple):
-    """A place in the input: after so many `bytes`, whose checksum is `crc`, and so many `lines`."""
+    """A position in the input: how many `bytes` and `lines` come before it, and the checksum `crc` of those bytes."""
 
     bytes: int = 0
     lines: int = 0
@@ -39,8 +40,8 @@ class Place(NamedTuple):
 
 
 class Source:
-    """The keys in `stream`, with `into` before each. Errors call it `name`. `form` is its format, or None to find that
-    out. Raises UsageError if the file is refused as a whole."""
+    """Reads the keys to import from `stream`, and prepends `into` to each. `name` is the file's name for error
+    messages. `form` is its format, or None to detect it. Raises UsageError if the file is refused as a whole."""
 
     def __init__(self, stream: IO[bytes], name: str, into: str = "", form: str | None = None) -> None:
         self.into = into
@@ -65,22 +66,23 @@ class Source:
 
     @property
     def description(self) -> str:
-        """The format, for people."""
+        """The name of the format, for the message at the end of the import."""
         return "a ddb export" if self._export.has_begun else recognition.FORMATS[self.form]
 
     @property
     def unit(self) -> str:
-        """What `place.lines` counts."""
+        """The word for what `place.lines` counts: "line" for a streamed file, and "key" for one parsed as a whole."""
         return "line" if self._document is None else "key"
 
     @property
     def notes(self) -> list[str]:
-        """The notes on things that are not stored as the file has them."""
+        """Warnings about anything in the file that was left out or changed."""
         return (self._document or self._records).notes
 
     @property
-    def lacks(self) -> str:
-        """After the last line: what an export says is missing from it."""
+    def export_problem(self) -> str:
+        """A message if the input is an export that was cut off or modified, and otherwise an empty string. Valid only
+        after the last line has been read."""
         return f"{self.name} {fault}" if (fault := self._export.fault()) else ""
 
     def span(self, first: int, last: int) -> str:
@@ -88,37 +90,44 @@ class Source:
         return f"{self.name}:{first}-{last}" if self._document is None else f"{self.name}, keys {first} to {last}"
 
     def skip(self, place: Place) -> None:
-        """Skip what lies before `place`. Raises UsageError if it has another checksum."""
+        """Skip the input up to `place`, to resume an import. Raises UsageError if the checksum shows that it has
+        changed."""
         while self.place.bytes < place.bytes and (line := self._next()) is not None:
-            said = {}
-            if line and not line.startswith(b'{"key":'):  # only the lines about the export itself matter
+            record = {}
+            if line and not line.startswith(b'{"key":'):  # decode only the export's metadata lines, for speed
                 try:
-                    said = export_data.decoded(line)
+                    record = export_data.decoded(line)
                 except BadRequest:
                     break
-            self._export.add(line, said)
+            self._export.add(line, record)
         if (self.place.bytes, self.place.crc) != (place.bytes, place.crc):
             raise UsageError(f"{self.name} differs from the input of the interrupted import.")
 
     def lines(self) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """Iterate over the lines about keys, decoded and as they are. Raises UsageError."""
+        """Yield each line that has a key, both decoded and as bytes. Raises UsageError."""
         while (line := self._next()) is not None:
             if not line:
                 continue
             try:
-                said = export_data.decoded(line)
-                is_remark = self._export.is_open and said.get(MARK, "export") != "export" and "key" not in said
-                if not is_remark:  # an export may say things about itself that this version does not know
-                    said = export_data.checked(self._records.plain(said), self.into)
+                record = export_data.decoded(line)
+                is_unknown_metadata = (
+                    self._export.is_open and record.get(MARK, "export") != "export" and "key" not in record
+                )
+                if (
+                    not is_unknown_metadata
+                ):  # an export from a newer version may have unknown metadata lines, which are skipped
+                    record = export_data.checked(self._records.plain(record), self.into)
             except (BadRequest, Refused) as error:
                 raise self._error(error.message, self.place.lines) from None
-            self._export.add(line, said)
-            if "key" in said:
-                decodes = self._document is None and self.form != "jsonl"  # escapes may be longer than base64
-                yield said, wire.encode(said) if decodes else line
+            self._export.add(line, record)
+            if "key" in record:
+                # The caller sizes its batches by the line. A value that was decoded from base64 may be longer as JSON,
+                # so encode the record again.
+                decodes = self._document is None and self.form != "jsonl"
+                yield record, wire.encode(record) if decodes else line
 
     def _next(self) -> bytes | None:
-        """Move on by a line, and return its content. None at the end."""
+        """Read the next line, advance `place`, and return the line without surrounding whitespace. None at the end."""
         line = next(self._lines, None)
         if line is None:
             return None
@@ -127,7 +136,7 @@ class Source:
         return line if len(line) > LINE_BYTES_MAX else _bare(line)
 
     def _saved_lines(self, stream: IO[bytes]) -> Iterator[bytes]:
-        """The lines of `stream` in UTF-8, with their own ends. One that is too long comes in pieces."""
+        """Yield the lines of `stream` as UTF-8, with their original endings. An overlong line is yielded in pieces."""
         saved = text.stream(stream, "surrogateescape", keep_ends=True)
         try:
             while line := saved.readline(LINE_BYTES_MAX + 1):
@@ -136,7 +145,8 @@ class Source:
             raise self._error(f"This is not valid {error.encoding.upper()}. Was the file cut off?") from None
 
     def _format_of_lines(self, asked: str | None) -> str | None:
-        """Look at the first lines, and put them back. Raises Refused."""
+        """Return the format if the file has one record per line, and otherwise None. The lines that this reads are put
+        back into `_lines`. Raises Refused."""
         taken = []
 
         def first_lines() -> Iterator[bytes]:
@@ -161,7 +171,7 @@ class Source:
         return whole.decode(errors="surrogateescape")
 
     def _line_of(self, entry: Entry) -> bytes:
-        """The line that stands for `entry`. Raises UsageError if a node would refuse it."""
+        """Encode `entry` as a line of an export. Raises UsageError if a node would refuse it."""
         try:
             line = wire.encode(entry.record) + b"\n"
             export_data.read(line, self.into)
@@ -177,12 +187,14 @@ class Source:
 
 
 def _bare(line: bytes) -> bytes:
-    """`line` without blanks around it. In `cat one two`, a byte order mark may begin any line."""
+    """Strip whitespace and a byte order mark from `line`. If files were joined with `cat`, any line may have such a
+    mark."""
     return line.removeprefix(codecs.BOM_UTF8).strip()
 
 
 class ExportCheck:
-    """Checks that an export is whole and unchanged. In `cat one two`, each one has its own checksum."""
+    """Checks that an export is complete and unchanged. If several exports were joined with `cat`, each is checked
+    against its own checksum."""
 
     def __init__(self) -> None:
         self.has_begun = False
@@ -190,19 +202,19 @@ class ExportCheck:
         self._is_changed = False
         self._crc = 0
 
-    def add(self, line: bytes, said: dict[str, Any]) -> None:
-        """Take the next `line`, which is bare, and what it says."""
-        mark = said.get(MARK) if export_data.is_about_export(said) else None
+    def add(self, line: bytes, record: dict[str, Any]) -> None:
+        """Add the next `line` to the checksum. It must be stripped (`_bare`), and `record` is its decoded form."""
+        mark = record.get(MARK) if export_data.is_about_export(record) else None
         if mark == "export":
             self.has_begun, self.is_open, self._crc = True, True, 0
         elif mark == "end":
             self.is_open = False
-            self._is_changed |= said["crc32"] != self._crc
+            self._is_changed |= record["crc32"] != self._crc
         if line:
             self._crc = zlib.crc32(b"\n", zlib.crc32(line, self._crc))
 
     def fault(self) -> str:
-        """After the last line: what is wrong, as the rest of a sentence."""
+        """After the last line, describe what is wrong in words that follow the file's name. Empty if nothing is."""
         if self.is_open:
             return "is incomplete: its last line is missing, so the export was cut off."
         return "has changed since it was exported: its checksum does not match." if self._is_changed else ""

@@ -1,15 +1,17 @@
-"""`ddb mirror`: copy a prefix to another cluster, and keep the copy up to date.
+"""`ddb mirror`: copy the keys with a prefix to another cluster, and keep the copy up to date.
 
-It first copies page after page, and deletes what the source doesn't have. Then it repeats the changes made meanwhile.
-From then on it follows: a watch tells it that something has changed, and `history` what. Each step is a transaction, on
-the condition that the progress is still the one that this mirror wrote.
+The mirror first copies the keys page by page, and deletes keys that the source doesn't have. Then it replays the
+changes that were made meanwhile. From then on it *follows* the source: a watch signals that something has changed, and
+a `history` request fetches the changes.
+
+The mirror's *position* says how far it has got. It is stored in the target, in a key below `ddb.mirror/`. Each *step*
+is one transaction that writes some keys together with the position, if nobody else has changed the position.
 
 Invariants:
-- Once it follows, the copy is always the source as it was at some revision. Only a revision too large for one
-  transaction comes in parts.
-- The progress is in the copy, below `ddb.mirror/`, and is written in the same transactions.
-- If another mirror of the same keys has written, this one ends.
-- If the source no longer has the changes, everything is copied again.
+- While the mirror follows, the copy always equals the source at some revision. The only exception is a revision that is
+  too large for one transaction, and so arrives in parts.
+- If another mirror of the same keys writes the position, this one stops.
+- If the source's history no longer has the changes that are needed, everything is copied again.
 """
 
 from __future__ import annotations
@@ -36,29 +38,30 @@ from ddb.tools.cli.console import OK, UsageError, complain
 from ddb.tools.cli.progress import Progress, Show, weight
 from ddb.util.plural import plural
 
-NOTES: Final = "ddb.mirror/"
+POSITIONS: Final = "ddb.mirror/"
 PAGE_ITEMS: Final = 500
 STEP_OPS: Final = 2000
 STEP_BYTES: Final = 4 << 20
 UNREACHABLE_S: Final = 1.0
 PAUSE_MAX_S: Final = 5.0
-NOTED_EVERY_S: Final = 60.0  # where nothing changes that is mirrored, but the rest goes on
+# Save the position this often even if no mirrored key changes. Other keys still advance the source's revision, and a
+# position older than its history would force a full copy.
+SAVED_EVERY_S: Final = 60.0
 
 Op = dict[str, Any]
 
 
 class Overtaken(DdbError):
-    """Another mirror of the same keys has written."""
+    """Another mirror of the same keys has written to the target, so this one must stop."""
 
     def __init__(self) -> None:
         super().__init__("Another mirror of the same keys has taken over, so this one is stopping.")
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
-    """The progress. If `after` is set, the copy that began at revision `rev` is complete up to that key. Otherwise all
-    changes up to `rev` are done.
-    """
+class Position:
+    """How far a mirror has got. If `after` is set, the initial copy began at the source's revision `rev`, and has
+    reached the key `after`. Otherwise all changes up to `rev` are in the target."""
 
     rev: int
     after: str | None
@@ -114,7 +117,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
 
 
 class Mirror:
-    """Copies the keys of `source` with `prefix` to `target`, with `into` before them."""
+    """Copies the keys with `prefix` from `source` to `target`, and prepends `into` to each key."""
 
     def __init__(self, source: Client, target: Client, prefix: str, into: str, say: Show, show: Show) -> None:
         self._source = source
@@ -125,7 +128,7 @@ class Mirror:
         self._show = show
         self._changes = 0
         self._began = False
-        self._noted_s = time.monotonic()
+        self._saved_at = time.monotonic()
         ours = str(source.status().get("cluster"))
         try:
             theirs = str(target.status().get("cluster"))
@@ -136,52 +139,55 @@ class Mirror:
                 "Source and target are the same cluster, so the copy would be copied again. Give a PREFIX, and an "
                 "--into that puts the copy outside it."
             )
-        self._of = {"source": ours, "prefix": prefix, "into": into}
-        self._key = NOTES + hashlib.sha256(wire.encode(self._of)).hexdigest()[:16]
-        self._me = secrets.token_hex(8)
-        self._rev = 0  # of the note
-        self._last: dict[str, Any] = {}  # what it says of how far it got
+        self._identity = {"source": ours, "prefix": prefix, "into": into}
+        self._key = POSITIONS + hashlib.sha256(wire.encode(self._identity)).hexdigest()[:16]
+        self._run_id = secrets.token_hex(8)
+        self._rev = 0  # the revision of the position's key in the target, as last read or written
+        self._last: dict[str, Any] = {}  # the fields of that stored position
 
     def keys_in_the_way(self) -> int:
-        """How many keys are in the place of a copy that has not begun."""
+        """Count the keys in the target that a new mirror would overwrite or delete. Returns 0 if this mirror has run
+        before, because the keys there are then its own copy."""
         if self._target.get(self._key) is not None:
             return 0
         place = self._into + self._prefix
-        notes = self._target.count(prefix=NOTES) if NOTES.startswith(place) else 0
-        return self._target.count(prefix=place) - notes
+        position_keys = self._target.count(prefix=POSITIONS) if POSITIONS.startswith(place) else 0
+        return self._target.count(prefix=place) - position_keys
 
     def run(self, once: bool = False, anew: bool = False) -> None:
-        """Copy, and follow for ever, or end when the copy is up to date (`once`). `anew` ignores the progress. Raises a
-        DdbError if it can't begin; later it waits for nodes that don't answer.
+        """Copy the keys, and then follow the source for ever. With `once`, return as soon as the copy is up to date.
+        With `anew`, ignore the stored position and copy everything.
+
+        Raises a DdbError if a cluster is unreachable at the start. After that, it waits and retries.
         """
-        while (note := self._read()) is not None:
-            with contextlib.suppress(Overtaken):  # an older mirror has just written
-                self._write([], note)  # so that it ends, and not this one
+        while (position := self._read()) is not None:
+            with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
+                self._write([], position)  # take over: the older mirror's next step fails, and it stops
                 break
-        note, known, pause_s = None if anew else note, True, 0.1
+        position, known, pause_s = None if anew else position, True, 0.1
         while True:
             try:
                 if not known:
-                    note, known = self._read(), True
-                    if self._last.get("by") not in (None, self._me):
+                    position, known = self._read(), True
+                    if self._last.get("by") not in (None, self._run_id):
                         raise Overtaken
-                if note is None or note.after is not None:
-                    note = self._copy(note)
+                if position is None or position.after is not None:
+                    position = self._copy(position)
                 self._began = True
-                note = self._catch_up(note)
+                position = self._catch_up(position)
                 if once:
                     self._say(
-                        f"Up to date with revision {note.rev}: {plural(self._changes, 'key')} written or deleted."
+                        f"Up to date with revision {position.rev}: {plural(self._changes, 'key')} written or deleted."
                     )
                     return
                 pause_s = 0.1
-                self._follow(note)
+                self._follow(position)
             except Compacted as error:
                 self._say(
-                    f"The source no longer has the changes since revision {note.rev if note else 0}: {error.message}"
+                    f"The source no longer has the changes since revision {position.rev if position else 0}: {error.message}"
                 )
                 self._say("Copying everything again.")
-                note = None
+                position = None
             except DdbError as error:
                 if not self._began or not (error.retry or not error.definite):
                     raise
@@ -192,30 +198,31 @@ class Mirror:
 
     # ---------------------------------------------------------------- copy
 
-    def _copy(self, note: Note | None) -> Note:
-        """Copy page after page, after `note`. Returns the progress; the changes made meanwhile are still missing."""
+    def _copy(self, position: Position | None) -> Position:
+        """Copy the keys page by page, resuming at `position` if there is one. Returns the new position. The changes
+        made during the copy are still missing, and `_catch_up` adds them."""
         self._say(
             f"Copying {repr(self._prefix) if self._prefix else 'everything'}"
-            + (f", starting after {note.after!r}." if note else ".")
+            + (f", starting after {position.after!r}." if position else ".")
         )
         request: dict[str, Any] = {"op": "scan", "prefix": self._prefix, "limit": PAGE_ITEMS}
-        begin = self._prefix if note is None or note.after is None else note.after + "\0"
-        if note is not None and note.after is not None:
-            request = next_page(request, note.after)
-        rev, count = None if note is None else note.rev, 0
+        begin = self._prefix if position is None or position.after is None else position.after + "\0"
+        if position is not None and position.after is not None:
+            request = next_page(request, position.after)
+        rev, count = None if position is None else position.rev, 0
         while True:
             page = self._source.call(request)
             rev = int(page["rev"]) if rev is None else rev
             items = page["items"]
             last = items[-1]["key"] if page["more"] and items else None
             end = prefix_end(self._prefix) if last is None else last + "\0"
-            note = Note(rev, last)
-            self._write(self._differences(items, begin, end), note)
+            position = Position(rev, last)
+            self._write(self._differences(items, begin, end), position)
             self._began = True
             count += len(items)
             self._show(f"{plural(count, 'key')} compared, {self._changes:,} written or deleted")
             if last is None:
-                return note
+                return position
             begin, request = last + "\0", next_page(request, last)
 
     def _differences(self, items: list[dict[str, Any]], begin: str, end: str | None) -> Iterator[Op]:
@@ -232,62 +239,64 @@ class Mirror:
                 if key in wanted:
                     if wire.encode([wanted[key]]) == wire.encode([item["value"]]):
                         del wanted[key]
-                elif not key.startswith(NOTES):
+                elif not key.startswith(POSITIONS):
                     yield {"op": "delete", "key": key}
             if not page["more"] or not page["items"]:
                 break
             request = next_page(request, page["items"][-1]["key"])
         for key, value in wanted.items():
-            if not key.startswith(NOTES):
+            if not key.startswith(POSITIONS):
                 yield {"op": "put", "key": key, "value": value}
 
     # -------------------------------------------------------------- follow
 
-    def _catch_up(self, note: Note) -> Note:
-        """Repeat all changes after `note`."""
-        for page in history_pages(self._source, {"from": note.rev + 1, "prefix": self._prefix}):
-            if not page["changes"] and page["rev"] == note.rev:
-                return note
+    def _catch_up(self, position: Position) -> Position:
+        """Replay all of the source's changes after `position` in the target, and return the new position."""
+        for page in history_pages(self._source, {"from": position.rev + 1, "prefix": self._prefix}):
+            if not page["changes"] and page["rev"] == position.rev:
+                return position
             for ops, rev in self._revisions(page["changes"]):
-                note = Note(rev, None)
-                self._write(ops, note)
-            reached = note.rev if page["more"] else max(page["rev"], note.rev)
-            if time.monotonic() - self._noted_s > NOTED_EVERY_S:
-                self._write([], Note(reached, None))
-            note = Note(reached, None)
-            self._show(f"at revision {note.rev}, {plural(self._changes, 'key')} written or deleted")
-        return note
+                position = Position(rev, None)
+                self._write(ops, position)
+            reached = position.rev if page["more"] else max(page["rev"], position.rev)
+            if time.monotonic() - self._saved_at > SAVED_EVERY_S:
+                self._write([], Position(reached, None))
+            position = Position(reached, None)
+            self._show(f"at revision {position.rev}, {plural(self._changes, 'key')} written or deleted")
+        return position
 
     def _revisions(self, changed: list[dict[str, Any]]) -> Iterator[tuple[list[Op], int]]:
-        """Split the operations for these changes into steps of whole revisions, each with its last revision."""
+        """Turn changes into operations, grouped into steps that never split a revision. Yields each step with its last
+        revision."""
         revisions = itertools.groupby(changed, lambda change: int(change["rev"]))
         return _steps((list(self._ops(group)), rev) for rev, group in revisions)
 
     def _ops(self, changed: Iterable[dict[str, Any]]) -> Iterator[Op]:
-        """The operations that repeat these changes at the target."""
+        """Yield the puts and deletes that replay these changes in the target."""
         for change in changed:
             key = self._into + change["key"]
-            if key.startswith(NOTES) or (change["event"] == "put" and is_held(change["key"])):
+            if key.startswith(POSITIONS) or (change["event"] == "put" and is_held(change["key"])):
                 continue
             if change["event"] == "put":
                 yield {"op": "put", "key": key, "value": value_to_copy(change)}
             else:
                 yield {"op": "delete", "key": key}
 
-    def _follow(self, note: Note) -> None:
-        """Repeat the changes as they come, until a DdbError."""
-        self._say(f"Following from revision {note.rev}.")
-        with self._source.watch(prefix=self._prefix, from_rev=note.rev + 1) as watch:
+    def _follow(self, position: Position) -> None:
+        """Replay the source's changes as they happen. Ends only by raising a DdbError."""
+        self._say(f"Following from revision {position.rev}.")
+        with self._source.watch(prefix=self._prefix, from_rev=position.rev + 1) as watch:
             while True:
-                if watch.wait(NOTED_EVERY_S) is not None:
-                    while watch.wait(0.0) is not None:  # `history` says what has changed
+                if watch.wait(SAVED_EVERY_S) is not None:
+                    # Discard the events, because `_catch_up` reads the changes from the history.
+                    while watch.wait(0.0) is not None:
                         pass
-                note = self._catch_up(note)
+                position = self._catch_up(position)
 
-    # --------------------------------------------------------------- the note
+    # ------------------------------------------------------------ position
 
-    def _read(self) -> Note | None:
-        """Read the progress from the target."""
+    def _read(self) -> Position | None:
+        """Read the stored position from the target. Returns None if there is no valid one."""
         item = self._target.get(self._key)
         self._rev = 0 if item is None else item.rev
         self._last = {}
@@ -297,22 +306,25 @@ class Mirror:
         if not isinstance(rev, int) or not (after is None or isinstance(after, str)):
             return None
         self._last = {"rev": rev, "after": after, "by": item.value.get("by")}
-        return Note(rev, after)
+        return Position(rev, after)
 
-    def _write(self, ops: Iterable[Op], note: Note) -> None:
-        """Do `ops` at the target, and write `note` together with the last of them. Raises Overtaken."""
+    def _write(self, ops: Iterable[Op], position: Position) -> None:
+        """Apply `ops` in the target, and store `position` together with the last of them. Raises Overtaken."""
         steps = _steps(([op], 0) for op in ops)
         step, _ = next(steps, ([], 0))
-        for following, _ in steps:  # more than one transaction takes: the note stays the one before until the last
+        # If `ops` need several transactions, only the last one advances the position. An interrupted mirror then
+        # repeats all of them.
+        for following, _ in steps:
             self._step(step, {})
             step = following
-        self._step(step, {"rev": note.rev, "after": note.after})
-        self._noted_s = time.monotonic()
+        self._step(step, {"rev": position.rev, "after": position.after})
+        self._saved_at = time.monotonic()
 
     def _step(self, ops: list[Op], fields: dict[str, Any]) -> None:
-        """One transaction: `ops`, and these `fields` of the progress, if it is still the one known here."""
+        """Run one transaction that applies `ops` and updates these `fields` of the stored position. It succeeds only if
+        the position is unchanged since this mirror last read or wrote it."""
         mark = secrets.token_hex(8)
-        value = {**self._of, **self._last, **fields, "by": self._me, "mark": mark}
+        value = {**self._identity, **self._last, **fields, "by": self._run_id, "mark": mark}
         then = [*ops, {"op": "put", "key": self._key, "value": value}]
         request = {"op": "txn", "if": [{"key": self._key, "rev": self._rev}], "then": then, "else": []}
         while True:
@@ -327,12 +339,13 @@ class Mirror:
                     raise
                 answered = False
             item = self._target.get(self._key)
-            there = item.value if item is not None and isinstance(item.value, dict) else {}
-            if item is not None and there.get("mark") == mark:  # an earlier attempt did it
+            stored = item.value if item is not None and isinstance(item.value, dict) else {}
+            # Our random mark is there, so an attempt whose reply was lost has succeeded.
+            if item is not None and stored.get("mark") == mark:
                 self._rev = item.rev
                 break
             if answered:
-                if there.get("by") == self._me:
+                if stored.get("by") == self._run_id:
                     raise Timeout("A step arrived late.")
                 raise Overtaken
         self._last = {**self._last, **fields}
@@ -340,7 +353,8 @@ class Mirror:
 
 
 def _steps(groups: Iterable[tuple[list[Op], int]]) -> Iterator[tuple[list[Op], int]]:
-    """Join groups of operations, each with its revision, to as few transactions as possible."""
+    """Pack groups of operations into as few transactions as the size limits allow, without splitting a group. Each
+    group comes with its revision, and each transaction is yielded with its last revision."""
     step: list[Op] = []
     size = last = 0
     for ops, rev in groups:
@@ -355,5 +369,5 @@ def _steps(groups: Iterable[tuple[list[Op], int]]) -> Iterator[tuple[list[Op], i
 
 
 def _size(op: Op) -> int:
-    """How much of a step `op` takes."""
+    """The size of `op`, as it counts towards STEP_BYTES."""
     return len(op["key"]) + (weight(wire.encode(op["value"]), STEP_BYTES) if "value" in op else 0)

@@ -111,7 +111,7 @@ def test_encodings_line_ends_and_names_make_no_difference(name: str) -> None:
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-32"):
         for end in ("\n", "\r\n", "\r"):
             found, source = read(f"\n{content}\n".replace("\n", end).encode(encoding))
-            assert (found, source.notes, source.lacks) == (wanted, [], "")
+            assert (found, source.notes, source.export_problem) == (wanted, [], "")
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_encodings_line_ends_and_names_make_no_difference(name: str) -> None:
 )  # fmt: skip
 def test_the_forms_of_a_format_are_read(name: str, content: str, wanted: dict[str, Any]) -> None:
     found, source = read(content, name)
-    assert (json.dumps(found, sort_keys=True).replace("-0.0", "0"), source.notes, source.lacks) == (
+    assert (json.dumps(found, sort_keys=True).replace("-0.0", "0"), source.notes, source.export_problem) == (
         json.dumps(wanted, sort_keys=True),
         [],
         "",

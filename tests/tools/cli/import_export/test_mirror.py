@@ -18,7 +18,7 @@ from ddb.client.generated.client import Client, connect
 from ddb.errors import NoLeader
 from ddb.tools.cli.import_export import mirror
 from ddb.tools.cli.import_export.export_data import Exporter
-from ddb.tools.cli.import_export.mirror import NOTES, Mirror, Overtaken
+from ddb.tools.cli.import_export.mirror import POSITIONS, Mirror, Overtaken
 from tests.support.harness import Cluster, wait
 from tests.support.processes import DDB, Forked, ddb
 
@@ -33,7 +33,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Cl
 
 
 def rows(client: Client, prefix: str = "") -> dict[str, Any]:
-    return {item.key: item.value for item in client.scan_all(prefix) if not item.key.startswith(NOTES)}
+    return {item.key: item.value for item in client.scan_all(prefix) if not item.key.startswith(POSITIONS)}
 
 
 def mirrored(source: Client, target: Client, prefix: str = "", into: str = "", anew: bool = False) -> list[str]:
@@ -198,13 +198,13 @@ def test_two_mirrors_of_the_same_never_mix(source: Client, target: Client) -> No
     source.put("a", 1)
     first = Mirror(source, target, "", "", lambda text: None, lambda text: None)
     first.run(once=True)
-    note = first._read()
-    assert note is not None
+    position = first._read()
+    assert position is not None
     source.put("a", 2)
     mirrored(source, target)
     source.put("a", 3)
     with pytest.raises(Overtaken):
-        first._catch_up(note)
+        first._catch_up(position)
     assert rows(target) == {"a": 2}
 
 
@@ -214,7 +214,7 @@ def test_a_mirror_that_waited_does_not_end_the_one_that_followed_it(
     source.put("a", 1)
     first = Mirror(source, target, "", "", lambda text: None, lambda text: None)
 
-    def follow(note: mirror.Note) -> None:
+    def follow(position: mirror.Position) -> None:
         assert rows(target) == {"a": 1}
         source.put("a", 2)
         mirrored(source, target)

@@ -1,1 +1,2 @@
-"""The formats that `ddb import` reads. recognition.py tells them apart, and each of the others reads some."""
+"""The file formats that `ddb import` reads. Begin with recognition.py, which detects the format and calls its
+reader."""

@@ -1,7 +1,8 @@
 """CSV as spreadsheets save it (RFC 4180, with any separator).
 
-The heading is the first row that has the cells `key` and `value`, in any letter case. It tells the separator. Rows
-above it are a title, and empty rows are skipped. Each cell stays the text that it is, so 007 and 1,5 keep their form.
+The header is the first row that has the cells `key` and `value`, in upper or lower case. The separator is taken from
+that row. Rows above it count as a title and are skipped, as are empty rows. Every cell is stored as a string, so 007
+and 1,5 keep their form.
 """
 
 from __future__ import annotations
@@ -19,12 +20,13 @@ from ddb.tools.cli.import_export.import_formats.documents import Document, Entry
 TITLE_LINES_MAX: Final = 100
 USUAL: Final = ",;\t|"
 EXAMPLE: Final = "Start the file with the line key,value and follow it with lines like city,Oslo."
-_SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)  # not YAML's, nor TOML's
-_HINT: Final = re.compile(r'"?sep=."?\s*', re.IGNORECASE)  # a first line by which Excel learns the separator
+# Finds the character after `key` or `value`. It does not match `key: ` and `key =`, which are YAML and TOML.
+_SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)
+_HINT: Final = re.compile(r'"?sep=."?\s*', re.IGNORECASE)  # a first line like `sep=;` tells Excel the separator
 
 
 class Heading(NamedTuple):
-    """The `cells` of the heading in lower case, its `line` and its `text`, and the `separator`."""
+    """The header row: its `cells` in lower case, its `line` number, its original `text`, and the `separator` in it."""
 
     cells: list[str]
     line: int
@@ -33,7 +35,7 @@ class Heading(NamedTuple):
 
 
 def heading_of(text: str) -> Heading | None:
-    """The heading of `text`, if it has one."""
+    """Find the header row among the first lines of `text`. Returns None if there is none."""
     found = []
     for number, line in enumerate(itertools.islice(_lines(text), TITLE_LINES_MAX + 1), 1):
         for separator in dict.fromkeys(_SEPARATOR.findall(line[:1000])):
@@ -42,11 +44,12 @@ def heading_of(text: str) -> Heading | None:
                 cells = [cell.strip().lower() for cell in row]
                 if {"key", "value"} <= set(cells) and (separator in USUAL or len(list(filter(None, cells))) == 2):
                     found.append(Heading(cells, number, line, separator))
-    return min(found, key=lambda heading: heading.separator not in USUAL, default=None)  # Key/Value may be a title
+    # Prefer a row with a usual separator. A title like "Key/Value" would also pass for a header, with / as separator.
+    return min(found, key=lambda heading: heading.separator not in USUAL, default=None)
 
 
 def read(text: str) -> Document:
-    """Read `text`, whose line ends are as they were saved. Raises Refused."""
+    """Parse a CSV file. `text` must have its original line endings, since a cell may contain some. Raises Refused."""
     heading = heading_of(text)
     if heading is None:
         raise Refused(f"No header row names the key and value columns. {EXAMPLE}")
@@ -79,7 +82,7 @@ def _lines(text: str) -> Iterator[str]:
 
 
 def _title_notes(text: str, heading: Heading) -> list[str]:
-    """A note if a line above the heading has several cells, and so may be data."""
+    """Return a warning if a skipped line above the header has several cells, because it may be data and not a title."""
     for number, line in enumerate(itertools.islice(_lines(text), heading.line - 1), 1):
         cells = [cell for cell in line.split(heading.separator) if cell.strip().strip('"')]
         if len(cells) > 1 and not _HINT.fullmatch(line):

@@ -1,6 +1,6 @@
 """The results and errors of the readers of all formats, and the checks that they share.
 
-Invariant: a reader loses nothing without a word. It refuses the file, or says in a note what it has left out.
+Invariant: a reader never drops data silently. It refuses the file, or adds a note that says what it has left out.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ LISTED_MAX: Final = 10
 
 
 class Refused(Exception):
-    """The file can't be imported. `where` is the number of a line, or 0 if the `message` is about no single one."""
+    """The file can't be imported. `where` is the number of the faulty line, or 0 if the error concerns no single
+    line."""
 
     def __init__(self, message: str, where: int = 0) -> None:
         super().__init__(message)
@@ -42,12 +43,12 @@ class Document:
     notes: list[str] = field(default_factory=list)
 
     def refuse_duplicates(self) -> None:
-        """Raise Refused if a key stands twice with different values."""
+        """Raise Refused if a key appears twice with different values."""
         seen: dict[str, Entry] = {}
         for entry in self.entries:
             key = entry.record.get("key")
             first = seen.setdefault(key, entry) if isinstance(key, str) else entry
-            if first is not entry and repr(first.record) != repr(entry.record):  # to Python, 1 equals true
+            if first is not entry and repr(first.record) != repr(entry.record):  # repr, because 1 == True in Python
                 also = f" (also on line {first.line})" if first.line else ""
                 raise Refused(
                     f"The key {shown(key)} appears twice{also}, with different values. Remove one.", entry.line
@@ -55,7 +56,7 @@ class Document:
 
 
 def exact_float(text: str) -> float:
-    """The number in `text`. Raises Refused if a double can't hold its digits."""
+    """Parse the number in `text`. Raises Refused if converting it to a float would lose digits."""
     number = float(text)
     if math.isfinite(number):
         digits = text.lower().partition("e")[0].replace(".", "").replace("_", "").strip("+-0")
@@ -65,7 +66,7 @@ def exact_float(text: str) -> float:
 
 
 def shown(value: Any) -> str:
-    """`value` for a message: as JSON, and short."""
+    """Format `value` for an error message: as JSON, and shortened if it is long."""
     text = printable_json(value.encode(errors="replace").decode() if isinstance(value, str) else value)
     return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX - 1]}…"
 

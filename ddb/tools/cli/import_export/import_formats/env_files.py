@@ -1,8 +1,8 @@
-r"""`.env` files: NAME=VALUE in each line, perhaps after `export`. Each value is a text.
+r"""`.env` files: one NAME=VALUE per line, optionally after `export`. Every value is a string.
 
-They have no specification, so these are the rules that shells and the dotenv libraries share. A value in quotes may
-take several lines. Double quotes know \n, \r, \t, \", \$ and \\. A `#` after a blank begins a comment. ddb expands
-no variables, because the result would depend on who imports the file.
+The format has no specification, so these are the rules that shells and the dotenv libraries share. A quoted value may
+span several lines. Within double quotes, the escapes \n, \r, \t, \", \$ and \\ work. A `#` after a space begins a
+comment. ddb expands no variables, because the result would depend on who imports the file.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "$": "$", "\\": "\\
 NAME: Final = re.compile(r"[ \t]*(?:export[ \t]+)?([\w./-]+)[ \t]*=")
 _COMMENT: Final = re.compile(r"[ \t]*(?:#.*)?(?:\n|\Z)")
 _QUOTED: Final = re.compile(r"""[ \t]*('[^']*'|"(?:[^"\\]|\\.)*+")""", re.DOTALL)
-# Before Python 3.11.5, `*+` keeps part of a repetition that has failed, unless the group is atomic.
+# Matches an unquoted value. The group is atomic (`(?>…)`) because of a bug before Python 3.11.5: otherwise `*+` would
+# keep part of a repetition that has failed.
 _BARE: Final = re.compile(r"""(?![ \t]*['"])(?>[ \t]*+[^\s#]|(?<![ \t])#|[^\S \t\n])*+""")
 _VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
 

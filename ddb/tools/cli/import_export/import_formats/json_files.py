@@ -36,7 +36,8 @@ _NOT_BLANK: Final = re.compile(r"[^ \t\n\ufeff]")
 
 
 def read(text: str, asked: str | None) -> Document:
-    """Read `text`. `asked` is json, etcd or consul, or None to find that out. Raises Refused."""
+    """Parse a JSON file. `asked` is the user's --format (json, etcd or consul), or None to detect it. Raises
+    Refused."""
     values = list(_values(text))
     first = values[0][0] if values else []
     if values and asked in (None, "etcd") and all(_is_etcd_reply(value) for value, _ in values):
@@ -125,7 +126,8 @@ def _of_etcd(replies: list[dict[str, Any]], asked: str | None) -> Document:
 
 
 def _in_pages(replies: list[dict[str, Any]], name: str) -> list[Any]:
-    """The records in the lists `name` of `replies`. Raises Refused if these say that there are more."""
+    """Join the records of all `replies`, which each have a list in the field `name`. Raises Refused if the replies show
+    that they are only a part of the result."""
     records = [record for reply in replies for record in reply.get(name, ())]
     count = str(replies[0].get("count"))  # etcd's HTTP gateway writes numbers as strings
     if replies[-1].get("more") or (re.fullmatch("[0-9]{1,20}", count) and int(count) > len(records)):

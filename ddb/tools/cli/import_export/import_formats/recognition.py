@@ -1,8 +1,8 @@
-"""Which format a file has.
+"""Detects the format of a file for `ddb import`, and calls the reader for it.
 
-`--format` decides. Without it, JSON is known by its content, whatever the file is called. For the other formats, the
-name of the file decides. If it tells nothing, all of them are tried. A file that they read differently is refused:
-PORT=8050 is a number in TOML, and a text in a `.env` file.
+`--format` comes first. Without it, JSON is recognized by its content, whatever the file is called. The other formats
+are recognized by the file's extension. If that does not help, all readers are tried, and the file is refused if they
+disagree. For example, PORT=8050 is a number in TOML, but a string in a `.env` file.
 """
 
 from __future__ import annotations
@@ -40,15 +40,16 @@ _LIKE_TOML: Final = re.compile(r"(?m)^[ \t]*\[.*\][ \t]*(?:#.*)?$")
 
 
 def of_lines(lines: Iterator[bytes], asked: str | None) -> str | None:
-    """The format of a file that has a record in each line, and so can be read line by line. Returns None for any other
-    file. Takes the first few of its `lines` that are not empty. Raises Refused."""
+    """Detect whether a file has one JSON record per line, so that it can be streamed. Returns its format if so, and
+    otherwise None. `lines` yields the file's non-empty lines, of which this consumes the first few. Raises Refused."""
     first = next(lines, b"")
     if asked == "jsonl" or not first:
         return asked or "jsonl"
     if asked not in (None, *records.ENCODED):
         return None
     record = _object_in(first)
-    if not records.is_record(record) and (record or not _LIKE_RECORD.fullmatch(first)):  # a broken one is still a line
+    # A first line that looks like a record but is invalid JSON still counts, so that the error names that line.
+    if not records.is_record(record) and (record or not _LIKE_RECORD.fullmatch(first)):
         return None
     origin = records.origin_of(record)
     if asked or origin is None:
@@ -67,7 +68,8 @@ def _object_in(line: bytes) -> dict[str, Any]:
 
 
 def read(saved: str, name: str, asked: str | None) -> Document:
-    """Read the whole file `name`. `saved` has its own line ends, and escapes for what is not UTF-8. Raises Refused."""
+    """Parse the whole file `name`, whose content is `saved`. That string has the file's original line endings, and
+    surrogate escapes for bytes that are not UTF-8. Raises Refused."""
     text = saved.replace("\r\n", "\n").replace("\r", "\n")
     _refuse_other_bytes(text)
     form = asked or _by_name(name)
@@ -88,11 +90,12 @@ def read(saved: str, name: str, asked: str | None) -> Document:
             found.append(reader())
     for one, other in itertools.combinations(found, 2):
         _refuse_difference(one, other)
-    return found[0] if found else readers[_likeliest(text)]()  # which says what is wrong
+    # If every reader has refused the file, run the most likely one again to raise its error.
+    return found[0] if found else readers[_likeliest(text)]()
 
 
 def _by_name(name: str) -> str | None:
-    """The format that a name like app.toml, .env or .env.local tells."""
+    """The format that a file name like app.toml, .env or .env.local suggests, or None."""
     file = PurePath(name).name.lower()
     ending = file.rpartition(".")[2] if "." in file else ""
     return ENDINGS.get(ending, "env" if file.startswith(".env.") else None)
@@ -124,7 +127,7 @@ def _refuse_difference(one: Document, other: Document) -> None:
 
 
 def _likeliest(text: str) -> str:
-    """The format that a file was meant to have, though none reads it. Raises Refused if there is no sign of one."""
+    """Guess which format the user intended for a file that all readers refuse. Raises Refused if it resembles none."""
     if csv_files.heading_of(text):
         return "csv"
     if _LIKE_TOML.search(text):

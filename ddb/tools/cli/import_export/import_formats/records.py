@@ -6,7 +6,7 @@
 | etcd | {"key":"Y2l0eQ==","create_revision":2,"mod_revision":2,"value":"T3Nsbw=="}, without "value" if that is empty |
 | Consul | {"key":"city","flags":0,"value":"T3Nsbw=="} |
 
-etcd and Consul store bytes. Those that are UTF-8 become a text, and the others stay bytes.
+etcd and Consul store bytes. Valid UTF-8 is imported as a string, and anything else as bytes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ BOOKKEEPING: Final = frozenset(
     | {"create_revision", "mod_revision"}
     | {"createindex", "modifyindex", "lockindex"}
 )
-"""Fields that each database makes for itself, so that nobody misses them."""
+"""Metadata fields that each database generates by itself. The import drops them without a warning."""
 
 
 def fields_of(record: dict[str, Any]) -> set[str]:
@@ -45,7 +45,7 @@ def is_record(value: Any) -> bool:
 
 
 def origin_of(record: dict[str, Any]) -> str | None:
-    """The program whose fields `record` has: etcd, consul or None."""
+    """Guess from its field names which program wrote `record`: "etcd", "consul", or None for neither."""
     names = fields_of(record)
     if {"key", "mod_revision"} <= names or {"key", "create_revision"} <= names:
         return "etcd"
@@ -53,12 +53,16 @@ def origin_of(record: dict[str, Any]) -> str | None:
 
 
 def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
-    """Whether lines with the fields of `origin` still have its base64, or somebody has decoded that. Many words are
-    valid base64, but few of these decode to a text. Raises Refused if the `sample` does not tell."""
+    """Decide whether records from `origin` (etcd or Consul) are still in base64, or were already decoded by the user.
+
+    Many plain words are valid base64, but few of those decode to valid UTF-8. Raises Refused if the `sample` is
+    ambiguous.
+    """
     kinds = Counter(_kind(origin, record) for record in sample)
     if kinds["text"] and not kinds["plain"]:
         return True
-    if kinds["plain"] > kinds["text"] or (origin == "consul" and not kinds["text"]):  # anybody may have "flags"
+    # A field called "flags" is weak evidence of Consul, so without any base64 text the records count as plain.
+    if kinds["plain"] > kinds["text"] or (origin == "consul" and not kinds["text"]):
         return False
     raise Refused(
         f'The lines have the fields of {origin}, but it is not clear whether they are base64, like "T3Nsbw==" for '
@@ -67,12 +71,14 @@ def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
 
 
 def lacks_text(sample: Iterable[dict[str, Any]]) -> bool:
-    """Whether records with the fields of Consul only decode to bytes, as plain words like "Oslo" do."""
+    """Whether none of these Consul-like records decodes to valid UTF-8. Then their values are probably plain words like
+    "Oslo" that only happen to be valid base64."""
     return {_kind("consul", record) for record in sample} - {"nothing"} == {"bytes"}
 
 
 def _kind(origin: str, record: dict[str, Any]) -> str:
-    """Whether `record` is plain, or what its base64 decodes to: text, bytes or nothing."""
+    """Classify `record`: "plain" if it is not base64, and otherwise "text", "bytes" or "nothing" (empty), according to
+    what it decodes to. For etcd the key decides, and for Consul the value."""
     lowered = {name.lower(): value for name, value in record.items()}
     value = b"" if lowered.get("value") is None else _from_base64(lowered["value"])
     telling = _from_base64(lowered.get("key")) if origin == "etcd" else value
@@ -82,8 +88,11 @@ def _kind(origin: str, record: dict[str, Any]) -> str:
 
 
 class Records:
-    """Turns the records of one file into ddb's own, and remembers what it leaves out. `form` is the file's format.
-    If that `is_guessed`, a record in base64 among plain ones is refused."""
+    """Converts the records of one file to ddb's own form, and collects notes on the fields that it drops.
+
+    `form` is the file's format. `is_guessed` means that it was detected, not given by the user. Then a record that
+    looks like base64 among plain ones is refused, because the guess may be wrong.
+    """
 
     def __init__(self, form: str, is_guessed: bool = False) -> None:
         self._form = form
@@ -94,7 +103,8 @@ class Records:
         self._leased = 0
 
     def plain(self, record: dict[str, Any]) -> dict[str, Any]:
-        """`record` with nothing but a key and its value or "deleted". Raises Refused."""
+        """Convert `record` to {"key":…,"value":…} or {"key":…,"deleted":true}, and decode its base64. Raises
+        Refused."""
         if self._is_first:
             self._is_first, self._first_origin = False, origin_of(record)
         if self._form not in ENCODED:

@@ -1,4 +1,5 @@
-"""TOML. Each name at the top is a key, and a table is its value. JSON has no dates, so these become texts."""
+"""TOML files. Each top-level name becomes a key, and a table becomes an object. JSON has no dates, so they are stored
+as strings."""
 
 from __future__ import annotations
 
@@ -24,7 +25,8 @@ def read(text: str) -> Document:
         dated.append(name)
         if not isinstance(value, datetime.time | datetime.datetime):
             return value.isoformat()
-        if finer := re.search(re.escape(f"{value:%H:%M:%S.%f}") + r"0*[1-9]\d*", text):  # tomllib drops these digits
+        # tomllib silently drops digits beyond microseconds, so look for such digits in the original text.
+        if finer := re.search(re.escape(f"{value:%H:%M:%S.%f}") + r"0*[1-9]\d*", text):
             raise Refused(f'ddb can\'t read the time {finer[0]} exactly. Put it in quotes, like "{finer[0]}".')
         return value.isoformat()
 
