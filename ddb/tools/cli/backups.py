@@ -25,6 +25,7 @@ from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, write_all
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, say, say_json
 from ddb.tools.cli.progress import Progress, Show, insist
@@ -119,7 +120,7 @@ def _fetch(
         request = {"op": "backup", "copy": number}
         try:
             if node is None:
-                node = _node_with(client, {**request, "offset": offset})
+                node, _ = calls.first_answer(client, {**request, "offset": offset}, ANSWER_S)
             reply = insist(client, {**request, "offset": offset}, patience_s, show, at=node)
         except Compacted:
             if not offset:
@@ -137,18 +138,6 @@ def _fetch(
         show(f"{offset >> 20:,} of {reply['size'] >> 20:,} MiB")
         if not data or offset >= reply["size"]:
             return node, request, reply
-
-
-def _node_with(client: Client, request: dict[str, Any]) -> str:
-    """The first node that can answer `request`. Raises Compacted if a node answers, but none has this copy."""
-    failures: list[DdbError] = []
-    for node in client.servers:
-        try:
-            client.call(request, at=node, timeout_s=ANSWER_S)
-            return node
-        except DdbError as error:
-            failures.append(error)
-    raise next((error for error in failures if isinstance(error, Compacted)), failures[0])
 
 
 DATA_DIR: Final = Argument("--data-dir DIR", "the node's data directory", Path)

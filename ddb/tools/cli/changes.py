@@ -21,6 +21,7 @@ from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.results import Event, to_wire
 from ddb.errors import Compacted, DdbError
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import PREFIX, Argument, command, positive, revision, utf8
 from ddb.tools.cli.console import (
     ERROR,
@@ -194,15 +195,8 @@ def history_pages(
     It stops after about `limit` changes. There may be a few more, because a page never splits the changes of one
     revision. Raises Compacted if no node has the changes any more.
     """
-    request = {"op": "history", **fields}
-    while True:
-        page = ask_about_the_past(client, {**request, "limit": min(limit, PAGE_CHANGES)}, timeout_s)
-        yield page
-        limit -= len(page["changes"])
-        if not page["more"] or limit <= 0:
-            return
-        last = page["changes"][-1]["rev"]
-        request.update({"to": last - 1} if fields.get("reverse") else {"from": last + 1})
+    request = {"op": "history", **fields, "limit": PAGE_CHANGES}
+    return calls.pages(lambda one: ask_about_the_past(client, one, timeout_s), request, limit)
 
 
 def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
@@ -211,11 +205,9 @@ def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float
     try:
         return client.call(request, timeout_s=timeout_s)
     except Compacted:
-        for address in client.servers:
-            try:
-                return client.call(request, at=address, timeout_s=timeout_s)
-            except DdbError:
-                continue
+        with contextlib.suppress(DdbError):
+            _, reply = calls.first_answer(client, request, timeout_s)
+            return reply
         raise
 
 

@@ -7,11 +7,11 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ddb.client.generated.client import Client, next_page
+from ddb.client.generated.client import Client
 from ddb.client.results import from_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, TooLarge
-from ddb.tools.cli import console, txn_fields
+from ddb.tools.cli import calls, console, txn_fields
 from ddb.tools.cli.arguments import END, PREFIX, START, Argument, command, integer, key_range, positive, revision, utf8
 from ddb.tools.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
@@ -241,15 +241,10 @@ def scan(client: Client, args: argparse.Namespace) -> int:
 
 def _pages(client: Client, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Yield the pages of the scan that `args` describes, until the range ends or --limit is reached."""
-    wanted = args.limit
     request = {"op": "scan", **key_range(args), **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
-    while True:
-        page = client.call(request if wanted is None else {**request, "limit": min(wanted, PAGE_ITEMS)})
-        yield page
-        wanted = None if wanted is None else wanted - len(page["items"])
-        if not page["more"] or not page["items"] or wanted == 0:
-            return
-        request = next_page(request, page["items"][-1]["key"])
+    if args.limit is None:
+        return calls.pages(client.call, request)
+    return calls.pages(client.call, {**request, "limit": PAGE_ITEMS}, args.limit)
 
 
 def _reading(args: argparse.Namespace) -> dict[str, Any]:

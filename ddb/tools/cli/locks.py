@@ -23,6 +23,7 @@ from ddb.client.results import to_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import TTL_MS_MAX
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.console import (
     CONDITION_NOT_MET,
@@ -240,11 +241,5 @@ def _show_leases(client: Client, args: argparse.Namespace) -> int:
 def _list(client: Client) -> Iterator[dict[str, Any]]:
     """Yield the pages of the list of leases. They should come from the leader, because only it knows the time that each
     lease has left."""
-    request: dict[str, Any] = {"op": "lease_list"}
     client.status()  # so that the client learns who leads
-    while True:
-        reply = client.call(request)
-        yield reply
-        if not reply.get("more"):
-            return
-        request["from"] = reply["leases"][-1]["lease"] + 1
+    yield from calls.pages(client.call, {"op": "lease_list"})

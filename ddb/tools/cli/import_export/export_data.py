@@ -13,6 +13,7 @@ import argparse
 import contextlib
 import hashlib
 import importlib
+import itertools
 import os
 import sys
 import time
@@ -27,6 +28,7 @@ from ddb.client.generated.client import Client, next_page
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.state.commands import KEY_BYTES_MAX
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import END, QUIET, START, TIMEOUT_S, Argument, command, key_range, utf8
 from ddb.tools.cli.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
@@ -169,13 +171,8 @@ class Exporter:
         if self._last_key is not None:
             request = next_page(request, self._last_key)
         # Retry the first page only briefly: if the cluster is down from the start, the user should get an error soon.
-        patience_s = min(self._patience_s, TIMEOUT_S)
-        while True:
-            page = insist(self._client, request, patience_s, self._show)
-            yield page
-            if not page["more"] or not page["items"]:
-                return
-            request, patience_s = next_page(request, page["items"][-1]["key"]), self._patience_s
+        patiences_s = itertools.chain([min(self._patience_s, TIMEOUT_S)], itertools.repeat(self._patience_s))
+        return calls.pages(lambda one: insist(self._client, one, next(patiences_s), self._show), request)
 
     def _changes(self, out: BinaryIO, to_rev: int) -> bool:
         """Append the changes that were made while the pages were read, up to the revision `to_rev`. Returns False if

@@ -32,6 +32,7 @@ from ddb.client.generated.client import Client, connect, next_page
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.state.commands import prefix_end
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import PREFIX, QUIET, Argument, command, utf8
 from ddb.tools.cli.changes import history_pages
 from ddb.tools.cli.console import OK, UsageError, complain
@@ -183,9 +184,8 @@ class Mirror:
                 pause_s = 0.1
                 self._follow(position)
             except Compacted as error:
-                self._say(
-                    f"The source no longer has the changes since revision {position.rev if position else 0}: {error.message}"
-                )
+                rev = position.rev if position else 0
+                self._say(f"The source no longer has the changes since revision {rev}: {error.message}")
                 self._say("Copying everything again.")
                 position = None
             except DdbError as error:
@@ -210,8 +210,7 @@ class Mirror:
         if position is not None and position.after is not None:
             request = next_page(request, position.after)
         rev, count = None if position is None else position.rev, 0
-        while True:
-            page = self._source.call(request)
+        for page in calls.pages(self._source.call, request):
             rev = int(page["rev"]) if rev is None else rev
             items = page["items"]
             last = items[-1]["key"] if page["more"] and items else None
@@ -221,9 +220,10 @@ class Mirror:
             self._began = True
             count += len(items)
             self._show(f"{plural(count, 'key')} compared, {self._changes:,} written or deleted")
-            if last is None:
-                return position
-            begin, request = last + "\0", next_page(request, last)
+            if last is not None:
+                begin = last + "\0"
+        assert position is not None  # there is always a page
+        return position
 
     def _differences(self, items: list[dict[str, Any]], begin: str, end: str | None) -> Iterator[Op]:
         """The operations that make the target's keys between `begin` and `end` equal to `items`."""
@@ -232,8 +232,7 @@ class Mirror:
         high = self._into + end if end is not None else prefix_end(self._into)
         request: dict[str, Any] = {"op": "scan", "limit": PAGE_ITEMS, **({"start": low} if low else {})}
         request.update({} if high is None else {"end": high})
-        while True:
-            page = self._target.call(request)
+        for page in calls.pages(self._target.call, request):
             for item in page["items"]:
                 key = item["key"]
                 if key in wanted:
@@ -241,9 +240,6 @@ class Mirror:
                         del wanted[key]
                 elif not key.startswith(POSITIONS):
                     yield {"op": "delete", "key": key}
-            if not page["more"] or not page["items"]:
-                break
-            request = next_page(request, page["items"][-1]["key"])
         for key, value in wanted.items():
             if not key.startswith(POSITIONS):
                 yield {"op": "put", "key": key, "value": value}
