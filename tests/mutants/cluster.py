@@ -91,8 +91,8 @@ CLUSTER: list[Mutant] = [
         "registry grants bootstrap twice after losing its data",
         "a registry without a file believes at once that there is no cluster",
         "ddb.discovery.founder_grant:Bootstrap.__init__",
-        "now_s + LISTEN_S if saved is None else now_s",
-        "now_s",
+        "now + LISTEN_S if saved is None else now",
+        "now",
         claim="cluster/test_registry.py::test_a_registry_without_a_file_listens_first",
     ),
     mutant(

@@ -71,7 +71,7 @@ READS: list[Mutant] = [
         "a read does not wait until its index is applied",
         "a member that lags answers a confirmed read from its old state",
         MEMBER + "answer",
-        "while confirmed and confirmed[0][0] <= applied:",
+        "while confirmed and confirmed[0].index <= applied:",
         "while confirmed:",
     ),
     mutant(
@@ -94,7 +94,7 @@ READS: list[Mutant] = [
         "a stale state is not said to be wrong",
         "a member whose digest differs goes on serving",
         "ddb.replica.digests:Digests.is_wrong",
-        "return question[2] and",
+        "return majority_agrees and",
         "return False and",
         claim="replica/test_replica.py::test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot",
     ),

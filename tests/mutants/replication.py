@@ -182,21 +182,21 @@ REPLICATION: list[Mutant] = [
         "answers the client before commit",
         "the client hears of success when its write has been proposed",
         WRITES + "_propose",
-        "self._proposed.append((batch.first, batch.term, now, writes))",
-        "self._proposed.append((batch.first, batch.term, now, writes))\n"
+        "self._proposed.append(_Proposal(batch.first, batch.term, now, writes))",
+        "self._proposed.append(_Proposal(batch.first, batch.term, now, writes))\n"
         "    for rev, write in enumerate(writes, batch.first):\n"
-        '        write[2].reply(b\'{"ok":true,"rev":%d,"version":1}\' % rev)',
+        '        write.waiter.reply(b\'{"ok":true,"rev":%d,"version":1}\' % rev)',
         claim="replica/test_replica.py::test_nothing_is_answered_before_a_majority_has_it_on_disk",
     ),
     mutant(
         "reply matched by index alone",
         "a write is answered by whatever stands at its index, though it is another leader's entry",
         WRITES + "applied",
-        "if first == batch.first and term == batch.term:",
-        "if first == batch.first:",
+        "if proposal.first == batch.first and proposal.term == batch.term:",
+        "if proposal.first == batch.first:",
         WRITES + "applied",
-        "zip(writes, replies, strict=True)",
-        "zip(writes, replies)",
+        "zip(proposal.writes, replies, strict=True)",
+        "zip(proposal.writes, replies)",
         claim="replica/test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
     ),
     mutant(
@@ -211,9 +211,8 @@ REPLICATION: list[Mutant] = [
         "a lost forward is tried again",
         "writes that a lost leader may have done are sent to the next one, too",
         WRITES + "disconnected",
-        "for _, _, waiter, *_ in self._forwarded.pop(request_id)[1]:\n"
-        '            waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))',
-        "self._queue_again(self._forwarded.pop(request_id)[1])",
+        '_time_out(writes, "The leader was lost while it worked on the write; it may have been done or not.")',
+        "self._queue_again(writes)",
         claim="replica/test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
     ),
     mutant(
@@ -229,16 +228,17 @@ REPLICATION: list[Mutant] = [
         "a lost forward is said not to be done",
         "the client hears that nothing was done, where nobody knows",
         WRITES + "disconnected",
-        'waiter.fail(Timeout("The leader was lost while it worked on the write; it may have been done or not."))',
-        'waiter.fail(NoLeader("Not done."))',
+        '_time_out(writes, "The leader was lost while it worked on the write; it may have been done or not.")',
+        'for write in writes:\n            write.waiter.fail(NoLeader("Not done."))',
         claim="replica/test_replica.py::test_a_forwarded_write_whose_leader_is_lost_is_of_unknown_outcome",
     ),
     mutant(
         "an overwritten write is said to be done",
         "a write whose place another leader's entry took is answered like one that was committed",
         WRITES + "applied",
-        "self._queue_again(writes)",
-        'for write in writes:\n                write[2].reply(b\'{"ok":true,"rev":%d,"version":1}\' % first)',
+        "self._queue_again(proposal.writes)",
+        "for write in proposal.writes:\n"
+        '                write.waiter.reply(b\'{"ok":true,"rev":%d,"version":1}\' % proposal.first)',
         claim="replica/test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
     ),
     mutant(
@@ -254,7 +254,7 @@ REPLICATION: list[Mutant] = [
         "writes that were not done go to the front of the queue",
         "of two groups that come back, the later one is sent first",
         WRITES + "_queue_again",
-        "self._queue = deque(sorted([*own, *self._queue], key=itemgetter(3)))",
+        'self._queue = deque(sorted([*own, *self._queue], key=attrgetter("number")))',
         "self._queue.extendleft(reversed(own))",
         claim="replica/test_replica.py::test_writes_that_come_back_in_any_order_are_sent_in_their_own",
     ),
@@ -269,9 +269,9 @@ REPLICATION: list[Mutant] = [
     mutant(
         "a late write is done all the same",
         "the leader appends a forwarded write after its deadline",
-        WRITES + "_take",
-        "if begin_by > now and waiter.deadline > now:",
-        "if (begin_by > now and waiter.deadline > now) or type(waiter) is _ForwardedPart:",
+        WRITES + "_take_batch",
+        "if write.begin_by > now and write.waiter.deadline > now:",
+        "if (write.begin_by > now and write.waiter.deadline > now) or type(write.waiter) is _ForwardedPart:",
         claim="cluster/test_order.py::test_a_forwarded_write_is_not_done_after_its_time",
     ),
     mutant(
