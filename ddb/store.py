@@ -1,19 +1,26 @@
-"""The store: a node's table (state/table.py). Changed rows are in memory, and all rows are in a SQLite file.
+"""The store holds a node's rows: the latest changes in memory, and all older data in an SQLite file.
+
+The store implements the `Table` (state/table.py) that the state machine reads and writes. Without a snapshot, the log
+would grow for ever, and each start would replay all of it (Raft §7). The file is that snapshot. A *checkpoint* brings
+it up to date by writing only the rows that have changed (Raft dissertation §5.2).
 
 A read looks in four places, the newest first:
 
     changed     rows that changed since the last checkpoint began
     flushing    rows that the running checkpoint writes
-    cache       rows that were written or read lately
+    cache       copies of rows in the file that were written or read recently
     file        all rows as of the last checkpoint (storage/snapshot_file.py)
 
-A plain put needs only the header of the row that it replaces. Many more of those fit into memory than rows do
-(storage/header_cache.py). All of these share one amount of memory: the cache shrinks as the others grow.
+A put without options needs only the *header* of the row that it replaces: `created`, the version and the checksum.
+Headers are much smaller than rows, so they have a cache of their own (storage/header_cache.py). The changed rows and
+both caches share one memory budget, and the row cache shrinks as the others grow.
 
-The file always holds the whole state at one index of the log, and the log holds what came later. So a crash leaves
-either the previous checkpoint or the new one.
+The file always holds the whole state at one index of the log, and the log holds what came later. A checkpoint commits
+the rows and that index in one transaction. Suppose that the file had the rows of entry 100, but still named index 90.
+After a crash, the node would replay entries 91 to 100, and apply each `incr` among them a second time.
 
-The store belongs to the loop's thread. The methods for worker threads say so, and open their own connections.
+Only the event loop's thread uses the store, so it needs no locks. The few methods for worker threads say so, and open
+their own SQLite connections.
 """
 
 from __future__ import annotations
@@ -29,7 +36,7 @@ from ddb.errors import CorruptStore, ReadOnly, invariant
 from ddb.protocol.messages import Configuration
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
-from ddb.state.table import Row, Rows
+from ddb.state.table import VALUE, Row, Rows
 from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
@@ -54,12 +61,13 @@ class Store:
         self.disk = disk
         self.memory_bytes = cache_bytes_max  # for changed rows, cache and headers together
         self.digest = 0
-        self.key_count = 0  # in the file and in memory together
+        self.key_count = 0  # the number of keys that exist, whether in the file or only in memory
         self.cold = False
         self.flushing: Memtable | None = None
-        self.verified = False  # whether the whole file has been read since it was opened
-        self.ending = False  # set when the process ends, so that workers give up their work on the file
-        self.lend_space: Callable[[bool], object] = lambda grows: None  # a checkpoint calls it on a full disk
+        self.verified = False  # whether all checksums in the file have been compared since it was opened
+        self.ending = False  # set at shutdown, so that worker threads stop their work on the file
+        # A checkpoint that finds the disk full calls this function to free reserved space (storage/ballast.py).
+        self.lend_space: Callable[[bool], object] = lambda grows: None
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._prefetched: Rows = {}
@@ -76,9 +84,9 @@ class Store:
     ) -> Store:
         """Open the store in the file `path`, or create an empty one if there is no file.
 
-        A file of at most `verified_at_open_bytes_max` bytes (some 0.15 s) is verified before this returns. For a larger
-        one, call `verify` on a worker thread. Until then, a row that was lost to damage looks like a missing key.
-        `cache_bytes_max` is the `memory_bytes`.
+        A file of at most `verified_at_open_bytes_max` bytes is verified before this returns, which takes about 0.15 s
+        at the default. For a larger file, call `verify` on a worker thread. Until then, a row that was lost to damage
+        looks like a missing key. `cache_bytes_max` is the memory budget for changed rows and caches together.
 
         Raises CorruptStore if the file is damaged, StartupError if it can't be opened or belongs to a later version,
         and ReadOnly or OSError if the disk refuses.
@@ -106,12 +114,13 @@ class Store:
         return f"store applied={self.meta.applied} keys={self.key_count} changed={len(self.changed.rows)}"
 
     def close(self) -> None:
-        """Close the file without writing the latest changes, which the log has. May be called twice."""
+        """Close the file. The changes in memory are not written, because the next start replays them from the log. May
+        be called twice."""
         self._file.close()
 
     @property
     def meta(self) -> Meta:
-        """The last durable checkpoint."""
+        """The description of the last durable checkpoint: its log index, term, configuration and so on."""
         return self._file.meta
 
     @property
@@ -123,8 +132,12 @@ class Store:
 
     def row(self, key: str) -> Row | None:
         """The row of `key`, or None. Raises CorruptStore."""
+        # UNKNOWN means "look in the next place", and None means "this key does not exist". If both were None, a key
+        # that was just deleted would be looked up in the file, which still has its old row.
         row = self.recent.get(key, UNKNOWN)
         if row is UNKNOWN:
+            # The rows of a running checkpoint have left `recent`, but may not be in the file yet. Without this step, a
+            # client that has put x=2 would read x=1 until the checkpoint ends.
             if self.flushing is not None:
                 row = self.flushing.rows.get(key, UNKNOWN)
             if row is UNKNOWN and (row := self._prefetched.get(key, UNKNOWN)) is UNKNOWN:
@@ -138,19 +151,24 @@ class Store:
         return row
 
     def header(self, key: str) -> Row | None:
-        """Like `row`, but the value and the `rev` may be missing."""
+        """Like `row`, but the result may have an empty value and the revision 0. That often saves reading the file."""
+        # Only checkpoints update the header cache. If a key went from version 3 to 4 since then, the cache still says
+        # 3, and the next put would create version 4 again.
         return (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
 
     def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
-        """Look up the unchanged rows among `keys` together, and keep them until the next call or `fit_memory`. Most are
-        about to be replaced, so they stay out of the cache. For the `overwritten` ones, a header will do. Raises
-        CorruptStore."""
+        """Read the rows of `keys` with a few large queries, which is faster than one query for each key.
+
+        The rows are kept until the next call of `prefetch` or `fit_memory`. They don't go into the cache, because most
+        of them are about to be replaced. A key in `overwritten` is skipped if its header is cached. Raises
+        CorruptStore.
+        """
         wanted = set(keys).difference(self.recent)
         if self.flushing is not None:
             wanted = wanted.difference(self.flushing.rows)
         wanted.difference_update([key for key in wanted.intersection(overwritten) if self._headers.get(key)])
-        again = {key: self._prefetched[key] for key in wanted.intersection(self._prefetched)}
-        self._prefetched = self._cache.pick(wanted) | again
+        still_wanted = {key: self._prefetched[key] for key in wanted.intersection(self._prefetched)}
+        self._prefetched = self._cache.pick(wanted) | still_wanted
         unknown = sorted(wanted.difference(self._prefetched))
         self.cold = bool(unknown)
         bytes_left = self.memory_bytes // PREFETCHED_PART
@@ -158,33 +176,34 @@ class Store:
             some = unknown[first : first + PREFETCHED_AT_ONCE]
             rows = self._file.rows_of(some)
             self._prefetched |= dict.fromkeys(some) | rows  # None says that a key does not exist
-            bytes_left -= sum([len(row[0]) for row in rows.values()])
+            bytes_left -= sum([len(row[VALUE]) for row in rows.values()])
             if bytes_left < 0:
                 break
 
     @property
     def memory_for_changes(self) -> int:
-        """How many bytes `changed` may take before the cache has no more memory to give."""
+        """The bytes that `changed` and the row cache share: the budget, less the headers and the rows in `flushing`."""
         return self.memory_bytes - self._headers.size_bytes - (0 if self.flushing is None else self.flushing.bytes)
 
     def fit_memory(self) -> None:
-        """Shrink the cache to the memory that the changed rows and the headers leave."""
+        """Drop the prefetched rows, and shrink the row cache so that the store stays within its memory budget."""
         self._prefetched = {}
         self._cache.limit_to(self.memory_for_changes - self.changed.bytes)
 
     def put(self, key: str, row: Row, old: Row | None) -> None:
-        """Store `row` under `key`. `old` is the present row."""
+        """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""
         if old is None:
             self.key_count += 1
         self.changed.put(key, row, old)
 
     def remove(self, key: str, old: Row) -> None:
-        """Remove `key`. `old` is the present row."""
+        """Remove `key`, whose current row is `old`."""
         self.key_count -= 1
+        # The None is a *tombstone*: it hides the row in the file until a checkpoint deletes that row.
         self.changed.put(key, None, old)
 
     def grown(self, by_bytes: int) -> None:
-        """Account for values that were replaced in `recent`: together they are now `by_bytes` longer."""
+        """Record that the caller has replaced rows in `recent`, and that their values grew by `by_bytes` in total."""
         self.changed.bytes += by_bytes
 
     def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
@@ -192,6 +211,8 @@ class Store:
 
         The iterator reads the file lazily, so exhaust or drop it before the next change. It may raise CorruptStore.
         """
+        # Each source leaves out the keys that a newer source has. Otherwise a scan would return an overwritten key
+        # twice, and would still return a deleted key.
         streams = [self.changed.ordered(start, end, reverse, {})]
         if self.flushing is not None:
             streams.append(self.flushing.ordered(start, end, reverse, self.changed.rows))
@@ -201,8 +222,8 @@ class Store:
         return merge(*streams, key=itemgetter(0), reverse=reverse)
 
     def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
-        """The number of keys in the range, or any number above `most` if there are more. SQLite counts a million rows
-        in some 0.1 s."""
+        """The number of keys in the range. Counting may stop early: if the range has more than `most` keys, the result
+        is some number above `most`. SQLite counts a million rows in about 0.1 s."""
         if start == "" and end is None:
             return self.key_count
         if end is not None and end <= start:
@@ -210,7 +231,8 @@ class Store:
         return self._begin_count(start, end, most, for_worker=False)()
 
     def counting(self, start: str, end: str | None) -> Callable[[], int]:
-        """A function that a worker thread calls, once, to learn what `count(start, end)` would return now."""
+        """Prepare a count that is too slow for the event loop. Returns a function that a worker thread must call
+        exactly once. Its result is the number of keys that the range has now, even if writes follow."""
         return self._begin_count(start, end, None, for_worker=True)
 
     def _begin_count(self, start: str, end: str | None, most: int | None, *, for_worker: bool) -> Callable[[], int]:
@@ -218,9 +240,12 @@ class Store:
         applied, count_in_file = self._file.begin_count(start, end, for_worker=for_worker)
         growth = self.changed.growth(start, end)
         hidden = len(self.changed.removed)
-        if self.flushing is not None and applied == self.meta.applied:  # the checkpoint has not been committed yet
+        # A worker may commit the running checkpoint at any moment. If it has, the count in the file includes the rows
+        # in `flushing`, and adding them here would count each new key twice.
+        if self.flushing is not None and applied == self.meta.applied:
             growth += self.flushing.growth(start, end)
             hidden += len(self.flushing.removed)
+        # The file may still have `hidden` keys that are deleted, so SQLite must count that many beyond `most`.
         limit = -1 if most is None else most + hidden + 1
         return lambda: count_in_file(limit) + growth
 
@@ -236,7 +261,7 @@ class Store:
 
     @property
     def history_span(self) -> tuple[int, int]:
-        """The file holds all changes after the first of these revisions, up to the second."""
+        """Two revisions `(after, upto)`. The file has the history of all changes with `after < revision <= upto`."""
         return self.meta.kept.floor, self.meta.applied
 
     def history(
@@ -255,12 +280,20 @@ class Store:
     def begin_checkpoint(
         self, applied: int, term: int, configuration: Configuration | None, extract: Extract | None = None
     ) -> Checkpoint:
-        """Freeze all changes so far as the state after the entry `applied`, with its `term` and `configuration`.
+        """Begin a checkpoint of the state after the log entry `applied`, and return it for a worker thread to write.
 
-        `extract` is the history to keep; by default, none. This is quick. A worker thread then writes the checkpoint.
+        The snapshot replaces the log up to `applied`, so it must record what Raft still needs from there (Raft §7).
+        Without the entry's `term`, a follower could not check that the leader's next entry follows it. Without the
+        `configuration`, a restarted node would not know the members. `extract` is the history to keep; by default,
+        none.
         """
+        # A second checkpoint would replace `flushing`, and reads would miss the rows that the first has not written
+        # yet.
         invariant(self._checkpoint is None, "one checkpoint at a time")
+        # The log up to the last checkpoint may be gone. An older snapshot would leave a gap that no replay can fill.
         invariant(applied >= self.meta.applied, "a checkpoint doesn't go back")
+        # Later writes go to a new memtable, so the node keeps serving while the worker writes the old one. If they
+        # shared one, the effect of entry 101 could slip into the snapshot of entry 100.
         self.flushing = self.changed
         self._set_changed(Memtable())
         if self.flushing.rows:
@@ -272,7 +305,7 @@ class Store:
             self.system_records.take_changes(),
             extract or Extract([], applied, 0),
             headers=self._headers,
-            go_on=self.go_on,
+            pause_or_cancel=self.pause_or_cancel,
             lend_space=self.lend_space,
         )
         return self._checkpoint
@@ -283,7 +316,9 @@ class Store:
         if checkpoint.new is not None:
             self._file.replace_with(checkpoint.new, self._is_changed)
         self._file.meta = checkpoint.meta
-        self.fit_memory()  # and forget prefetched rows, which `memtable` may have hidden
+        # If x=1 was prefetched or cached before x=2 was put, only `flushing` has hidden the old row from reads. So drop
+        # the prefetched rows (`fit_memory` does that), and let the written rows override those in the cache.
+        self.fit_memory()
         self._cache.absorb(memtable)
 
     def abandon_checkpoint(self, checkpoint: Checkpoint) -> None:
@@ -294,12 +329,15 @@ class Store:
         remove_database(self.disk, Path(f"{self.path}.new"))
         checkpoint.new = None
         committed = self.meta
-        with suppress(CorruptStore):  # the next read will find the damage, too
+        with suppress(CorruptStore):  # the next read of the file reports the damage
             committed = self._file.read_meta()
         if committed == checkpoint.meta:
-            checkpoint.meta = committed  # this one also says how much history was kept
+            # The file has the rows. If they also stayed among the changes, `count` would count each new key twice.
+            checkpoint.meta = committed  # the file's copy also says how much history was kept
             self.finish_checkpoint(checkpoint)
         else:
+            # A checkpoint writes only changed rows. If these rows did not count as changed again, the next checkpoint
+            # would leave them out, and they would be lost when the log is dropped.
             self._set_changed(self._end_checkpoint(checkpoint).under(self.changed))
             self.system_records.give_back(checkpoint.records)
 
@@ -315,17 +353,22 @@ class Store:
     # --- the whole file -----------------------------------------------------------------------------------------
 
     def install(self, received: str | Path) -> None:
-        """Replace the file with `received`, which has passed `IncomingFile.verify`, and start over from its state.
+        """Replace all data with the leader's snapshot in the file `received` (InstallSnapshot, Raft §7).
+
+        A member needs this if it lags so far that the leader has dropped the entries that it lacks. The file must have
+        passed `IncomingFile.verify`, or a damaged copy could replace good data.
 
         No worker may be using the store. A crash at any point leaves the old file or the new one. Raises CorruptStore,
         StartupError or OSError; the store can't be used after that.
         """
+        # A running checkpoint would write its older rows, and its older index, over the new state.
         invariant(self._checkpoint is None, "no checkpoint is under way when a snapshot is installed")
         self._file.replace_with(Path(received), self._is_changed)
         self._load()
 
     def _load(self) -> None:
-        """Take the state from the open file, and forget all rows in memory."""
+        """Take the state from the open file, and forget all rows in memory. After an `install`, any row left in memory
+        would hide the newer row in the leader's snapshot."""
         self._file.meta = self._file.read_meta()
         self.system_records = SystemRecords(self._file.read_system_records())
         self.digest = self.meta.digest
@@ -340,9 +383,11 @@ class Store:
     def verify(self) -> Meta:
         """Read the whole file and compare every checksum; for a worker thread.
 
-        Returns the state that was verified. Raises CorruptStore, naming the first bad key.
+        SQLite does not notice when a disk flips a bit. A read checks the row that it finds, but only this full pass
+        notices that a row is missing. Returns the state that was verified. Raises CorruptStore, naming the first bad
+        key.
         """
-        meta = sqlite_snapshot.verify(self.disk, self.path, self.go_on)
+        meta = sqlite_snapshot.verify(self.disk, self.path, self.pause_or_cancel)
         self.verified = True
         return meta
 
@@ -351,10 +396,12 @@ class Store:
         it again. Raises ReadOnly, CorruptStore or OSError."""
         return not self.ending and checkpoint_writer.shrink(self._file)
 
-    def go_on(self) -> None:
-        """Let the loop's thread run. A worker calls this every few hundred rows.
+    def pause_or_cancel(self) -> None:
+        """Sleep briefly, so that the event loop gets Python's global lock. A worker thread calls this every few hundred
+        rows, or a long checkpoint would delay requests and heartbeats.
 
-        Raises ReadOnly if the process is ending. Nothing is lost, because the log has what a checkpoint would write.
+        Raises ReadOnly at shutdown, which cancels the worker's job. Nothing is lost, because the log has every change
+        that a checkpoint would write.
         """
         if self.ending:
             raise ReadOnly(f"The node ends, so its work on the snapshot {self.path} is given up.")

@@ -1,4 +1,4 @@
-"""The store against a dict, a crash, a full disk and rotten bits."""
+"""The store behaves like a dict, and survives crashes, a full disk and flipped bits."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Work that goes by thousands goes by threes here, so that small tests meet every seam."""
+    """Shrink the store's step sizes from thousands to a few, so that small tests cross every boundary."""
     for patch in small_step_patches():
         monkeypatch.setattr(patch[0], patch[1], patch[2])
 
@@ -339,7 +339,7 @@ LETTERS: Final = bytes(range(97, 123))
 
 
 class StoreModel(RuleBasedStateMachine):
-    """A store beside a dict that always knows better, through checkpoints, failures and restarts."""
+    """Compares a store with a dict that serves as its model, through checkpoints, failures and restarts."""
 
     keys = st.sampled_from([f"{a}{b}" for a in "abé" for b in ("", "x", "\0", "\U0010ffff")] + ["c", "d", "e"])
 
@@ -446,7 +446,7 @@ class StoreModel(RuleBasedStateMachine):
 
 @contextlib.contextmanager
 def small_steps_taken() -> Iterator[str]:
-    """As `small_steps`, for what hypothesis repeats; with a directory of its own."""
+    """Like `small_steps`, but for each example that hypothesis runs. It also provides a fresh directory."""
     with contextlib.ExitStack() as stack:
         for target, name, value in small_step_patches():
             stack.enter_context(mock.patch.object(target, name, value))
@@ -591,7 +591,7 @@ while True:
 def test_a_kill_during_a_checkpoint_leaves_one_whole_checkpoint(path: Path) -> None:
     chance = random.Random(4)
     between = 0
-    # Without a delay, the child stands still after its last line. So one kill is surely before a commit, and one after.
+    # Without a delay, the child stands still after its last line. So one kill comes before a commit, and one after.
     kills = [(1, None), (2, None), (3, 0.0), (4, 0.0)] + [(3, chance.uniform(0, 0.04)) for _ in range(size(3, 8))]
     for lines, delay_s in kills:
         with subprocess.Popen(
@@ -608,7 +608,7 @@ def test_a_kill_during_a_checkpoint_leaves_one_whole_checkpoint(path: Path) -> N
             try:
                 for _ in range(lines):
                     said.append(child.stdout.readline())
-                time.sleep(delay_s or 0.0)  # the moment of the kill is the thing tried out
+                time.sleep(delay_s or 0.0)  # the test varies the moment of the kill
             finally:
                 child.send_signal(signal.SIGKILL)
             said += child.stdout.readlines()
@@ -752,7 +752,7 @@ def test_a_disk_that_is_broken_is_not_taken_for_a_full_one() -> None:
     disk.make_directory(path.parent)
     with Store.open(path, disk=disk) as target:
         fill(target, 3)
-        disk.fail("commit", errno.EDQUOT)  # SQLite says the same of both
+        disk.fail("commit", errno.EDQUOT)  # SQLite reports the same error for both causes
         disk.fail("pwrite", errno.EIO)
         with pytest.raises(OSError, match=r"state\.db"):
             target.begin_checkpoint(1, 1, None).write()
@@ -879,7 +879,7 @@ def test_a_store_is_cold_while_what_is_asked_for_has_to_be_read_from_the_file(pa
     with Store.open(path) as target:
         some = sorted(rows)
         assert target.row(some[0]) == rows[some[0]] and target.cold
-        for count in (2, 3, 4, 63, 600):  # one statement, with room to spare, or two
+        for count in (2, 3, 4, 63, 600):  # one statement, padded or not, or two statements
             target.prefetch(some[:count])
             assert target.cold
         statements: list[str] = []
@@ -1015,7 +1015,7 @@ def test_a_file_with_a_part_that_cant_be_read_is_damaged(path: Path, monkeypatch
 
 
 def test_rows_out_of_order_are_refused(path: Path) -> None:
-    """Each of them is sound, and none is missing, yet a look-up would go astray."""
+    """Every row has a correct checksum and none is missing, but a look-up would not find all of them."""
     with Store.open(path) as target:
         for key in ("B", "a"):
             put(target, key, b"1", 1)
@@ -1222,7 +1222,9 @@ def test_a_copy_can_be_made_while_the_file_is_being_verified(path: Path, tmp_pat
         fill(target, 5000)
         checkpoint(target, 1)
     with Store.open(path, verified_at_open_bytes_max=0) as target:
-        with mock.patch.object(target, "go_on", lambda: sqlite_snapshot.copy(target.disk, path, tmp_path / "copy.db")):
+        with mock.patch.object(
+            target, "pause_or_cancel", lambda: sqlite_snapshot.copy(target.disk, path, tmp_path / "copy.db")
+        ):
             target.verify()
         assert target.verified and verify(Disk(), tmp_path / "copy.db") == target.meta
 

@@ -1,7 +1,7 @@
 """The copy of the snapshot that `ddb backup` reads from this node, one piece after another.
 
-The client gives the copy a number, and the copy has it inside: it is SQLite's `user_version`, in the first 100 bytes of
-the file. So a client that was interrupted finds the number in the piece that it has, and goes on from there.
+The client chooses a number for the copy. The number is stored as SQLite's `user_version`, in the first 100 bytes of the
+file. So an interrupted client can read it from its partial download, and resume.
 
 Invariants:
 - The copy has every write that was acknowledged before it was asked for, also if this node lagged then.
@@ -35,13 +35,13 @@ log = logging.getLogger(__name__)
 PIECE_BYTES: Final = 1 << 20
 NUMBER_MAX: Final = (1 << 31) - 1
 KEPT_S: Final = 600.0
-IN_USE_S: Final = 10.0  # since it was last read; another client may have its own copy after that
-CONFIRM_S: Final = 30.0  # for this node to catch up
+IN_USE_S: Final = 10.0  # once the copy has not been read for this long, another client's backup may replace it
+CONFIRM_S: Final = 30.0  # how long this node may take to catch up with the leader before it makes the copy
 GONE: Final = "This node has no such copy (any more); begin anew with another number."
 
 
 class BackupCopy:
-    """The operation `backup` of one member. `last` says when a backup was last completed, and of which revision."""
+    """Serves the operation `backup` on one member. `last` has the time and revision of the last completed backup."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class BackupCopy:
         self._disk = store.disk
         self._checkpoints = checkpoints
         self._path = directory / "backup.db"
-        self._note = directory / "backup.json"
+        self._last_backup_path = directory / "backup.json"
         self._background = background
         self._wall_ms = wall_ms
         self._now = 0.0
@@ -68,10 +68,11 @@ class BackupCopy:
         self.last: dict[str, int] | None = None
         remove_database(self._disk, self._path)
         with contextlib.suppress(FileNotFoundError, ValueError):
-            self.last = json.loads(read_file(self._disk, self._note))
+            self.last = json.loads(read_file(self._disk, self._last_backup_path))
 
     def answer(self, request: dict[str, Any], responder: Waiter) -> None:
-        """Answer with the piece from `offset` on, or without one while the copy is being made."""
+        """Reply with the piece of the copy that begins at the request's `offset`. While the copy is still being made,
+        the reply has `"size":null`, and the client asks again."""
         number = request.get("copy", 0)
         offset = wire.optional(request, "offset", 0)
         if {type(number), type(offset)} != {int} or not (0 < number <= NUMBER_MAX and 0 <= offset < 1 << 62):
@@ -102,7 +103,7 @@ class BackupCopy:
         responder.reply(b'%b,"data":"%b"}' % (wire.encode(about)[:-1], piece))
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
+        """Remove the copy if nobody has read it for KEPT_S, or if the disk is full."""
         self._now = now
         if self._copy is not None and (now - self._read_at >= KEPT_S or self._replica.state.read_only):
             self.close()
@@ -114,7 +115,7 @@ class BackupCopy:
             self._copy = None
             self._number = 0
 
-    # --- making it: three steps that each wait for something ----------------------------------------------------
+    # --- making the copy: catch up with the leader, write a checkpoint, copy the file ---------------------------
 
     def _begin(self, number: int) -> None:
         self.close()
@@ -130,7 +131,7 @@ class BackupCopy:
     def _make(self, _: bytes) -> None:
         def make() -> Copy:
             copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, self._number)
-            sqlite_snapshot.verify(self._disk, self._path, self._store.go_on)
+            sqlite_snapshot.verify(self._disk, self._path, self._store.pause_or_cancel)
             return copy
 
         self._checkpoints.use_file(make, self._made, self._background)
@@ -141,17 +142,17 @@ class BackupCopy:
             remove_if_there(self._disk, self._path)
             self._fail(ReadOnly(f"The node could not copy its data. {error}"))
         if isinstance(error, CorruptStore):
-            self._checkpoints.verify()  # if the damage is in the node's own file, it gets the data of another member
+            self._checkpoints.verify()  # the snapshot itself may be damaged, and then the node must fetch a new one
 
     def _fail(self, error: DdbError) -> None:
         log.error("%r: no backup could be made: %s", self._replica, error)
         self._failure = error
 
     def _complete(self, copy: Copy) -> None:
-        """The client has the whole copy."""
+        """Record that the client has the whole copy, and remove the copy."""
         self.last = {"at": self._wall_ms(), "rev": copy.meta.applied}
         self.close()
         try:
-            replace_durably(self._disk, self._note, wire.encode(self.last))
+            replace_durably(self._disk, self._last_backup_path, wire.encode(self.last))
         except OSError as error:
-            log.warning("%s can't be written: %s", self._note, error.strerror)
+            log.warning("%s can't be written: %s", self._last_backup_path, error.strerror)

@@ -1,12 +1,14 @@
 """When the next checkpoint is due.
 
 SQLite writes whole pages, each twice. If the changes are spread over a large file, a checkpoint rewrites most of that
-file, however few they are. So the larger the file, the more log a checkpoint waits for: its *stretch* is a multiple of
-the policy's limits. The price is a longer replay at the next start, and more memory and disk until the checkpoint.
+file, however few they are. So the larger the file, the more log a checkpoint waits for: the policy's limits are
+multiplied by a factor, the *stretch*. The price is a longer replay at the next start, and more memory and disk until
+the checkpoint.
 
-A long checkpoint slows its member down, and writes wait only for a majority. So the members take turns: each begins its
-first fully stretched checkpoint after another share of the interval, and from then on they stay apart. Many deletions,
-or an operator, make all of them write one at the same time. After that, they part again.
+A long checkpoint slows its member down, and writes wait only for a majority. So the members stagger their checkpoints.
+When the stretch first reaches its maximum, each member waits for a different fraction of the interval, and from then on
+they stay apart. Many deletions, or an operator, can make all members write a checkpoint at once. After that, they
+stagger them again.
 """
 
 from __future__ import annotations
@@ -19,9 +21,12 @@ from ddb.raft_state import RaftState
 from ddb.store import Store
 
 LOG_BYTES_PER_FILE_BYTE: Final = 4
-CHANGED_SHARE: Final = 9 / 16  # of the store's memory; the rest is for headers, and for what changes meanwhile
-REMOVED_DUE: Final = 10_000  # deleted keys make a checkpoint due: each scan walks over those that are still in the file
-REMOVED_DUE_FULL: Final = 1_500  # the same on a nearly full disk, for SQLite writes a page or two for each
+# A stretched checkpoint is due when changed rows take this share of the store's memory. The rest is for headers, and
+# for rows that change during the checkpoint.
+CHANGED_SHARE: Final = 9 / 16
+# This many deleted keys make a checkpoint due, because scans must skip them as long as they are in the file.
+REMOVED_DUE: Final = 10_000
+REMOVED_DUE_FULL: Final = 1_500  # the limit on a nearly full disk, where each deletion needs a page or two of space
 NEARLY_FULL_BYTES: Final = 256 << 20
 
 
@@ -37,17 +42,17 @@ class CheckpointSchedule:
         self._is_overdue = False
         self._stretch = 1.0
         self._is_interval_over = False
-        self._has_its_turn = False
+        self._is_staggered = False
         self.measure_file()
 
     def applied(self, batch: Batch) -> None:
-        """The state machine has applied `batch`."""
+        """Count `batch`, which the state machine has just applied."""
         self._log_bytes += len(batch.data)
         self._batches += 1
 
     def start_over(self) -> None:
-        """A checkpoint has begun, or a snapshot has replaced the file."""
-        self._has_its_turn = self._is_interval_over and self._stretch == self._policy.stretch_max
+        """Reset the counts, because a checkpoint has begun or a snapshot has replaced the file."""
+        self._is_staggered = self._is_interval_over and self._stretch == self._policy.stretch_max
         self._is_interval_over = False
         self._log_bytes = 0
         self._batches = 0
@@ -58,12 +63,13 @@ class CheckpointSchedule:
         self._is_overdue = True
 
     def measure_file(self) -> None:
-        """Choose the stretch for the file as it is now. A disk with little free space gets none."""
+        """Compute the stretch from the file's current size. If the disk has little free space, the stretch is 1."""
         store = self._store
         policy = self._policy
         file_bytes = store.disk.size(store.handle)
         stretch = min(LOG_BYTES_PER_FILE_BYTE * file_bytes / policy.bytes, policy.stretch_max)
-        needed_bytes = stretch * policy.bytes + file_bytes + NEARLY_FULL_BYTES  # for the log, and SQLite's own
+        # The space for the longer Raft log, and for SQLite's write-ahead log.
+        needed_bytes = stretch * policy.bytes + file_bytes + NEARLY_FULL_BYTES
         self._stretch = stretch if stretch > 1 and store.disk.free_bytes(store.path.parent) > needed_bytes else 1.0
 
     def is_due(self, applied: int) -> bool:
@@ -76,9 +82,8 @@ class CheckpointSchedule:
         growth = max(count / policy.entries, self._log_bytes / policy.bytes)
         if growth < 1:
             return False
-        memory = max(  # each batch takes some, too, until the log drops it
-            store.changed.bytes / (CHANGED_SHARE * store.memory_bytes), self._batches / policy.entries
-        )
+        # Memory limits the stretch. Changed rows take memory, and so does each batch until the log drops it.
+        memory = max(store.changed.bytes / (CHANGED_SHARE * store.memory_bytes), self._batches / policy.entries)
         progress = max(growth / self._stretch, memory)
         self._is_interval_over = progress >= self._share
         return self._is_interval_over
@@ -88,13 +93,13 @@ class CheckpointSchedule:
         """The part of the interval to wait for. At the first fully stretched checkpoint, the first of three voters
         waits for a third, and the second for two thirds."""
         voters = self._raft.config.voters
-        if self._has_its_turn or self._stretch < self._policy.stretch_max or self._raft.id not in voters:
+        if self._is_staggered or self._stretch < self._policy.stretch_max or self._raft.id not in voters:
             return 1.0
         return (voters.index(self._raft.id) + 1) / len(voters)
 
     @property
     def has_much_to_remove(self) -> bool:
-        """Whether the disk is nearly full, and has little space for more deletions in one checkpoint."""
+        """Whether the disk is nearly full, and so many keys were deleted that a later checkpoint might not fit."""
         store = self._store
         return (
             len(store.changed.removed) >= REMOVED_DUE_FULL

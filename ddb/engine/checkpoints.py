@@ -2,8 +2,8 @@
 
 checkpoint_schedule.py says when one is due. A worker thread writes it while the loop's thread goes on serving. What
 changes meanwhile stays in memory until the next one. If writes come faster than the disk takes checkpoints, the leader
-slows them down (`holds_writes`). A follower can't do that, so it stops applying (`may_apply`). Its log goes on, and has
-the entries on disk meanwhile.
+slows them down (`holds_writes`). A follower can't do that, so it stops applying (`may_apply`). It still appends the
+leader's entries to its log, and applies them later.
 
 Invariants:
 - The log is dropped only up to a checkpoint whose fsync has returned.
@@ -37,11 +37,12 @@ from ddb.store import Store
 
 log = logging.getLogger(__name__)
 
-COUNTS_MAX: Final = 50  # at a time; each has the snapshot file open
-RETRY_S: Final = 5.0  # after a checkpoint that failed
-FREE_EVERY_S: Final = 1.0  # while the disk is full
+COUNTS_MAX: Final = 50  # no range count begins while this many background jobs have the snapshot file open
+RETRY_S: Final = 5.0  # the wait before a failed checkpoint is tried again
+FREE_EVERY_S: Final = 1.0  # how often a node with a full disk tries to free space
 HOLD_PERIOD_S: Final = 0.05
-REMOVED_HELD: Final = 20_000  # from so many on, and up to twice as many, writes are slowed down while one is written
+# During a checkpoint, writes slow down once this many more keys are deleted, and stop at twice as many.
+REMOVED_HELD: Final = 20_000
 
 Done = Callable[[Any, Exception | None], None]
 Background = Callable[[Callable[[], Any], Done], None]
@@ -58,8 +59,11 @@ class _Begun:
 
 
 class Checkpoints:
-    """The snapshot file of one member. `background` is for work that somebody waits for, `verification` for
-    what may take minutes, and `maintenance` for the rest."""
+    """Writes the checkpoints of one member, and coordinates all other background work on its snapshot file.
+
+    There are three worker threads: `background` for work that a client or a member waits for, `verification` for work
+    that may take minutes, and `maintenance` for the rest.
+    """
 
     def __init__(
         self,
@@ -88,11 +92,11 @@ class Checkpoints:
         self.failure = ""  # why the last checkpoint failed, if not because the disk is full
         self.retry_at = 0.0
         self._now = 0.0
-        self._full_since = 0  # on a full disk, the log is kept only from this index on
+        self._full_since = 0  # on a full disk, the log may be dropped up to this index
         self._begun: _Begun | None = None
-        self._waiters: list[tuple[int, Waiter]] = []  # each with the index that it wants on disk
-        self._at_work = 0  # jobs in the background that have the file open
-        self._is_replacement_waiting = False  # for them to end; no count begins meanwhile
+        self._waiters: list[tuple[int, Waiter]] = []  # requests for a checkpoint, each with the index it must cover
+        self._jobs_using_file = 0  # the number of background jobs that have the file open
+        self._is_replacement_waiting = False  # a new file waits for those jobs to end; no count may begin meanwhile
         if not store.verified:
             self.verify()
 
@@ -102,20 +106,24 @@ class Checkpoints:
         return self._store.checkpointing and self._begun is None
 
     def applied(self, batch: Batch) -> None:
-        """The state machine has applied `batch`."""
+        """Count `batch`, which the state machine has just applied, towards the next checkpoint."""
         self._schedule.applied(batch)
-        if begins_cluster(batch):  # those who watched the old cluster may have seen changes that are not here
+        if begins_cluster(batch):
+            # The cluster was restored from a backup. Watchers of the old cluster may have seen later changes that are
+            # lost, so they must not resume from the old history.
             self._history.reset(batch.first - 1, batch.last, self._store)
 
     def holds_writes(self, now: float) -> bool:
-        """Whether the leader should propose nothing just now, so that the disk can keep up.
+        """Whether the leader should delay writes right now, so that checkpoints can keep up (backpressure).
 
-        While a checkpoint is being written, the changes since may take half of `_waiting_bytes_max`. From there up to
-        all of it, writes wait for a growing share of each period. The same goes for the number of deleted keys. If the
-        last checkpoint has failed, what it should have written counts, too.
+        While a checkpoint runs, new changes pile up in memory. Up to half of `_waiting_bytes_max`, no write waits.
+        Beyond that, writes wait for a growing share of each HOLD_PERIOD_S: half of the time at three quarters, and all
+        the time at the maximum. The number of deleted keys is limited in the same way. After a failed checkpoint, the
+        rows that it did not write count, too.
 
-        On a nearly full disk, writes wait as soon as deletions make a checkpoint due, for a larger one might find no
-        space. If even that one fails, they go on: when nearly all keys are deleted, a new file is small.
+        On a nearly full disk, writes wait as soon as deletions make a checkpoint due, because a larger checkpoint might
+        not fit. If that checkpoint fails anyway, writes resume: once most keys are deleted, the rest fits into a small
+        new file.
         """
         if self._schedule.has_much_to_remove and not (self.lacks_space or self.failure):
             return True
@@ -127,8 +135,8 @@ class Checkpoints:
 
     @property
     def may_apply(self) -> bool:
-        """Whether there is memory for more changes. If not, committed entries wait until a checkpoint is written. That
-        is from the point on where a leader holds all writes."""
+        """Whether there is memory for more changes. If not, committed entries wait until a checkpoint is written. The
+        limit is the one at which a leader delays all writes."""
         return not self._is_behind or self._waiting_bytes < self._waiting_bytes_max
 
     @property
@@ -144,29 +152,30 @@ class Checkpoints:
 
     @property
     def _waiting_bytes_max(self) -> int:
-        """The memory that the store has for them: from the policy's bytes up to twice as many."""
+        """The limit for `_waiting_bytes`: the store's free memory, but between one and two times `policy.bytes`."""
         return max(self._policy.bytes, min(2 * self._policy.bytes, self._store.memory_for_changes))
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
+        """Begin or continue a checkpoint if one is due, and try to free space if the disk is full."""
         self._now = now
         self._store.fit_memory()
-        self._is_replacement_waiting = False  # or it says so again
+        self._is_replacement_waiting = False  # a replacement that still has to wait sets this again
         if self._begun is not None:
             self._write()
         if now >= self.retry_at and self._state.read_only:
             self._free_space(now)
         elif self._waiters or (now >= self.retry_at and self._schedule.is_due(self._replica.machine.applied)):
-            self.checkpoint(None, now)  # there are waiters if theirs could not begin before
+            self.checkpoint(None, now)  # a waiter remains if another checkpoint was running when it asked
 
     def close(self) -> None:
-        """Have workers give up what they do with the file, but don't wait for that. May be called twice."""
+        """Ask the workers to stop their work on the file, without waiting for them. May be called twice."""
         self._store.ending = True
 
     # --- writing ------------------------------------------------------------------------------------------------
 
     def checkpoint(self, waiter: Waiter | None, now: float) -> None:
-        """Write a checkpoint now, if one can begin. `waiter` is told the `rev` of the next one."""
+        """Write a checkpoint now, if one can begin. `waiter` gets a reply, with the checkpoint's `rev`, once a
+        checkpoint covers all entries applied so far."""
         store = self._store
         applied = self._replica.machine.applied
         if waiter is not None:
@@ -174,7 +183,7 @@ class Checkpoints:
         if store.checkpointing or self._state.corrupt:
             return
         if applied == store.meta.applied:
-            self._tell_waiters(None)
+            self._answer_waiters(None)
             return
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")
@@ -186,18 +195,21 @@ class Checkpoints:
         self._write()
 
     def _write(self) -> None:
-        """Write the checkpoint that has begun, if the log on this disk has caught up with it. (On a disk that is always
-        a little behind, a checkpoint that waited before it began might never begin.)"""
+        """Continue the checkpoint that has begun, once this member's own log is durable up to the checkpoint's index.
+
+        The checkpoint begins first and waits afterwards. If the disk is always a little behind the applied index, a
+        checkpoint that waited before it began would never begin.
+        """
         begun = self._begun
         if begun is not None and self._raft.durable >= begun.applied:
             self._begun = None
             begun.next_step()
 
     def _written(self, checkpoint: Checkpoint, _: object, error: Exception | None) -> None:
-        """The worker has written `checkpoint`, or has failed with `error`."""
+        """Finish `checkpoint` after the worker has written it, or abandon it if the worker failed with `error`."""
         store = self._store
         applied = checkpoint.meta.applied
-        if error is None and checkpoint.new is not None and self._at_work:
+        if error is None and checkpoint.new is not None and self._jobs_using_file:
             self._is_replacement_waiting = True
             self._begun = _Begun(checkpoint, applied, partial(self._written, checkpoint, None, None))
             return
@@ -213,21 +225,22 @@ class Checkpoints:
         elif isinstance(error, CorruptStore):
             store.abandon_checkpoint(checkpoint)
             self._replica.mark_corrupt(error.message)
-        elif isinstance(error, ReadOnly | StartupError):  # it may pass, like a lock or a lack of descriptors
+        # A full disk, a lock or a lack of descriptors may be temporary.
+        elif isinstance(error, ReadOnly | StartupError):
             log.error("%r: the checkpoint failed: %s", self._replica, error)
             store.abandon_checkpoint(checkpoint)
             is_full = isinstance(error, ReadOnly) and sqlite_snapshot.is_full(error)
             self.lacks_space = store.meta.applied < applied and (self.lacks_space or is_full)
             self.failure = "" if is_full else error.message
             self._schedule.failed()
-            # If another program has locked the file, that would not help.
+            # If space is the problem, drop the history, which makes the next attempt smaller.
             smaller = self.lacks_space and self._history.forget(self._replica.machine.applied)
             self.retry_at = self._now + (FREE_EVERY_S if smaller else RETRY_S)
         else:  # a failed fsync is never retried: nobody knows what the disk holds now
             raise error
-        self._tell_waiters(error)
+        self._answer_waiters(error)
 
-    def _tell_waiters(self, error: Exception | None) -> None:
+    def _answer_waiters(self, error: Exception | None) -> None:
         waiters = self._waiters
         self._waiters = []
         for index, waiter in waiters:
@@ -239,9 +252,11 @@ class Checkpoints:
                 self._waiters.append((index, waiter))
 
     def _free_space(self, now: float) -> None:
-        """The disk is full: drop the log up to the last checkpoint, and write another one. The log since the last one
-        stays, because a member that is a moment behind may have no space for a snapshot. If keys were deleted, drop
-        history, which has their values, too."""
+        """Free space on a full disk: drop the log up to the last checkpoint, and write another checkpoint.
+
+        The log after the last checkpoint stays. A member that lags slightly would otherwise need a snapshot, and may
+        have no space for it. If keys were deleted, the history is dropped, too, because it still holds their values.
+        """
         self.retry_at = now + FREE_EVERY_S
         self._full_since = self._store.meta.applied
         if self._store.key_count < self._store.meta.count:
@@ -253,9 +268,11 @@ class Checkpoints:
             self._shrink(True, None)
 
     def _compact(self) -> None:
-        """Drop the log up to the last checkpoint, but for what other members may need. That is so many entries, and no
-        more than the log holds in memory: a few thousand large ones would make every start read hundreds of
-        megabytes."""
+        """Drop the log up to the last checkpoint, except for a tail that lagging members may need (Raft §7).
+
+        The tail has at most `retain_entries` entries, and only entries that the log still holds in memory. Without the
+        second limit, a few thousand large entries would make every start read hundreds of megabytes.
+        """
         applied = self._store.meta.applied
         upto = max(applied - self._policy.retain_entries, min(applied, self._raft.log.evicted_index))
         if self._state.read_only:
@@ -267,13 +284,15 @@ class Checkpoints:
             self._maintenance(lambda: self._drop_log_below(base), self._dropped)
 
     def _dropped(self, _: object, error: Exception | None) -> None:
-        if isinstance(error, FileNotFoundError):  # since an fsync failed: only a new start can drop more of the log
+        # An earlier fsync failed (see Log.drop_below), so the node must restart.
+        if isinstance(error, FileNotFoundError):
             raise error
         if error is not None:
             log.warning("%r: old log segments could not be removed: %s", self._replica, error)
 
     def _shrink(self, goes_on: bool | None, error: Exception | None) -> None:
-        """Have the file give back the pages that it doesn't use, a few at a time, until something else needs it."""
+        """Return the file's unused pages to the operating system, a few at a time, until a checkpoint begins. This is
+        also the callback of each step, and `goes_on` says whether there are more pages."""
         if isinstance(error, CorruptStore):
             self._replica.mark_corrupt(error.message)
         elif isinstance(error, ReadOnly | StartupError):
@@ -286,23 +305,24 @@ class Checkpoints:
     # --- other uses of the file ---------------------------------------------------------------------------------
 
     def use_file(self, work: Callable[[], Any], done: Done, run: Background) -> None:
-        """Have `run` do `work`, which opens the snapshot file. The file is not replaced meanwhile."""
-        self._at_work += 1
+        """Run `work` on the worker `run`, and then call `done`. The snapshot file is not replaced meanwhile, so `work`
+        may open it."""
+        self._jobs_using_file += 1
 
         def ended(result: Any, error: Exception | None) -> None:
-            self._at_work -= 1
+            self._jobs_using_file -= 1
             done(result, error)
 
         run(work, ended)
 
     def install(self, path: Path, meta: Meta) -> bool:
-        """Put the verified snapshot at `path` in the file's place, and let the log go on behind it. Returns False if a
-        worker has the file open; then try again later."""
+        """Replace this member's snapshot with the verified one at `path`, and continue the log after it (Raft §7).
+        Returns False if a worker has the file open; then try again later."""
         raft = self._raft
-        if self._at_work:
+        if self._jobs_using_file:
             self._is_replacement_waiting = True
             return False
-        assert meta.configuration is not None  # or the receiver had refused it
+        assert meta.configuration is not None  # SnapshotTransfer refuses a snapshot without one
         if self._begun is not None:
             self._store.abandon_checkpoint(self._begun.checkpoint)
             self._begun = None
@@ -324,7 +344,7 @@ class Checkpoints:
 
     def count(self, start: str, end: str | None, done: Done) -> None:
         """Have a worker count the keys that the range has now. Raises Overloaded."""
-        if self._at_work >= COUNTS_MAX or self._is_replacement_waiting:
+        if self._jobs_using_file >= COUNTS_MAX or self._is_replacement_waiting:
             raise Overloaded("Large ranges can't be counted here just now; try again in a moment.")
         self.use_file(self._store.counting(start, end), done, self._background)
 

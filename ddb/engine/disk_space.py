@@ -1,8 +1,8 @@
 """A node keeps working while its disk is full.
 
 It serves reads, and takes only writes that remove data, for which the ballast keeps space (storage/ballast.py). A
-leader hands over to a member that has free space. If there is none, it goes on. The same goes for a leader whose
-snapshot another program has locked.
+leader hands over to a member that has free space. If there is none, it stays leader. A leader also hands over if its
+checkpoints fail for another reason, for example because another program has locked the snapshot.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ddb.storage.log import Log
 log = logging.getLogger("ddb.node")
 
 REFILL_EVERY_S: Final = 1.0
-HAND_OVER_EVERY_S: Final = 2.0  # with several full disks, the leadership must not go round
+HAND_OVER_EVERY_S: Final = 2.0  # keeps the leadership from circling quickly if several disks are full
 
 
 class DiskSpace:
@@ -46,8 +46,9 @@ class DiskSpace:
         self._refill_at = 0.0
         ballast.take()
 
-    def look(self, now: float) -> None:
-        """Notice when the disk is full, or is no longer."""
+    def check(self, now: float) -> None:
+        """Update which writes the disk has space for. If it is short of space, try to refill the ballast, and to hand
+        over the leadership."""
         ballast = self._ballast
         checkpoints = self._checkpoints
         state = self._replica.state

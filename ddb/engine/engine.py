@@ -1,4 +1,4 @@
-"""The engine opens this member's data, and owns all that keeps it: log, store, replica and worker threads.
+"""The engine opens this member's data, and owns the parts that maintain it: log, store, replica and worker threads.
 
 It knows the other members only through two functions. `send` sends a message. `transfer_leadership` hands the
 leadership to a member whose disk takes writes, and returns whether there is one.
@@ -37,9 +37,10 @@ log = logging.getLogger("ddb.node")
 
 
 class Engine:
-    """The data in `data`, of the member called `name`. Raises StartupError, CorruptLog and CorruptStore.
+    """Opens the data directory `data` of the member called `name`. Raises StartupError, CorruptLog and CorruptStore.
 
-    Each step of the start adds what it has opened to `opened`. That closes it again if a later step fails.
+    Each step of the start registers its files and threads with the ExitStack `opened`, which closes them if a later
+    step fails.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class Engine:
             ) from error
 
     def _new_raft(self, name: str, data: DataDirectory, raft_log: RaftLog) -> Raft:
-        """Raft, as the files remember it."""
+        """Build this member's `Raft` from the term, the vote, the log and the configuration on disk."""
         settings = self._settings
         meta = self.store.meta
         config = meta.configuration or Configuration(data.identity.cluster or "", settings.election)
@@ -120,7 +121,8 @@ class Engine:
         machine = StateMachine(self.store, applied)
         machine.on_changes = self.history.take
 
-        # Checkpoints and snapshots need the replica, so they are built after it. It calls none of these before a flush.
+        # `checkpoints` and `snapshots` need the replica, so they are built after it. The lambdas look them up late,
+        # which is safe because the replica calls none of them before its first flush.
         callbacks = Callbacks(
             look_up=self.history.answer,
             may_apply=lambda: self.checkpoints.may_apply,
@@ -135,7 +137,7 @@ class Engine:
         self.log_writer.on_loop_stalled = self.replica.loop_stalled
 
     def _start_upkeep(self, data: DataDirectory, opened: ExitStack) -> None:
-        """Start the worker threads, and all that goes on beside reads and writes."""
+        """Start the worker threads, and build the parts for checkpoints, snapshots, backups, leases and disk space."""
         settings = self._settings
         wall_ms = self._system.wall_ms
         replica = self.replica
@@ -157,7 +159,7 @@ class Engine:
         self._disk_space = DiskSpace(
             replica, self.checkpoints, data.ballast, self.log, maintenance, self._transfer_leadership
         )
-        self._disk_space.look(self._now())
+        self._disk_space.check(self._now())
 
     def _start_worker(self, opened: ExitStack) -> Background:
         worker = self._system.background()
@@ -170,7 +172,7 @@ class Engine:
     # --- what the node tells the engine -------------------------------------------------------------------------
 
     def use_election(self, name: str) -> None:
-        """Hold elections as the cluster does."""
+        """Switch to the election strategy `name`, which the cluster uses, if this node was started with another one."""
         raft = self.replica.raft
         if name != raft.election.name:
             log.warning("%r: the cluster holds its elections by %r; so does this node now", self.replica, name)
@@ -178,12 +180,12 @@ class Engine:
             raft.election.heard_leader(self._now())
 
     def disconnected(self, peer: str) -> None:
-        """A connection with `peer` has closed."""
+        """Tell the replica and the snapshot transfer that a connection with `peer` has closed."""
         self.replica.disconnected(peer, self._now())
         self.snapshots.disconnected(peer)
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
+        """Run the timers of all parts. The node calls this regularly."""
         self.replica.tick(now)
         self.lease_expiry.tick(now)
         self.checkpoints.tick(now)
@@ -191,13 +193,14 @@ class Engine:
         self.backup.tick(now)
 
     def expire_requests(self, now: float) -> None:
-        """Only fail the requests whose time is up. This replaces `tick` while the member may not take part."""
+        """Fail the requests that have timed out. The node calls this instead of `tick` while the member may not take
+        part in the cluster."""
         self.replica.writes.expire(now)
         self.replica.reads.expire(now)
 
     def check_disk(self, now: float) -> None:
         """Notice a disk that is full, slow or stalled. A leader with such a disk hands over."""
-        self._disk_space.look(now)
+        self._disk_space.check(now)
         state = self.replica.state
         may_hand_over = state.is_leader and state.raft.transfer_to is None
         if may_hand_over and (state.stalled or 2 * state.raft.unsaved > UNSAVED_BATCHES_MAX):
@@ -206,7 +209,7 @@ class Engine:
     # --- what the node asks of it -------------------------------------------------------------------------------
 
     def ensure_administrator(self, token_hash: str, deadline: float) -> bool:
-        """Whether a user has the token with this hash. If not, propose to add it as the first administrator."""
+        """Return whether a user with this token hash exists. If not, propose an administrator "admin" with it."""
         if self.replica.machine.users.with_token(token_hash):
             return True
         request = {"op": "user_add", "name": "admin", "hash": token_hash, "allow": {"": "admin"}}
@@ -218,7 +221,7 @@ class Engine:
         self.replica.writes.change(config, Continuation(deadline), self._now())
 
     def warnings(self) -> Iterator[str]:
-        """A sentence for each problem with the data or the disk here, with its remedy."""
+        """Yield a message for each problem with this member's data or disk. Each says what the operator can do."""
         replica = self.replica
         name = replica.raft.name
         if self.checkpoints.failure:
@@ -251,8 +254,14 @@ def _disk_failed(error: BaseException) -> None:
 
 
 def recovered_log(disk_log: Log, store: Store) -> RaftLog:
-    """The log as Raft sees it. It goes on where the snapshot ends, or begins anew behind that."""
-    evicted_index = disk_log.last_before(HELD_BYTES_MAX)  # or each start would allow the log so much more
+    """Build Raft's log in memory from the log on disk, so that it fits the snapshot in `store`.
+
+    The log may lack the snapshot's last entry, for example after a crash during the install of a leader's snapshot. The
+    log is then reset to begin after the snapshot. Raises CorruptStore if entries between the two are missing.
+    """
+    # Count the older entries as evicted from memory, so that the next checkpoint may drop them. Otherwise the retained
+    # log could grow by HELD_BYTES_MAX with each restart.
+    evicted_index = disk_log.last_before(HELD_BYTES_MAX)
     raft_log = RaftLog(disk_log.read, *disk_log.base, disk_log.batches, evicted_index=evicted_index)
     meta = store.meta
     if raft_log.term_at(meta.applied) == meta.term:

@@ -1,27 +1,29 @@
-"""When leases end: the leader counts their time, renews it on a keepalive, and proposes their end.
+"""Lease expiry: the leader keeps a deadline for each lease, moves it on a keepalive, and proposes the lease's end.
 
 If the owner of a lease dies, the keepalives stop. When the ttl is over, the leader proposes `lease_expire`, and each
 node that applies that entry deletes the lease with its keys (state/leases.py). Sessions that nobody uses end in the
 same way.
 
-A new leader can't know of the last keepalive, so it gives a lease its full ttl again. If that were all, a lease would
-live as long as the leader keeps changing. So a leader logs the end of each *overdue* lease, and from then on how its
-clock advances (`lease_time`, from feature level 2 on). The next leader goes on counting from there. A lease is overdue
-after two fifths of its ttl without a keepalive. If the last leader did not stay long enough to notice that, this one
-may not either, so it calls the lease overdue at once.
+Keepalives are normally not logged, so a new leader gives each lease its full ttl again. That alone is not enough: if
+the leader changed every 8 s, a dead owner's lease of 15 s would never end. So a lease counts as *overdue* after two
+fifths of its ttl without a keepalive. The leader then logs when the lease will end, as a reading of the replicated
+*lease clock*, and regularly logs how far that clock has advanced (`lease_time`, from feature level 2 on). The next
+leader continues from there. If the previous leader did not last long enough to find a lease overdue, the new leader may
+not either, so it treats that lease as overdue at once.
 
 Invariants:
-- Only an entry of the log ends a lease. A leader that was paused or cut off may propose one, but no majority accepts
-  it.
-- A lease lives for its ttl after the client sent the last keepalive that was answered. To be sure of that, the leader
-  answers only after a majority has confirmed it (ReadIndex, Raft dissertation §6.4). Any new leader was elected later
-  than that, and gives the lease its full ttl again, unless the log calls it overdue.
-- A keepalive is answered only when no entry, applied or proposed, holds an end from before it. So the keepalive of an
-  overdue lease waits for an entry that takes this back. Any other keepalive writes nothing.
+- Only a log entry ends a lease. A leader A that was cut off may propose one while the new leader B renews the lease,
+  but no majority accepts A's entry.
+- A lease lives for its full ttl after the client sent the last keepalive that was answered. So the leader answers only
+  after a majority has confirmed that it still leads (ReadIndex, Raft dissertation §6.4). Otherwise a deposed A could
+  renew a lock's lease while B ends it, and two clients would hold the lock.
+- The keepalive of an overdue lease is answered only after a log entry has withdrawn the logged end. Otherwise the next
+  leader would end the lease at that old time. Any other keepalive writes nothing to the log.
 - The lease clock never runs ahead: a leader logs only time that has passed, and the next one begins at that reading.
-- A lease without keepalives ends after about twice its ttl with a leader. At most two leaders lose two fifths each
-  before it is overdue, and each later one loses one step of the clock.
-- Only the leader's monotonic clock counts, never the time of day.
+- A lease without keepalives ends after about twice its ttl, counting only time with a leader. At most two leaders waste
+  two fifths of the ttl each before it is overdue. Each later leader wastes only the time since it last logged the
+  clock.
+- Only the leader's monotonic clock counts. With the time of day, setting the clock forward would end leases early.
 """
 
 from __future__ import annotations
@@ -45,24 +47,28 @@ from ddb.wire import encode, splice
 log = logging.getLogger(__name__)
 
 SESSION_UNUSED_S: Final = 3600.0
-SESSION_UNUSED_CROWDED_S: Final = 60.0  # the same when the cluster, or the session's user, is running out of sessions
-SESSIONS_EVERY_S: Final = 10.0  # between two searches for unused sessions
-EXPIRED_AT_ONCE_MAX: Final = 1000  # leases or sessions in one entry
-LOOK_EVERY_S: Final = 2e-5  # for each lease: so much time is between two looks at all deadlines
+# Idle sessions expire this soon if the cluster or their user is running out of them.
+SESSION_UNUSED_CROWDED_S: Final = 60.0
+SESSIONS_EVERY_S: Final = 10.0  # how often the leader looks for idle sessions
+EXPIRED_AT_ONCE_MAX: Final = 1000  # the most leases or sessions that one entry ends
+# The pause between two checks of all deadlines is this long per lease: 2 s for 100,000 leases.
+CHECK_PAUSE_PER_LEASE_S: Final = 2e-5
 
-OVERDUE_SHARE: Final = 0.4  # of the ttl; a holder renews after a third
-OVERDUE_MIN_S: Final = 1.0  # less is within the jitter of a busy holder
-NOTICE_S: Final = 1.0  # that a leader may need to begin, to notice an overdue lease, and to commit that
-NOTED_AT_ONCE_MAX: Final = 10_000  # overdue leases in one entry
-STEP_MIN_S: Final = 0.25  # of the lease clock
-STEP_SHARE: Final = 1 / 8  # of the time that the leader has led, so that one that stays seldom logs the clock
+OVERDUE_SHARE: Final = 0.4  # a lease is overdue after this share of its ttl; a live owner renews after a third
+OVERDUE_MIN_S: Final = 1.0  # no lease is overdue sooner, because a busy owner's keepalive may be a little late
+NOTICE_S: Final = 1.0  # the time that a leader may need to take office, find an overdue lease, and commit that fact
+OVERDUE_AT_ONCE_MAX: Final = 10_000  # the most overdue leases that one `lease_time` entry lists
+# While leases are overdue, the leader logs the lease clock at intervals of STEP_SHARE of its time in office, but at
+# least STEP_MIN_S. So a stable leader seldom writes such an entry.
+STEP_MIN_S: Final = 0.25
+STEP_SHARE: Final = 1 / 8
 
 LATE_S: Final = 0.25
-"""A tick that comes so much later than the one before followed a pause of the process."""
+"""If two ticks are further apart than this, the leader assumes that its process was paused."""
 GRACE_S: Final = 0.25
-"""For so long after a pause no lease ends: first the leader reads the keepalives that waited in its sockets."""
+"""No lease ends for this long after a pause, so that the leader first reads the keepalives waiting in its sockets."""
 GRACE_EVERY_S: Final = 1.0
-"""A process that is always late must end leases all the same, so it gets no second grace period before this."""
+"""The least time between two grace periods. Without it, an overloaded leader would never end a lease."""
 
 
 @dataclass(slots=True)
@@ -76,7 +82,7 @@ class _Renewal:
 
 
 class LeaseExpiry:
-    """The deadlines that one member keeps while it leads.
+    """Ends leases and idle sessions while this member is the leader. The deadlines are only in its memory.
 
     `now` is the monotonic clock. `wall_ms` is the time that a leader stamps into entries.
     """
@@ -92,29 +98,33 @@ class LeaseExpiry:
         self._now = now
         self._session_unused_s = session_unused_s
         self._wall_ms = wall_ms
-        self._term = 0  # in which this member has last led and counted
+        self._term = 0  # the last term in which this member was leader and kept deadlines
         self._ticked_at = float("inf")
         self._paused_at = float("-inf")
-        self._deadlines: dict[int, float] = {}  # by lease, without those whose end was proposed
-        self._newest = 0  # the last lease that is in them
-        self._look_at = 0.0  # when to look at them again
-        self._heard = (0, 0.0, 0.0)  # the term of the latest leader, and when this member first and last heard it
-        self._last_led_s = 0.0  # for how long it heard the leader before that one
-        self._began_at = 0.0
-        self._began_ms = 0  # the lease clock at that moment
-        self._doubted: set[int] = set()  # leases that are overdue because the last leader did not stay
-        self._search_at = 0.0  # when to look for overdue leases again
-        self._step_at = 0.0  # when to log the lease clock again
-        self._noting_index = 0  # of the latest `lease_time`; only one is under way at a time
-        self._noting: dict[int, int] = {}  # the ends in it, until it is applied
+        self._deadlines: dict[int, float] = {}  # when each lease ends; a lease is removed once its end is proposed
+        self._newest_lease = 0  # the id of the newest lease that has been given a deadline
+        self._expiry_check_at = 0.0  # when to check the deadlines again
+        # The term of the latest leader, and when this member first and last heard it.
+        self._leader_heard = (0, 0.0, 0.0)
+        self._previous_leader_s = 0.0  # for how long this member heard the previous leader
+        self._began_at = 0.0  # when this member began to keep deadlines in its current term
+        self._began_ms = 0  # the reading of the lease clock at `_began_at`
+        # Leases that count as overdue because the previous leader's time in office was short.
+        self._overdue_at_once: set[int] = set()
+        self._overdue_check_at = 0.0  # when to look for overdue leases again
+        self._log_clock_at = 0.0  # when to log the lease clock again
+        self._lease_time_index = 0  # the log index of the latest `lease_time` entry; only one is in flight at a time
+        self._proposed_ends: dict[int, int] = {}  # the ends of leases in that entry, until it is applied
         self._renewals: list[_Renewal] = []
-        self._used: dict[int, tuple[int, float]] = {}  # by session: its last revision, and when that was noticed
-        self._sessions_at = 0.0
+        # For each session: the revision of its last use, and when this leader first saw that revision.
+        self._last_uses: dict[int, tuple[int, float]] = {}
+        self._session_check_at = 0.0
 
     # --- requests -----------------------------------------------------------------------------------------------
 
     def answer_keepalive(self, request: dict[str, Any], reader: Waiter, user: int = 0) -> None:
-        """The op `lease_keepalive`, at the leader. Raises BadRequest."""
+        """Handle a `lease_keepalive` request at the leader. The reply waits until a majority has confirmed that this
+        member still leads. Raises BadRequest."""
         lease = whole(request, "lease")
 
         def confirmed() -> bytes | None:
@@ -124,7 +134,9 @@ class LeaseExpiry:
             machine = self._replica.machine
             machine.leases.require(lease, machine.lease_owner(user))
             reply = b'{"ok":true,"lease":%d,"ttl":%b}' % (lease, encode(seconds(self.keep_alive(lease, now))))
-            if lease in machine.leases.overdue or lease in self._noting:
+            if lease in machine.leases.overdue or lease in self._proposed_ends:
+                # The log has an end for this lease, or soon will. If this leader replied now and then crashed, the next
+                # leader would end the lease at that time. So the reply waits for an entry that withdraws it.
                 self._renewals.append(_Renewal(lease, reader, reply))
                 return None
             return reply
@@ -132,8 +144,8 @@ class LeaseExpiry:
         self._replica.reads.confirm(reader, confirmed)
 
     def answer_list(self, request: dict[str, Any], reader: Waiter, user: int = 0) -> None:
-        """The op `lease_list`, at any node: one lease with its keys, that of a key, or a page of leases. Raises
-        BadRequest."""
+        """Handle a `lease_list` request at any node. It asks for one `lease` with its keys, for the lease of one `key`,
+        or for a page of all leases. Raises BadRequest."""
         lease = None if request.get("lease") is None else whole(request, "lease")
         key = request.get("key")
         if key is not None and type(key) is not str:
@@ -174,32 +186,38 @@ class LeaseExpiry:
     # --- time ---------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Propose the end of what is due. Every member calls this often; only the leader does anything."""
+        """Propose the end of expired leases and idle sessions. Every member calls this often, but only the leader
+        proposes anything."""
         if now - self._ticked_at > LATE_S and now - self._paused_at > GRACE_EVERY_S:
             self._paused_at = now
         self._ticked_at = now
-        self._note_leader(now)
+        self._measure_leader(now)
         if not self.leads(now):
             self._give_up_renewals(math.inf)
             return
-        self._note_granted(now)
-        is_noted = self._replica.machine.applied >= self._noting_index
-        if is_noted:
-            self._noting = {}
+        self._track_new_leases(now)
+        is_time_applied = self._replica.machine.applied >= self._lease_time_index
+        if is_time_applied:
+            self._proposed_ends = {}
             self._answer_renewals()
         self._give_up_renewals(now)
         if not self.may_propose(now):
             return
-        if now >= self._look_at:
+        if now >= self._expiry_check_at:
             self._expire_leases(now)
-        if is_noted and self._replica.raft.config.level >= LEASE_TIME_LEVEL:
+        if is_time_applied and self._replica.raft.config.level >= LEASE_TIME_LEVEL:
             self._log_time(now)
-        if now >= self._sessions_at:
-            self._sessions_at = now + min(SESSIONS_EVERY_S, self._session_unused_s / 10)
+        if now >= self._session_check_at:
+            self._session_check_at = now + min(SESSIONS_EVERY_S, self._session_unused_s / 10)
             self._expire_sessions(now)
 
     def leads(self, now: float) -> bool:
-        """Whether this member leads and has applied an entry of its own term. It counts from then on."""
+        """Whether this member leads and has applied an entry of its own term. The first time, this starts the
+        deadlines.
+
+        Before that entry, a new leader may not have applied everything that is committed (Raft §8). For example, it
+        could miss that a lease was renewed, and end the lease at a time that has been withdrawn.
+        """
         raft = self._replica.raft
         machine = self._replica.machine
         if not raft.has_committed_in_term or self._replica.state.corrupt:
@@ -211,7 +229,8 @@ class LeaseExpiry:
         return True
 
     def may_propose(self, now: float) -> bool:
-        """Whether this leader may propose an entry now."""
+        """Whether this leader may propose an entry now. It may not while there is no disk space, while it hands over
+        the leadership, or in the grace period after a pause."""
         has_space = self._replica.state.space_for_writes is not FreeSpace.NOTHING
         return has_space and self._replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
 
@@ -220,60 +239,72 @@ class LeaseExpiry:
 
         A majority must have confirmed this leader after the client asked.
         """
-        self._note_granted(now)
+        self._track_new_leases(now)
         ttl_ms = self._replica.machine.leases.ttl_ms.get(lease)
-        if ttl_ms is None or lease not in self._deadlines:  # an end that was proposed may still be committed
+        # A lease without a deadline still exists, but its end has been proposed. If the keepalive succeeded, the client
+        # would trust a lease that ends a moment later.
+        if ttl_ms is None or lease not in self._deadlines:
             raise unknown_lease(lease)
         self._deadlines[lease] = now + ttl_ms / 1000
-        self._doubted.discard(lease)
+        self._overdue_at_once.discard(lease)
         return ttl_ms
 
     def remaining_s(self, lease: int, now: float) -> float | None:
-        """How many seconds `lease` has left; None if this member doesn't count them."""
+        """How many seconds `lease` has left; None if this member is not the leader."""
         if not self.leads(now):
             return None
-        self._note_granted(now)
+        self._track_new_leases(now)
         return max(0.0, self._deadlines.get(lease, now) - now)
 
     def _begin(self, term: int, now: float) -> None:
+        """Start over as the leader of `term`. Deadlines from an earlier term are void, because other leaders may have
+        answered keepalives in between."""
         self._term = term
         self._deadlines = {}
-        self._newest = 0
-        self._used.clear()
-        self._look_at = self._sessions_at = self._search_at = now
+        self._newest_lease = 0
+        self._last_uses.clear()
+        self._expiry_check_at = self._session_check_at = self._overdue_check_at = now
         leases = self._replica.machine.leases
         self._began_at = now
         self._began_ms = leases.clock_ms
-        self._step_at = now + STEP_MIN_S
-        self._noting_index = 0
-        self._noting = {}
+        self._log_clock_at = now + STEP_MIN_S
+        self._lease_time_index = 0
+        self._proposed_ends = {}
         self._give_up_renewals(math.inf)
-        self._note_leader(now)
-        stayed_s = self._last_led_s - NOTICE_S
-        doubted = (lease for lease, ttl_ms in leases.ttl_ms.items() if _overdue_after_s(ttl_ms) > stayed_s)
-        self._doubted = {lease for lease in doubted if self._replica.raft.log.term_at(lease) != term}  # not its own
+        self._measure_leader(now)
+        # If the previous leader lasted 3 s, it could not find a lease overdue that needs 6 s for that, and this leader
+        # may not last longer. Such leases count as overdue at once, unless they were granted in this term. (A lease's
+        # id is the index of the entry that granted it.)
+        stayed_s = self._previous_leader_s - NOTICE_S
+        unchecked = (lease for lease, ttl_ms in leases.ttl_ms.items() if _overdue_after_s(ttl_ms) > stayed_s)
+        self._overdue_at_once = {lease for lease in unchecked if self._replica.raft.log.term_at(lease) != term}
 
-    def _note_granted(self, now: float) -> None:
-        """Begin to count the leases that were granted since the last call, or all of them in a new term."""
+    def _track_new_leases(self, now: float) -> None:
+        """Set a deadline for each lease that was granted since the last call, or for all leases in a new term.
+
+        An overdue lease keeps the end that the log has. Any other lease gets its full ttl from now, because the
+        previous leader may have answered a keepalive just before it failed.
+        """
         leases = self._replica.machine.leases
         ttl_ms = leases.ttl_ms
-        for lease in takewhile(lambda lease: lease > self._newest, reversed(ttl_ms)):
+        for lease in takewhile(lambda lease: lease > self._newest_lease, reversed(ttl_ms)):
             if lease in leases.overdue:
                 self._deadlines[lease] = self._began_at + (leases.overdue[lease] - self._began_ms) / 1000
             else:
                 self._deadlines[lease] = now + ttl_ms[lease] / 1000
-        self._newest = next(reversed(ttl_ms), 0)
+        self._newest_lease = next(reversed(ttl_ms), 0)
 
     def _expire_leases(self, now: float) -> None:
+        """Propose one entry that ends the leases whose deadlines have passed, or as many as one entry may end."""
         leases = self._replica.machine.leases
         self._deadlines = {lease: due for lease, due in self._deadlines.items() if lease in leases.ttl_ms}
-        self._look_at = now + LOOK_EVERY_S * len(self._deadlines)
+        self._expiry_check_at = now + CHECK_PAUSE_PER_LEASE_S * len(self._deadlines)
         ending: list[int] = []
         keys = 0
         for lease in [lease for lease, due in self._deadlines.items() if due <= now]:
             keys += leases.key_count(lease)
             if len(ending) == EXPIRED_AT_ONCE_MAX or (ending and keys > KEYS_MAX):
-                self._look_at = now  # again at once
+                self._expiry_check_at = now  # the next tick ends the remaining leases
                 break
             del self._deadlines[lease]
             ending.append(lease)
@@ -282,12 +313,14 @@ class LeaseExpiry:
             self._propose(["lease_expire", sorted(ending)])
 
     def _expire_sessions(self, now: float) -> None:
+        """Propose the end of idle sessions. Going through the log makes all members end a session at the same point, so
+        that they agree on which retries they still recognize (Raft dissertation §6.3)."""
         sessions = self._replica.machine.sessions
         used: dict[int, tuple[int, float]] = {}
         for client, rev in sessions.last_uses():
-            known = self._used.get(client)
-            used[client] = known if known is not None and known[0] == rev else (rev, now)
-        self._used = used
+            known_rev, since = self._last_uses.get(client, (None, now))
+            used[client] = (rev, since if known_rev == rev else now)
+        self._last_uses = used
         crowded_s = min(self._session_unused_s, SESSION_UNUSED_CROWDED_S)
         unused = (
             (client, rev)
@@ -301,41 +334,43 @@ class LeaseExpiry:
 
     # --- what the next leader must know -------------------------------------------------------------------------
 
-    def _note_leader(self, now: float) -> None:
-        """Measure how long each leader stays. A member that has just started knows of none that stayed."""
+    def _measure_leader(self, now: float) -> None:
+        """Measure how long each leader lasts. After a restart, the previous leader counts as having lasted 0 s."""
         raft = self._replica.raft
         if raft.hears_leader(now):
-            term, first, last = self._heard
+            term, first, last = self._leader_heard
             if term != raft.term:
-                self._last_led_s = last - first
+                self._previous_leader_s = last - first
                 first = now
-            self._heard = (raft.term, first, now)
+            self._leader_heard = (raft.term, first, now)
 
     def _log_time(self, now: float) -> None:
-        """Propose an entry if leases have become overdue, if overdue ones were renewed, or if the clock is due."""
-        ends = self._newly_overdue(now) if now >= self._search_at else {}
-        if ends or self._renewals or (self._replica.machine.leases.overdue and now >= self._step_at):
+        """Propose a `lease_time` entry if leases have become overdue, if overdue leases were renewed, or if it is time
+        to log the lease clock again."""
+        ends = self._newly_overdue(now) if now >= self._overdue_check_at else {}
+        if ends or self._renewals or (self._replica.machine.leases.overdue and now >= self._log_clock_at):
             renewed = sorted({renewal.lease for renewal in self._renewals})
+            # The clock is rounded down, and the ends are rounded up, so that rounding never shortens a lease.
             self._propose(["lease_time", math.floor(self._clock_ms(now)), [*map(list, ends.items())], renewed])
-            self._noting_index = self._replica.raft.log.last_index
-            self._noting = ends
-            self._step_at = now + max(STEP_MIN_S, STEP_SHARE * (now - self._began_at))
+            self._lease_time_index = self._replica.raft.log.last_index
+            self._proposed_ends = ends
+            self._log_clock_at = now + max(STEP_MIN_S, STEP_SHARE * (now - self._began_at))
             for renewal in self._renewals:
                 renewal.is_proposed = True
 
     def _newly_overdue(self, now: float) -> dict[int, int]:
-        """The ends of overdue leases that the log does not have yet, by the lease clock."""
+        """Find the overdue leases that are not yet logged as overdue. Returns the end of each, on the lease clock."""
         leases = self._replica.machine.leases
         ends: dict[int, int] = {}
         for lease, due in self._deadlines.items():
             ttl_ms = leases.ttl_ms.get(lease)
             if ttl_ms is None or lease in leases.overdue:
                 continue
-            if lease in self._doubted or now >= due - ttl_ms / 1000 + _overdue_after_s(ttl_ms):
+            if lease in self._overdue_at_once or now >= due - ttl_ms / 1000 + _overdue_after_s(ttl_ms):
                 ends[lease] = math.ceil(self._clock_ms(due))
-                if len(ends) == NOTED_AT_ONCE_MAX:
-                    return ends  # and search again at once
-        self._search_at = now + max(STEP_MIN_S, LOOK_EVERY_S * len(self._deadlines))
+                if len(ends) == OVERDUE_AT_ONCE_MAX:
+                    return ends  # the entry is full; the search continues as soon as it is applied
+        self._overdue_check_at = now + max(STEP_MIN_S, CHECK_PAUSE_PER_LEASE_S * len(self._deadlines))
         return ends
 
     def _clock_ms(self, at: float) -> float:
@@ -343,23 +378,26 @@ class LeaseExpiry:
         return self._began_ms + 1000 * (at - self._began_at)
 
     def _answer_renewals(self) -> None:
-        """Answer the keepalives whose entry is applied."""
+        """Answer the keepalives of overdue leases whose `lease_time` entry has been applied."""
         for renewal in self._renewals:
             if renewal.is_proposed and renewal.lease in self._deadlines:
                 renewal.reader.reply(renewal.reply)
-            elif renewal.is_proposed:  # the entry took longer than the ttl
+            elif renewal.is_proposed:  # the lease expired while the entry was being committed
                 renewal.reader.fail(unknown_lease(renewal.lease))
 
     def _give_up_renewals(self, until: float) -> None:
-        """Fail the keepalives whose deadlines are not after `until`, and forget all that have their answer."""
+        """Fail the waiting keepalives that time out at or before `until`, and forget all that have been answered."""
         for renewal in self._renewals:
             if renewal.reader.deadline <= until and not renewal.reader.done:
                 renewal.reader.fail(NoLeader("No majority has noted the keepalive yet; ask again."))
         self._renewals = [renewal for renewal in self._renewals if not renewal.reader.done]
 
     def _propose(self, command: Command) -> None:
-        """Propose `command` without the queue of the clients' writes. Writes in that queue are proposed again by the
-        next leader, which must not happen here: the next leader counts for itself."""
+        """Append `command` directly to this leader's log, bypassing the queue of client writes.
+
+        A write in that queue may be passed on to the next leader. An expiry must not be: the next leader may have
+        renewed the lease by then.
+        """
         self._replica.raft.propose([encode(command)], [command], self._wall_ms())
 
 

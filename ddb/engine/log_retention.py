@@ -1,7 +1,7 @@
 """How much of its log a leader keeps for members that get a snapshot.
 
-Such a member needs the log behind its snapshot. It may apply that more slowly than the others write. If a checkpoint
-dropped the log meanwhile, the member would soon need the next snapshot, and might never catch up.
+Such a member needs the log entries that follow its snapshot. It may apply them more slowly than clients write. If a
+checkpoint dropped the log meanwhile, the member would soon need the next snapshot, and might never catch up.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ WHOLE_LOG: Final = 0
 
 
 class LogRetention:
-    """The snapshot transfer says here what it needs, and each checkpoint asks before it drops entries."""
+    """Tracks the log entries that snapshot transfers still need. Checkpoints ask `droppable` before they drop any."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -28,19 +28,20 @@ class LogRetention:
         self._pinned = index
 
     def unpin(self) -> None:
-        """No snapshot is being sent any more."""
+        """Release the entries that `pin` kept, because no snapshot is being sent any more."""
         self._pinned = None
 
     def keep_for(self, peer: str, now: float) -> None:
-        """`peer` has installed a snapshot. Keep what it lacks until it has caught up, or its time is over."""
+        """Keep the entries that `peer` lacks after it has installed a snapshot, until it has caught up or
+        CATCH_UP_TIMEOUT_S has passed."""
         self._catching_up[peer] = now + CATCH_UP_TIMEOUT_S
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
+        """Note the current time, which `droppable` compares with its timeouts."""
         self._now = now
 
     def droppable(self, index: int) -> int:
-        """Up to where the log may be dropped, at most `index`."""
+        """The highest index, at most `index`, up to which the log may be dropped."""
         if self._pinned == WHOLE_LOG:
             return 0
         if self._pinned is not None:

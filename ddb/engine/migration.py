@@ -2,7 +2,8 @@
 
 1. Write the new log and snapshot into the folder `migration-from-4.0.0/`. The old files are only read.
 2. Verify them: every checksum, and that the new log leads to the states that 4.0.0 had acknowledged.
-3. Replace identity.json. This one rename decides: until then 4.0.0 opens the directory, and afterwards it refuses to.
+3. Replace identity.json. This rename is the commit point: until then 4.0.0 opens the directory, and afterwards it
+   refuses to.
 4. Move the old files into `set-aside-4.0.0/`, and the new ones into their place.
 
 If the migration is interrupted before step 3, the next start begins again. After it, the next start does step 4.
@@ -34,15 +35,15 @@ from ddb.errors import BadRequest, CorruptLog, CorruptStore, Overloaded, ReadOnl
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.messages import Batch, Command, Configuration, HardState
 from ddb.state import kv
-from ddb.state.commands import READS
+from ddb.state.commands import BATCH_PARTS, INNER, OP, READS
 from ddb.state.history import Extract, Page, Record
 from ddb.state.kv import StateMachine
 from ddb.state.system_records import record_checksum
-from ddb.state.table import DIGEST_MASK, Row, checksum
+from ddb.state.table import CHECKSUM, DIGEST_MASK, REV, VALUE, VERSION, Row, checksum
 from ddb.storage import log_record, sqlite_history, sqlite_snapshot
 from ddb.storage.data_directory import Identity, encode_identity, lock_directory
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, read_file, replace_durably
-from ddb.storage.log import Log
+from ddb.storage.log import INDEX, Log
 from ddb.storage.sqlite_history import Kept
 from ddb.storage.sqlite_rows import RowWriter
 from ddb.storage.sqlite_snapshot import NOT_WRITTEN, Meta, corrupt
@@ -54,13 +55,13 @@ WORK: Final = "migration-from-4.0.0"
 OLD: Final = "set-aside-4.0.0"
 WHY: Final = "These files of ddb 4.0.0 were migrated. Only 4.0.0 needs them, if you go back to it.\n"
 IDENTITY_FIELDS: Final = frozenset({"id", "cluster", "founding", "born", "members"})
-ROWS_AT_ONCE: Final = 64  # in memory, with values that may be large
+ROWS_AT_ONCE: Final = 64  # how many rows are copied in one step; few, because their values may be large
 UNCERTAIN_SHOWN: Final = 20
-GROUP_BYTES: Final = 4 << 20  # of the new log, for one fdatasync
+GROUP_BYTES: Final = 4 << 20  # the new log is synced after about this many bytes
 
 
 def migrate(directory: Path, disk: Disk | None = None) -> None:
-    """Bring `directory` to today's formats if 4.0.0 wrote it. Raises StartupError."""
+    """Convert the data in `directory` to the current formats, if ddb 4.0.0 wrote it. Raises StartupError."""
     disk = disk or Disk()
     if not _is_old(_identity(directory, disk)) and not os.path.exists(directory / WORK):
         return
@@ -90,13 +91,13 @@ def migrate(directory: Path, disk: Disk | None = None) -> None:
             "tries again."
         ) from error
     finally:
-        if _is_old(_identity(directory, disk)):  # it failed, and 4.0.0 may need the space
+        if _is_old(_identity(directory, disk)):  # the migration failed; free the space, which 4.0.0 may need
             shutil.rmtree(directory / WORK, ignore_errors=True)
         disk.close(lock)
 
 
 def _identity(directory: Path, disk: Disk) -> dict[str, Any]:
-    """The fields of identity.json, or none if it can't be read. The node's start then says what is wrong with it."""
+    """The fields of identity.json, or an empty dict if it can't be read. `DataDirectory` reports that error later."""
     try:
         fields = json.loads(read_file(disk, directory / "identity.json"))
     except (OSError, ValueError):
@@ -112,12 +113,13 @@ def _is_old(identity: dict[str, Any]) -> bool:
 
 
 def _write_new_files(directory: Path, disk: Disk, has_log: bool) -> None:
-    """Steps 1 and 2. Raises CorruptLog and CorruptStore."""
+    """Steps 1 and 2: write the new log and snapshot into the work folder, and verify them. Raises CorruptLog and
+    CorruptStore."""
     log.info("migrating the data of ddb 4.0.0 in %s", directory)
     if os.path.ismount(directory / "log"):
         raise StartupError(f"The migration can't move {directory / 'log'}, a mount point. Make it a plain folder.")
     work = directory / WORK
-    if disk.exists(work):  # of an interrupted migration
+    if disk.exists(work):  # an interrupted migration has left this folder
         shutil.rmtree(work)
     disk.make_directory(work)
     old_log = _read_log(directory, disk, has_log)
@@ -129,7 +131,7 @@ def _write_new_files(directory: Path, disk: Disk, has_log: bool) -> None:
 
 
 def _replace_identity(directory: Path, disk: Disk, identity: dict[str, Any]) -> None:
-    """Step 3. A copy of the old one waits among the new files."""
+    """Step 3: replace identity.json. A copy of the old file is saved first, for step 4 to set aside."""
     work = directory / WORK
     disk.make_directory(work / OLD)
     replace_durably(disk, work / OLD / "why.txt", WHY.encode())
@@ -142,7 +144,10 @@ def _replace_identity(directory: Path, disk: Disk, identity: dict[str, Any]) -> 
 
 
 def _finish(directory: Path, disk: Disk) -> None:
-    """Step 4. The log goes last, because no version starts beside the old one or without any."""
+    """Step 4: set the old files aside, and move the new ones into their place.
+
+    The log moves last. Until then the directory has the old log or none, so no version can start on half-moved data.
+    """
     work = directory / WORK
     old = directory / OLD
     fsync_directory(disk, directory)  # a crash may have come before the new identity.json was durable
@@ -166,7 +171,8 @@ def _move(disk: Disk, old: Path, new: Path) -> None:
 
 
 def _verify(work: Path, disk: Disk, hard_state: HardState, states: list[_State]) -> None:
-    """Read the new files as a node does. Raises StartupError unless they have this vote, and lead to these `states`."""
+    """Read the new files as a node would. Raises StartupError unless the log has the term and vote in `hard_state`, and
+    replaying it gives the expected `states`."""
     sqlite_snapshot.verify(disk, work / "state.db")
     with Log(work / "log", disk) as new_log, _open(work / "state.db", disk) as store:
         batches = (replace(batch, data=new_log.read(batch.first)) for batch in new_log.batches)
@@ -179,8 +185,12 @@ def _verify(work: Path, disk: Disk, hard_state: HardState, states: list[_State])
 
 @dataclass
 class _OldLog:
-    """A log of format 1. Its lines are as today. Its records have two more words: `reset`, a `cut` of everything, and
-    `doubt`, which says that the node has lost the end of its log and that no leader has replaced that yet."""
+    """The content of a log of format 1.
+
+    Its lines are framed like those of the current format, but it has two more things. A `reset` record voids all
+    entries. The flag `doubt` says that the node has lost the end of its log, and that no leader has replaced those
+    entries yet.
+    """
 
     hard_state: HardState = field(default_factory=HardState)
     doubt: bool = False
@@ -193,10 +203,10 @@ class _OldLog:
         return (self.batches[-1].last, self.batches[-1].term) if self.batches else self.base
 
     def take(self, payload: bytes) -> None:
-        """Take in the next record. Raises ValueError if it doesn't follow from what precedes it."""
+        """Apply the next record of the old log. Raises ValueError if it doesn't follow from what precedes it."""
         if payload.startswith(b'{"first":'):
             batch = log_record.decode(payload)
-            if not isinstance(batch, Batch) or self.last is None or batch.first != self.last[0] + 1:
+            if not isinstance(batch, Batch) or self.last is None or batch.first != self.last[INDEX] + 1:
                 raise ValueError(f"this batch does not follow the entry {self.last}")
             self.batches.append(replace(batch, data=payload))
             return
@@ -226,15 +236,15 @@ class _OldLog:
     def after(self, meta: Meta, snapshot: Path) -> list[Batch]:
         """The batches that follow the snapshot `meta`. Raises CorruptStore if some are missing."""
         base = self.base or (0, 0)
-        if meta.applied < base[0]:
-            raise CorruptStore(f"{snapshot} ends at {meta.applied}, but the log begins after {base[0]}.")
+        if meta.applied < base[INDEX]:
+            raise CorruptStore(f"{snapshot} ends at {meta.applied}, but the log begins after {base[INDEX]}.")
         if (meta.applied, meta.term) not in {base, *((batch.last, batch.term) for batch in self.batches)}:
             return []  # a leader's snapshot has replaced this log, and the node died before the log said so
         return [batch for batch in self.batches if batch.first > meta.applied]
 
 
 def _read_log(directory: Path, disk: Disk, has_log: bool) -> _OldLog:
-    """The log in the data `directory`, without a write at its end that a crash tore. Raises CorruptLog."""
+    """Read the old log in the data `directory`. A last write that a crash tore is ignored. Raises CorruptLog."""
     path = directory / "log"
     names = disk.list(path) if disk.exists(path) else []
     segments = sorted(name for name in names if re.fullmatch(r"[0-9]{8}\.log", name))
@@ -253,7 +263,8 @@ def _read_log(directory: Path, disk: Disk, has_log: bool) -> _OldLog:
                 raise ValueError("no valid record begins here")
         except ValueError as error:
             raise CorruptLog(f"The log is damaged: {path / name}, byte {end}: {error}.") from error
-    # A torn write raised doubt, too, but nobody had acknowledged that. Only `--repair` left files with this name.
+    # 4.0.0 also set `doubt` after a torn write, which is harmless because that write was never acknowledged. Only
+    # `--repair` could lose acknowledged entries, and it left files that end in ".damaged".
     if old_log.doubt and any(name.endswith(".damaged") for name in [*names, *disk.list(directory)]):
         raise CorruptLog(f"The log in {path} was repaired, and no leader has replaced what it lost.")
     return old_log
@@ -275,11 +286,12 @@ def _write_log(path: Path, disk: Disk, hard_state: HardState, meta: Meta, batche
 # ------------------------------------------------------ the effects of entries
 
 _State = tuple[int, int, int]
-"""After a batch: its last index, the digest, and how many changes it made."""
+"""The state after one batch, for comparing two replays: (the batch's last index, the digest, the number of changes)."""
 
 
 def _with_same_effects(batches: list[Batch], snapshot: Path, disk: Disk) -> tuple[list[Batch], list[_State]]:
-    """`batches` as entries that do today what they did in 4.0.0, and the states that they lead to from `snapshot`.
+    """Rewrite `batches` so that they have the same effects in this version as they had in 4.0.0. Returns the new
+    batches, and the states that replaying them on `snapshot` must give.
 
     Most logs stay as they are. But today's state machine has more limits, and would refuse some writes that 4.0.0
     acknowledged. It words some errors differently, which sessions keep. And it does not misread strings. In a log with
@@ -307,7 +319,7 @@ def _with_outcomes(batch: Batch, outcomes: dict[int, Command]) -> Batch:
     entries = []
     for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
         if rev in outcomes:
-            command = [*command[:3], outcomes[rev]] if command[0] == "once" else outcomes[rev]
+            command = [*command[:INNER], outcomes[rev]] if command[OP] == "once" else outcomes[rev]
         entries.append(wire.encode(command))
     return encode_batch(batch.first, batch.term, batch.at_ms, entries)
 
@@ -327,17 +339,20 @@ def _open(snapshot: Path, disk: Disk) -> Store:
 
 
 class _OldStateMachine(StateMachine):
-    """Applies entries by the rules of 4.0.0, where those were different. `outcomes` has, by revision, what each command
-    did whose effect depends on the data. `uncertain` has the keys of conditions that 4.0.0 may have decided wrongly."""
+    """Applies entries by the rules of 4.0.0, where those were different. For each command whose effect depends on the
+    data, `outcomes` maps its revision to the writes that it made and its reply. `uncertain` maps revisions to the keys
+    of conditions that 4.0.0 may have decided wrongly."""
 
     def __init__(self, table: Store) -> None:
         super().__init__(table, table.meta.applied)
         self.outcomes: dict[int, Command] = {}
         self.uncertain: dict[int, str] = {}
-        self._replied_bytes = 0  # by the long replies to this batch
-        self._rev = 0  # of the entry that is being applied
+        self._replied_bytes = 0  # the total size of the long replies to the current batch
+        self._rev = 0  # the revision of the entry that is being applied
         self._term = 0
-        self._term_began = 0  # at this revision; no leader restarts within its term
+        # The first revision of the current term. A leader never restarts within its term, so it had not damaged the
+        # strings written since then (see `_Strings`).
+        self._term_began = 0
 
     def apply_batch(self, batch: Batch) -> list[bytes]:
         self._replied_bytes = 0
@@ -350,7 +365,7 @@ class _OldStateMachine(StateMachine):
         self._rev = rev
         before = len(self._changes)
         reply = super()._apply(rev, command)
-        if command[0] in ("put", "delete", "incr", "txn"):
+        if command[OP] in ("put", "delete", "incr", "txn"):
             writes = [self._write_of(key, row) for _, key, row, _, _ in self._changes[before:]]
             self.outcomes[rev] = ["outcome", writes, reply.decode() if self._client else "{}"]
         return reply
@@ -359,10 +374,10 @@ class _OldStateMachine(StateMachine):
         if row is None:
             return ["delete", key]
         options = [{"lease": self.leases.of[key]}] if key in self.leases.of else []
-        return ["put", key, wire.decode_trusted(row[0]), *options]
+        return ["put", key, wire.decode_trusted(row[VALUE]), *options]
 
     def _charge_reply(self, op: str, reply: bytes) -> None:
-        """Only a long reply was refused when a batch had too many."""
+        """In 4.0.0, a batch that had used up its reply budget refused only those commands whose replies were long."""
         if self._client:
             super()._charge_reply(op, reply)
         elif op != "once":
@@ -371,42 +386,45 @@ class _OldStateMachine(StateMachine):
                 raise Overloaded(kv.TOO_LONG)
 
     def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
-        """Conditions compared any number of bytes."""
-        return all(kv.holds(self.table, self._as_meant(condition), kv._Values()) for condition in conditions)
+        """In 4.0.0, there was no limit on how many bytes the conditions of an entry or a batch compared in total."""
+        return all(kv.holds(self.table, self._as_meant(condition), kv._ConditionReader()) for condition in conditions)
 
     def _as_meant(self, condition: dict[str, Any]) -> dict[str, Any]:
-        """A client may have read a damaged string (see `_Strings`) and made it the condition of a write, which 4.0.0
-        then acknowledged. So the damaged form of a string stands for the string."""
+        """Return `condition`, with a damaged string in it replaced by the correct one.
+
+        A client may have read a damaged string (see `_Strings`) and used it in the condition of a write, which 4.0.0
+        then acknowledged. That condition must still hold after the stored string is repaired.
+        """
         row = self.table.row(condition["key"]) if "value" in condition else None
-        if row is None or not _has_escapes(row[0]):
+        if row is None or not _has_escapes(row[VALUE]):
             return condition
-        text = wire.decode_trusted(row[0])
+        text = wire.decode_trusted(row[VALUE])
         with suppress(BadRequest):
             if condition["value"] == wire.decode_trusted(b'"%b"' % text.encode()):
                 return {**condition, "value": text}
-        if row[1] < self._term_began and (condition["value"] == text or condition["op"] in ("<", ">")):
+        if row[REV] < self._term_began and (condition["value"] == text or condition["op"] in ("<", ">")):
             self.uncertain[self._rev] = condition["key"]
         return condition
 
     def _incr(self, rev: int, command: Command) -> bytes:
-        """A counter had any number of digits, and the error showed the key as Python does."""
+        """In 4.0.0, a counter could have any number of digits, and the error message quoted the key with `repr`."""
         _, key, by = command
         old = self.table.row(key)
-        value = b"0" if old is None else old[0]
+        value = b"0" if old is None else old[VALUE]
         if not value.removeprefix(b"-").isdigit():
             name = key if len(key) <= 60 else key[:57] + "…"
             raise BadRequest(f"The value under {name!r} is not an integer, so it can't be incremented.")
         row = self._write(rev, key, old, wire.encode(int(value) + by))
-        return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (row[0], rev, row[3])
+        return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (row[VALUE], rev, row[VERSION])
 
     def _txn(self, rev: int, command: Command) -> bytes:
-        """A transaction looked at any number of keys."""
+        """In 4.0.0, a transaction could read any number of keys."""
         _, conditions, then, otherwise = command
         succeeded = self._all_hold(conditions)
         results = []
         bytes_left = 16 << 20
         for part in then if succeeded else otherwise:
-            result = kv.answer(self.table, part, rev) if part[0] in READS else self._apply_by_op[part[0]](rev, part)
+            result = kv.answer(self.table, part, rev) if part[OP] in READS else self._apply_by_op[part[OP]](rev, part)
             bytes_left -= len(result)
             if bytes_left < 0:
                 raise TooLarge(f"The results of the transaction are over {16 << 20} bytes; read less in it.")
@@ -424,8 +442,9 @@ class _Strings:
     r"""Mends the strings that 4.0.0 damaged. When it replayed its log after a restart, it put quotes around a string
     and escaped nothing. A later checkpoint saved that.
 
-    Most of these values are no JSON that ddb writes, which gives them away. But `"C:\temp\new"` is, with a tab and a
-    line feed. Only the entry that wrote it can tell, if the log still has that.
+    Most damaged values are easy to recognize, because they are not JSON that ddb would write. But the damaged form of
+    `C:\temp\new` is valid JSON, for a string with a tab and a line feed. Such a value can be recognized only by
+    comparing it with the entry that wrote it, if the log still has that entry.
     """
 
     def __init__(self, batches: list[Batch]) -> None:
@@ -433,13 +452,15 @@ class _Strings:
         for batch in batches:
             if batch.config is None and b"\\" in batch.data:
                 for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
-                    command = command[3] if command[0] == "once" else command
-                    for part in command[1] if command[0] == "batch" else [command]:  # a txn was replayed correctly
-                        if part[0] == "put" and type(part[2]) is str:
-                            self._written[rev, part[1]] = part[2].encode()
+                    command = command[INNER] if command[OP] == "once" else command
+                    # 4.0.0 replayed the puts in a txn correctly.
+                    for part in command[BATCH_PARTS] if command[OP] == "batch" else [command]:
+                        match part:
+                            case ["put", key, str(value), *_]:
+                                self._written[rev, key] = value.encode()
 
     def row(self, key: str, value: bytes, rev: int, created: int, version: int) -> Row:
-        """The row with these fields, and with the value that was meant."""
+        """Build a row from these fields, and repair its value if 4.0.0 damaged it."""
         if _has_escapes(value):
             text = value[1:-1]
             if text == self._written.get((rev, key)) or not _is_own_json(value):
@@ -502,7 +523,7 @@ def _read_meta(old: sqlite3.Connection, path: Path) -> Meta:
 
 
 def _copy_rows(old: sqlite3.Connection, path: Path, meta: Meta, new: sqlite3.Connection, strings: _Strings) -> int:
-    """Copy the keys, and the records of sessions and leases, which are as today. Returns their new digest."""
+    """Copy the rows, with repaired strings, and the records of sessions and leases. Returns the new digest."""
     records = dict(sqlite_snapshot.select_records(old, path))
     sqlite_snapshot.write_records(new, {**records})
     old_digest = digest = sum(record_checksum(name, value) ** 2 for name, value in records.items())
@@ -515,7 +536,7 @@ def _copy_rows(old: sqlite3.Connection, path: Path, meta: Meta, new: sqlite3.Con
                 raise corrupt(path, f"the row of {key!r} is not what was written")
             rows[key] = strings.row(key, *fields)
             old_digest += crc**2
-            digest += rows[key][4] ** 2
+            digest += rows[key][CHECKSUM] ** 2
         writer.write(list(rows), rows)
     if old_digest & DIGEST_MASK != meta.digest:
         raise corrupt(path, f"its rows are not the {meta.count} that were written")
@@ -524,7 +545,7 @@ def _copy_rows(old: sqlite3.Connection, path: Path, meta: Meta, new: sqlite3.Con
 
 # A row of the old table `history` has many changes, as lines of text:
 #
-#     @TERM AT                                      of the changes that follow
+#     @TERM AT                                      the term and the time of the changes that follow
 #     REV CREATED VERSION CLIENT "KEY"<tab>VALUE    a put
 #     REV CLIENT "KEY"                              a deletion
 #

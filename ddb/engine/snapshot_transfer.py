@@ -1,14 +1,15 @@
 """Snapshots that one member sends to another.
 
 A member whose log ends before the leader's log begins, or whose data proved wrong, gets a copy of the leader's last
-checkpoint, and then the log behind it (Raft §7). The copy travels in chunks. Each is acknowledged with the offset up to
-which the receiver has written the file; a smaller offset than before asks to begin anew. If no acknowledgement comes,
-the sender asks with an empty chunk. It sends chunks again only if the answer shows that they are lost.
+checkpoint, and then the log entries that follow it (Raft §7). The copy travels in chunks. The receiver acknowledges
+each chunk with the offset up to which it has written the file. A smaller offset than before means that it has started
+over. If no acknowledgement comes, the sender sends an empty chunk as a *probe*. It resends chunks only if the answer to
+the probe shows that they were lost.
 
 Invariants:
 - A snapshot replaces nothing before its SHA-256, every row's checksum and the digest of all rows have been verified.
-- While a snapshot is on its way, and until its receiver has caught up, the leader keeps the log behind it, for a minute
-  at most (log_retention.py).
+- The leader keeps the log entries that follow a snapshot while it sends the snapshot. Afterwards it keeps them until
+  the receiver has caught up, but for a minute at most (log_retention.py).
 """
 
 from __future__ import annotations
@@ -35,28 +36,28 @@ from ddb.store import Store
 
 log = logging.getLogger(__name__)
 
-CHUNKS_IN_FLIGHT: Final = 48  # while the receiver's worker is at an fdatasync
-CHUNKS_AT_ONCE: Final = 2  # in a turn: more would keep the loop from its other work
-SEND_TIMEOUT_S: Final = 60.0  # without an acknowledgement
-ASK_AFTER_S: Final = 0.25  # a chunk, or its acknowledgement, may have found no connection to leave by
+CHUNKS_IN_FLIGHT: Final = 48  # the send window: enough to keep sending while the receiver waits for an fdatasync
+CHUNKS_AT_ONCE: Final = 2  # chunks sent in one turn of the event loop; more would delay its other work
+SEND_TIMEOUT_S: Final = 60.0  # a transfer is given up after this long without progress
+PROBE_AFTER_S: Final = 0.25  # the silence before a probe; a message is dropped if there is no connection for it
 REQUEST_EVERY_S: Final = 2.0
-SYNC_EVERY_BYTES: Final = 32 << 20  # of a file that arrives: the disk would need long for all of it at the end
+SYNC_EVERY_BYTES: Final = 32 << 20  # the receiver syncs this often, to avoid one very long sync at the end
 
 
 @dataclass(slots=True)
 class _Sending:
-    """How far one member has the copy."""
+    """The progress of sending the snapshot to one member."""
 
     next: int  # offset of the next chunk
     acknowledged: int
     deadline: float
-    ask_at: float
-    has_asked: bool = False  # since the last acknowledgement
+    probe_at: float
+    has_probed: bool = False  # whether a probe was sent since the last acknowledgement
 
 
 class SnapshotTransfer:
-    """Sends snapshots to other members, and receives them. `directory` is for the copy and for the file that
-    arrives."""
+    """Sends snapshots to other members, and receives them. The outgoing copy and the incoming file are kept in
+    `directory`."""
 
     def __init__(
         self,
@@ -82,21 +83,25 @@ class SnapshotTransfer:
             remove_if_there(self._disk, path)
         self._now = 0.0
         self._wanted_by: set[str] = set()
-        self._wanted_index = 0  # a copy has what was applied when it was wanted; more would be a race with the writes
+        # The copy must reach this index, which was the applied index when a member asked for it. Waiting for the latest
+        # index instead might never end, because writes keep coming.
+        self._wanted_index = 0
         self._copying = False
         self._copy: Copy | None = None
-        self._copy_retry_at = 0.0  # after one that failed
+        self._copy_retry_at = 0.0  # when to try again after making a copy has failed
         self._sendings: dict[str, _Sending] = {}
         self._incoming: IncomingFile | None = None
-        self.lacks_space = False  # for the leader's snapshot, on the disk here
+        self.lacks_space = False  # whether this member's disk is too full for the leader's snapshot
         self._request_at = 0.0
 
     def work(self, ready: Ready, now: float) -> None:
-        """See to `ready.needs_snapshot` and `ready.chunks`."""
+        """Do the snapshot work that Raft hands over in `ready`: serve the members that need a snapshot, and handle the
+        chunks and acknowledgements that have arrived."""
         for peer in ready.needs_snapshot:
             if peer not in self._wanted_by:
                 self._wanted_by.add(peer)
-                # A member that only lags can take the checkpoint under way. Another one would take as long again.
+                # For a member that only lags, the running checkpoint is recent enough. Waiting for another checkpoint
+                # would double the delay.
                 progress = self._raft.progress.get(peer)
                 if not (self._store.checkpointing and progress and progress.sending is Sending.SNAPSHOT):
                     self._wanted_index = self._replica.machine.applied
@@ -111,7 +116,8 @@ class SnapshotTransfer:
             self._send_chunks(peer, sending)
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
+        """Probe or give up silent transfers, and retry a pending install. If this member's data is corrupt, ask the
+        leader for a snapshot."""
         self._now = now
         self._retention.tick(now)
         for peer, sending in list(self._sendings.items()):
@@ -119,10 +125,10 @@ class SnapshotTransfer:
                 self._give_up(peer, "this node does not lead any more")
             elif now >= sending.deadline:
                 self._give_up(peer, "it has not answered")
-            elif now >= sending.ask_at and self._copy is not None:
+            elif now >= sending.probe_at and self._copy is not None:
                 # The chunks may only be slow. To send them again would make a slow link even slower.
-                sending.ask_at = now + ASK_AFTER_S
-                sending.has_asked = True
+                sending.probe_at = now + PROBE_AFTER_S
+                sending.has_probed = True
                 self._send_chunk(peer, self._copy, sending.next, b"")
         if not self._state.is_leader:
             self._wanted_by.clear()
@@ -140,7 +146,7 @@ class SnapshotTransfer:
             self._state.send(SnapshotRequest(self._raft.id, leader, self._raft.term))
 
     def disconnected(self, peer: str) -> None:
-        """The connection to `peer` broke; what was on its way has to be sent again."""
+        """Abort the transfers to and from `peer`, whose connection broke. A new transfer starts from the beginning."""
         if peer in self._wanted_by:
             self._wanted_by.discard(peer)
             self._raft.snapshot_sent(peer, None)
@@ -157,18 +163,19 @@ class SnapshotTransfer:
     # --- sending ------------------------------------------------------------------------------------------------
 
     def _serve(self, now: float) -> None:
-        """Send the copy to those who want it. If there is none, make one, from a fresh checkpoint if need be."""
+        """Start sending the copy to the members that need it. If there is no copy yet, make one, and write a checkpoint
+        first if the last one is too old."""
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
                 log.info("%r: sending the snapshot of %d to %s", self._replica, self._copy.meta.applied, peer)
-                self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + ASK_AFTER_S)
+                self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + PROBE_AFTER_S)
             self._wanted_by.clear()
         elif not (self._copying or self._store.checkpointing or self._state.corrupt or now < self._copy_retry_at):
             if self._store.meta.applied < max(self._wanted_index, 1) and now >= self._checkpoints.retry_at:
                 self._checkpoints.checkpoint(None, now)
             elif self._store.meta.applied:
                 self._copying = True
-                self._retention.pin(WHOLE_LOG)  # until it is known what the copy has
+                self._retention.pin(WHOLE_LOG)  # the copy's index is not known until the copy is finished
                 make = partial(sqlite_snapshot.copy, self._disk, self._store.path, self._copy_path)
                 self._checkpoints.use_file(make, self._copied, self._background)
 
@@ -185,7 +192,7 @@ class SnapshotTransfer:
     def _send_chunks(self, peer: str, sending: _Sending) -> None:
         copy = self._copy
         if copy is None or not self._state.is_leader:
-            return  # a chunk that is sent in another leader's term would pass for that leader's
+            return  # a chunk carries the current term, so its receiver would take this node for the leader
         window_end = min(sending.acknowledged + CHUNKS_IN_FLIGHT * self._chunk_bytes, copy.size_bytes)
         for _ in range(CHUNKS_AT_ONCE):
             if sending.next >= window_end:
@@ -208,8 +215,9 @@ class SnapshotTransfer:
         copy = self._copy
         if sending is None or copy is None or m.index != copy.meta.applied:
             return
-        sending.ask_at = now + ASK_AFTER_S
-        if m.offset > sending.acknowledged or m.offset >= copy.size_bytes:  # else it may have no space for more
+        sending.probe_at = now + PROBE_AFTER_S
+        # Only progress extends the deadline, or a receiver with a full disk would keep the transfer open for ever.
+        if m.offset > sending.acknowledged or m.offset >= copy.size_bytes:
             sending.deadline = now + SEND_TIMEOUT_S
         if m.installed:
             log.info("%r: %s has installed the snapshot of %d", self._replica, m.src, m.index)
@@ -224,10 +232,10 @@ class SnapshotTransfer:
             self._checkpoints.verify()
             return
         if m.offset < sending.acknowledged:
-            sending.next = m.offset  # it begins anew
-        elif m.offset == sending.acknowledged and sending.has_asked:
-            sending.next = m.offset  # the question has arrived, and the chunks before it have not
-        sending.has_asked = False
+            sending.next = m.offset  # the receiver has started over
+        elif m.offset == sending.acknowledged and sending.has_probed:
+            sending.next = m.offset  # the probe has arrived, so the chunks sent before it were lost
+        sending.has_probed = False
         sending.acknowledged = m.offset
 
     def _give_up(self, peer: str, why: str) -> None:
@@ -261,12 +269,13 @@ class SnapshotTransfer:
             self._acknowledge(m, file.written)
 
     def _is_useless(self, index: int) -> bool:
-        """Whether the state of `index` would bring nothing that is not here."""
+        """Whether a snapshot at `index` is of no use, because this member has committed that far and its data is
+        sound."""
         return index <= self._raft.commit and not self._state.corrupt
 
     def _write(self, file: IncomingFile, data: bytes, offset: int) -> None:
-        """Have the worker write a chunk. It is acknowledged after that, so the sender's window bounds what waits
-        here."""
+        """Have the worker thread write a chunk, and acknowledge the chunk only afterwards. So the sender's window
+        limits how many chunks wait in this member's memory."""
         file.received += len(data)
 
         def written(upto: int | None, error: Exception | None) -> None:
@@ -291,12 +300,12 @@ class SnapshotTransfer:
 
     def _acknowledge(self, m: InstallSnapshot, offset: int, installed: bool = False) -> None:
         if installed and m.index > self._raft.durable:
-            return  # the disk here has yet to take those entries; the leader will ask again
+            return  # this member's log is not durable up to that index yet; the leader will probe again
         reply = SnapshotReply(self._raft.id, m.src, self._raft.term, m.index, offset, installed)
         if self._raft.term_is_durable:
             self._state.send(reply)
         else:
-            self._raft.send(reply)  # which holds it back until the term is on disk
+            self._raft.send(reply)  # Raft holds the reply back until the term is on disk
 
     def _on_verified(self, meta: Meta | None, error: Exception | None) -> None:
         if self._incoming is None:
@@ -324,22 +333,23 @@ class SnapshotTransfer:
         file = self._incoming
         self._incoming = None
         if file is not None:
-            self._background(file.drop, lambda result, error: None)  # what stays is removed at the next start
+            self._background(file.drop, lambda result, error: None)  # if this fails, the next start removes the file
 
 
 class IncomingFile:
-    """The file `path` while the snapshot arrives that `chunk` belongs to. A worker thread calls the methods: it writes
-    and hashes the bytes while the loop decodes more.
+    """A snapshot that is being received into the file `path`. `chunk` is any one of its chunks, and identifies it.
+
+    A worker thread calls the methods. It writes and hashes the bytes while the event loop decodes more chunks.
 
     The bytes are written in order, each once. A failed fdatasync is not tried again: the file must be sent anew.
     """
 
     def __init__(self, disk: Disk, path: Path, chunk: InstallSnapshot) -> None:
         self.chunk = chunk
-        self.received = 0  # so many bytes were given to the worker,
-        self.written = 0  # and so many were written by it
+        self.received = 0  # the number of bytes handed to the worker thread
+        self.written = 0  # the number of bytes that the worker thread has written
         self.is_complete = False
-        self.meta: Meta | None = None  # once it is verified
+        self.meta: Meta | None = None  # set once the file is verified
         self._disk = disk
         self._path = path
         self._hash = hashlib.sha256()
@@ -351,7 +361,7 @@ class IncomingFile:
         return (one.src, one.index, one.size, one.sha256) == (m.src, m.index, m.size, m.sha256)
 
     def write(self, data: bytes, offset: int) -> int:
-        """Write `data`, if it is what comes next. Returns how many bytes are there.
+        """Append `data` if `offset` is the current end of the file. Returns how many bytes the file has.
 
         Raises OSError if it can't be written, and `data` may be given again. Raises CorruptStore if the disk failed to
         keep earlier bytes.
@@ -368,8 +378,8 @@ class IncomingFile:
         return self.written
 
     def verify(self) -> Meta:
-        """All bytes are there: make them durable and verify them. Returns which state the file is. Raises CorruptStore,
-        StartupError or OSError."""
+        """Make the complete file durable, and verify its hash and its rows. Returns the snapshot's `Meta`. Raises
+        CorruptStore, StartupError or OSError."""
         if self._handle is not None:
             self._sync(self._handle)
         self._close()

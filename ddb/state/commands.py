@@ -1,15 +1,15 @@
-"""Commands: what a client may ask of the data, checked, and in the one form in which the log keeps it.
+"""Commands: this module checks a client's request, and turns it into the form in which the log stores it.
 
 A *command* is a JSON array that begins with its name (`?` marks a part that may be missing):
 
     ["put", KEY, VALUE, OPTIONS?]                     ["delete", KEY, {"if": [CONDITION, …]}?]
     ["incr", KEY, BY]                                 ["batch", [PUT or DELETE, …]]
-    ["delete_range", START, END or null]              one step, which deletes the first keys of the range; all in a txn
+    ["delete_range", START, END or null]              deletes the first keys of the range, or all of them in a txn
     ["txn", [CONDITION, …], [COMMAND, …], [COMMAND, …]]
     ["get", KEY]    ["scan", RANGE]    ["count", RANGE]
     ["session_open"]    ["session_close", CLIENT]     ["lease_grant", TTL in ms]    ["lease_revoke", LEASE]
-    ["once", CLIENT, SEQ, COMMAND]                    any write of a session but those that open or close one
-    ["once", CLIENT, SEQ, [CLIENT, SEQ], COMMAND]     the same, but only after that other write; from level 3 on
+    ["once", CLIENT, SEQ, COMMAND]                    a write in a session, which is applied at most once
+    ["once", CLIENT, SEQ, [CLIENT, SEQ], COMMAND]     the same, but only after the named write (feature level 3)
     ["user_add", NAME, HASH OF THE TOKEN, ALLOW]      ["user_allow", NAME, ALLOW]     ["user_remove", NAME]
     ["as", USER, COMMAND]                             any write of the user with this id
     ["level", 2, COMMAND]                             a whole entry, under the rules of this feature level: `at_level`
@@ -21,12 +21,12 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
     ALLOW:     {PREFIX: "r", "rw" or "", …}, {"": "admin"} or {"": "metrics"}
     RANGE:     {"start": KEY, "end": KEY or null}, in a scan with "limit", "reverse" and "keys_only" besides
 
-`prepare` encodes each value to be put, once: it is `bytes` in the command, and the rows keep the same bytes.
+`prepare` encodes the value of a put only once. The command holds it as `bytes`, and the row keeps the same bytes.
 
 Invariants:
 - A request is checked as a whole before anything is proposed. Whether a command succeeds depends on the data alone.
-- `client`, `seq` and `lease` are refused where they have no effect, so that nobody relies on them there. So is a field
-  that means a condition or a branch (protocol/foreign_fields.py).
+- A request is refused if it has a `client`, `seq` or `lease` that would have no effect, so that nobody relies on it.
+  The same goes for a field that looks like a misnamed condition or branch (protocol/foreign_fields.py).
 """
 
 from __future__ import annotations
@@ -42,29 +42,44 @@ from ddb.protocol.operations import OPERATIONS
 from ddb.wire import check_own, encode, encode_string, optional
 
 if TYPE_CHECKING:
-    from ddb.protocol.messages import Command  # clients use this file, and do without what members say to each other
+    # The client imports this module, and should not have to load the messages between members.
+    from ddb.protocol.messages import Command
 
 KEY_BYTES_MAX: Final = 4096
-KEY_SURELY_FITS: Final = KEY_BYTES_MAX // 4  # characters
-ENTRY_BYTES_MAX: Final = 16 << 20  # of one command in the log
-OPERATIONS_MAX: Final = 10_000  # in one batch or txn
-RANGE_COST: Final = 4096  # of a command that works on ranges
-RANGES_MAX: Final = 20  # in the conditions or operations of one txn, because each may go through all the data
-LIMITS_LEVEL: Final = 2  # the feature level from which a session takes long replies, and a range is examined once
-ORDER_LEVEL: Final = 3  # the feature level from which a write of a session can name the one that must come before it
-SCAN_LIMIT: Final = 1000  # items, if the request gives no limit
+SHORT_KEY_LENGTH_MAX: Final = KEY_BYTES_MAX // 4  # a key of this many characters always fits, at 4 bytes each in UTF-8
+ENTRY_BYTES_MAX: Final = 16 << 20  # the size limit for one command in the log
+OPERATIONS_MAX: Final = 10_000  # the most operations in one batch, or in one branch of a txn
+RANGE_COST: Final = 4096  # `cost` counts a command on a range of keys as this many puts
+RANGES_MAX: Final = 20  # the most ranges in the conditions or in one branch of a txn; each may be slow to read
+# From this feature level on, a session keeps long replies, and the conditions of an entry read each range only once.
+LIMITS_LEVEL: Final = 2
+# From this feature level on, a write in a session can name the write that must be applied before it.
+ORDER_LEVEL: Final = 3
+SCAN_LIMIT: Final = 1000  # how many items a scan returns if the request gives no limit
 SCAN_LIMIT_MAX: Final = 10_000
 
-TTL_MS_MAX: Final = 365 * 24 * 3600 * 1000  # of a lease
-WHOLE_MAX: Final = 2**53  # every language knows the numbers up to there
+TTL_MS_MAX: Final = 365 * 24 * 3600 * 1000  # the longest time to live of a lease: one year
+WHOLE_MAX: Final = 2**53  # larger integers lose precision in languages that read JSON numbers as floats
 USER_NAME_MAX: Final = 100  # characters
-PREFIXES_MAX: Final = 100  # with a right of one user
+PREFIXES_MAX: Final = 100  # the most prefixes in one `allow` object
 RIGHTS: Final = ("r", "rw", "")
+
+# Positions in a command, for code that does not unpack the whole list.
+OP: Final = 0  # the name of any command
+KEY: Final = 1  # in a put, delete, incr or get
+OPTIONS: Final = -1  # in a put or delete that has options
+RANGE: Final = 1  # in a scan or count
+INNER: Final = -1  # the wrapped command in one of the WRAPPERS
+BATCH_PARTS: Final = 1
+TXN_CONDITIONS: Final = 1
+TXN_THEN: Final = 2
+TXN_ELSE: Final = 3
+PLAIN_PUT_LENGTH: Final = 3  # a *plain put* has no options: ["put", KEY, VALUE]
 
 REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
 READS: Final = frozenset({"get", "scan", "count"})
-WRAPPERS: Final = frozenset({"level", "as", "once"})  # their last part is another command
-COMPOUND: Final = WRAPPERS | {"batch", "txn"}  # they have other commands in them
+WRAPPERS: Final = frozenset({"level", "as", "once"})  # commands whose last element is another command
+COMPOUND: Final = WRAPPERS | {"batch", "txn"}  # commands that contain other commands
 ON_RANGES: Final = frozenset({"scan", "count", "delete_range"})
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
 SUBJECTS: Final = ("rev", "version", "value", "exists")
@@ -72,33 +87,38 @@ RANGE_SUBJECTS: Final = ("rev", "count")
 CONDITION_FIELDS: Final = frozenset({"op", "key", "prefix", "start", "end", *SUBJECTS, *RANGE_SUBJECTS})
 OPERATION_FIELDS: Final = frozenset(
     {"op", "key", "value", "lease", "by", "prefix", "start", "end", "limit", "reverse", "keys_only"}
-    | {"if", "client", "seq", "rev"}  # refused, with a better reason
+    | {"if", "client", "seq", "rev"}  # refused later, with a more helpful error than "no such field"
 )
 """An operation within a batch or txn may have these fields."""
-_PLAIN_IN_OPERATION: Final = OPERATION_FIELDS - {"rev"}
-_HARMLESS: Final = _PLAIN_IN_OPERATION | {"id", "timeout", "timeout_max", "deadline", "after", "forward", "ttl"}
-"""None of these is a misnamed condition or branch."""
+_COMMON_PART_FIELDS: Final = OPERATION_FIELDS - {"rev"}
+_COMMON_FIELDS: Final = _COMMON_PART_FIELDS | {"id", "timeout", "timeout_max", "deadline", "after", "forward", "ttl"}
+"""A request with only these fields can skip the search for misnamed conditions and branches (`refuse_foreign`)."""
 
 Prepared = tuple[bytes, "Command"]
+"""A checked write in two forms: `(entry, command)`. The entry is the command encoded as JSON, for the log."""
 
 
 def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) -> Prepared:
-    """Check a write request of `user` (0: of somebody who may do everything) to a cluster of the feature `level`.
-    Returns its log entry, and the command that this encodes. Raises BadRequest and TooLarge."""
+    """Check a write request, and return its log entry and its command. Raises BadRequest and TooLarge.
+
+    `user` is the id of the user who sent it, or 0 for a client with all rights. `level` is the cluster's feature level.
+    """
     op = request.get("op")
     prepare_op = _PREPARE.get(op) if type(op) is str else None
     if prepare_op is None:
         raise BadRequest(f"{_shown(op)} is not a write; the writes are {_listed(sorted(WRITES))}.")
-    if not _HARMLESS.issuperset(request):
-        refuse_foreign(request, request.keys() - _HARMLESS)
-    if op != "put" and not _UNUSUAL.isdisjoint(request):  # a put takes them all
+    if not _COMMON_FIELDS.issuperset(request):
+        refuse_foreign(request, request.keys() - _COMMON_FIELDS)
+    if op != "put" and not _RESTRICTED_FIELDS.isdisjoint(request):  # a put accepts all of these fields
         _refuse_useless(request)
     prepared = prepare_op(request)
     if ("client" in request or "seq" in request) and op != "session_close":
         prepared = _once(request, prepared, level)
+    entry, command = prepared
     if user:
-        prepared = b'["as",%d,%b]' % (user, prepared[0]), ["as", user, prepared[1]]
-    size = len(prepared[0])
+        entry = b'["as",%d,%b]' % (user, entry)
+        prepared = entry, ["as", user, command]
+    size = len(entry)
     if size > ENTRY_BYTES_MAX:
         raise TooLarge(f"The write takes {size} bytes in the log, but the limit is {ENTRY_BYTES_MAX}; split it.")
     return prepared
@@ -117,51 +137,58 @@ def prepare_read(request: dict[str, Any]) -> Command:
 
 
 def at_level(level: int, entry: bytes, command: Command) -> Prepared:
-    """The write as the leader of a cluster with the feature `level` proposes it.
+    """Wrap a write in a `level` command if the cluster's feature `level` could change its outcome.
 
-    The entry names the level if its rules could make a difference. So it has the same effect whenever it is replayed.
+    The leader calls this before it proposes the write. The entry then names the rules that apply to it, so it has the
+    same effect when a node replays it after an upgrade.
     """
     if level >= LIMITS_LEVEL:
-        write = command[-1] if command[0] == "as" else command
-        if may_reply_much(write[-1]) if write[0] == "once" else any("start" in one for one in _conditions_in(write)):
+        write = command[INNER] if command[OP] == "as" else command
+        if write[OP] == "once":
+            depends_on_level = may_reply_much(write[INNER])
+        else:
+            depends_on_level = any("start" in condition for condition in _conditions_in(write))
+        if depends_on_level:
             return b'["level",%d,%b]' % (LIMITS_LEVEL, entry), ["level", LIMITS_LEVEL, command]
     return entry, command
 
 
 def may_reply_much(command: Command) -> bool:
-    """Whether the reply may contain a value."""
-    return command[0] == "txn" or ((command[0], len(command)) in (("put", 4), ("delete", 3)) and "if" in command[-1])
+    """Whether the reply to `command` may contain stored values, and so be long. That is true of a txn, and of a
+    conditional put or delete, which returns the current value if its condition fails."""
+    has_options = (command[OP], len(command)) in (("put", 4), ("delete", 3))
+    return "if" in command[OPTIONS] if has_options else command[OP] == "txn"
 
 
 def _conditions_in(command: Command) -> Sequence[dict[str, Any]]:
     if not may_reply_much(command):
         return ()
-    conditions: list[dict[str, Any]] = command[1] if command[0] == "txn" else command[-1]["if"]
+    conditions: list[dict[str, Any]] = command[TXN_CONDITIONS] if command[OP] == "txn" else command[OPTIONS]["if"]
     return conditions
 
 
 def with_parts(commands: Sequence[Command]) -> Sequence[Command]:
-    """`commands`, and the commands in them."""
-    compound = [command for command in commands if command[0] in COMPOUND]
+    """Return `commands`, followed by all commands that are nested in them at any depth."""
+    compound = [command for command in commands if command[OP] in COMPOUND]
     if not compound:
         return commands
     parts: list[Command] = []
     for command in compound:
-        if command[0] in WRAPPERS:
-            parts.append(command[-1])
+        if command[OP] in WRAPPERS:
+            parts.append(command[INNER])
         else:
-            parts += command[1] if command[0] == "batch" else command[2] + command[3]
+            parts += command[BATCH_PARTS] if command[OP] == "batch" else command[TXN_THEN] + command[TXN_ELSE]
     return [*commands, *with_parts(parts)]
 
 
 def removes(command: Command) -> bool:
     """Whether `command` only removes or reads data, or changes a user's rights, so that a full disk is no reason to
     refuse it."""
-    return {part[0] for part in with_parts([command])} <= COMPOUND | READS | REMOVALS
+    return {part[OP] for part in with_parts([command])} <= COMPOUND | READS | REMOVALS
 
 
 def cost(command: Command) -> int:
-    """About how many puts take as long as `command`, to apply it."""
+    """Estimate how long it takes to apply `command`. The unit is the time of one plain put."""
     match command:
         case ["put", _, _, options] | ["delete", _, options]:
             return cost(["txn", options.get("if", ()), (), ()]) + 1
@@ -171,41 +198,42 @@ def cost(command: Command) -> int:
             return len(commands)
         case ["txn", conditions, commands, others]:
             parts = [*conditions, *commands, *others]
-            has_range = any("start" in part if type(part) is dict else part[0] in ON_RANGES for part in parts)
+            has_range = any("start" in part if type(part) is dict else part[OP] in ON_RANGES for part in parts)
             return len(parts) + RANGE_COST * has_range
-    return RANGE_COST if command[0] in ON_RANGES else 1
+    return RANGE_COST if command[OP] in ON_RANGES else 1
 
 
 def well_formed(entry: bytes, command: Any) -> bool:
-    """Whether `prepare` makes this `entry`, which encodes `command`, of some request.
+    """Whether `entry` and its decoded form `command` are something that `prepare` could have produced.
 
-    A leader checks what another member forwards. If an entry that can't be applied were committed, it would stop every
-    node, at each start again.
+    The leader checks each write that another member forwards. If an entry that can't be applied were committed, it
+    would stop every node, and stop it again at each restart.
     """
     if len(entry) > ENTRY_BYTES_MAX or type(command) is not list or not command:
         return False
     try:
-        check_own(entry, flat=type(command[-1]) is str and len(command) == 3)
-        if command[0] == "put" and len(command) == 3:
-            _key({"key": command[1]})
+        check_own(entry, flat=type(command[-1]) is str and len(command) == PLAIN_PUT_LENGTH)
+        if command[OP] == "put" and len(command) == PLAIN_PUT_LENGTH:
+            _key({"key": command[KEY]})
             return True
         user = 0
-        if command[0] == "as":
+        if command[OP] == "as":
             _, user, command = command
-        return prepare(_request_for(command), user)[0] == entry
+        expected, _ = prepare(_request_for(command), user)
+        return expected == entry
     except (BadRequest, TooLarge, LookupError, TypeError, ValueError, OverflowError):
         return False
 
 
 def written_keys(commands: Sequence[Command]) -> set[str]:
-    """The keys that `commands` may write, as far as these name them."""
-    return {command[1] for command in with_parts(commands) if command[0] in ("put", "incr", "delete")}
+    """The keys that `commands` may put, increment or delete by name. Keys in ranges or on leases are not included."""
+    return {command[KEY] for command in with_parts(commands) if command[OP] in ("put", "incr", "delete")}
 
 
 def overwritten_keys(commands: Sequence[Command]) -> set[str]:
-    """The keys that `commands` write with plain puts, each an entry of its own."""
-    writes = [command[-1] if command[0] == "as" else command for command in commands]
-    return {write[1] for write in writes if write[0] == "put" and len(write) == 3}
+    """The keys that `commands` write with plain puts. Puts inside a batch, a txn or a session are not included."""
+    writes = [command[INNER] if command[OP] == "as" else command for command in commands]
+    return {write[KEY] for write in writes if write[OP] == "put" and len(write) == PLAIN_PUT_LENGTH}
 
 
 def prefix_end(prefix: str) -> str | None:
@@ -229,14 +257,14 @@ def _refuse_useless(request: dict[str, Any]) -> None:
 
 
 def _refuse_unknown(part: dict[str, Any], known: frozenset[str]) -> None:
-    """Raise BadRequest if a condition or an operation within a request has an unknown field. Without a misspelt one, it
-    would mean something else."""
+    """Raise BadRequest if a condition or a nested operation has an unknown field. If a misspelt field were ignored, the
+    request would do something that the client did not mean."""
     if not part.keys() <= known:
         raise BadRequest(f"There is no field {_shown(min(part.keys() - known))} here.")
 
 
 def _once(request: dict[str, Any], prepared: Prepared, level: int) -> Prepared:
-    """The write `prepared` as one of a session, if it is one."""
+    """Wrap the write `prepared` in a `once` command if the request names a session. Otherwise return it unchanged."""
     if request.get("client") is None and request.get("seq") is None:
         return prepared
     client, seq = whole(request, "client"), whole(request, "seq")
@@ -302,13 +330,13 @@ def _txn(request: dict[str, Any]) -> Prepared:
     then, then_commands = _operations(request, "then", _IN_TXN)
     other, other_commands = _operations(request, "else", _IN_TXN)
     for name, commands in (("then", then_commands), ("else", other_commands)):
-        if sum(c[0] in ON_RANGES for c in commands) > RANGES_MAX:
+        if sum(command[OP] in ON_RANGES for command in commands) > RANGES_MAX:
             raise TooLarge(f"`{name}` has more than {RANGES_MAX} operations on ranges; split the transaction.")
     return b'["txn",%b,%b,%b]' % (encode(conditions), then, other), ["txn", conditions, then_commands, other_commands]
 
 
-def _plain(request: dict[str, Any]) -> Prepared:
-    """A write that takes a few fields and nothing else."""
+def _with_listed_fields(request: dict[str, Any]) -> Prepared:
+    """Prepare a write whose command is just its name and the request's fields, as `_FIELDS` lists them."""
     op = request["op"]
     command: Command = [op, *[check(request, field) for field, check in _FIELDS[op].items()]]
     return encode(command), command
@@ -354,7 +382,8 @@ def _allow(request: dict[str, Any], field: str) -> dict[str, str]:
 
 
 def whole(request: dict[str, Any], name: str, least: int = 1, most: int = WHOLE_MAX, default: int | None = None) -> int:
-    """The whole number in the field `name`, or the `default`. Raises BadRequest."""
+    """Return the integer in the request's field `name`, or `default` if the field is missing. Raises BadRequest unless
+    the result is an integer from `least` to `most`."""
     number: Any = optional(request, name, default)
     if type(number) is not int or not least <= number <= most:
         rule = _ID_MEANS.get(name, f"`{name}` must be a whole number from {least} to {most}")
@@ -374,7 +403,7 @@ def _operations(
     field: str,
     known: dict[str, Callable[[dict[str, Any]], Prepared]],
 ) -> tuple[bytes, list[Command]]:
-    """The operations in `field`, encoded and as commands."""
+    """Check the list of operations in the request's `field`. Returns them as an encoded JSON array, and as commands."""
     operations = optional(request, field, [])
     if type(operations) is not list:
         raise BadRequest(f"`{field}` must be a list of operations, not {_shown(operations)}.")
@@ -391,18 +420,18 @@ def _operations(
                 f"not {_shown(operation if op is None else op)}."
             )
         try:
-            if not _UNUSUAL.isdisjoint(operation):
+            if not _RESTRICTED_FIELDS.isdisjoint(operation):
                 if any(operation.get(name) is not None for name in ("if", "client", "seq")):
                     raise BadRequest("`if`, `client` and `seq` belong to the whole request; use the `if` of a txn.")
                 _refuse_useless(operation)
-            if op not in READS and not _PLAIN_IN_OPERATION.issuperset(operation):
-                refuse_foreign(operation, operation.keys() - _PLAIN_IN_OPERATION)
+            if op not in READS and not _COMMON_PART_FIELDS.issuperset(operation):
+                refuse_foreign(operation, operation.keys() - _COMMON_PART_FIELDS)
             _refuse_unknown(operation, OPERATION_FIELDS)
-            prepared = prepare_op(operation)
+            entry, command = prepare_op(operation)
         except BadRequest as error:
             raise BadRequest(f"`{field}`[{number}]: {error.message}") from None
-        entries.append(prepared[0])
-        commands.append(prepared[1])
+        entries.append(entry)
+        commands.append(command)
     return b"[%b]" % b",".join(entries), commands
 
 
@@ -410,7 +439,8 @@ def _operations(
 
 
 def _conditions(request: dict[str, Any], own_key: str | None) -> list[dict[str, Any]] | None:
-    """The conditions in `if`, each with its `key` and `op`; None if there is no `if`."""
+    """Check the conditions in the request's `if`, and fill in their defaults. A condition without a key or a range is
+    about `own_key`, the key that the request writes. Returns None if there is no `if`."""
     given = request.get("if")
     if given is None:
         return None
@@ -474,7 +504,8 @@ def _range(request: dict[str, Any]) -> dict[str, Any]:
     bounds = {name: request.get(name) for name in ("prefix", "start", "end")}
     for name, value in bounds.items():
         if value is not None:
-            # `start` may be the longest key with one more character, for the next page. `end` may be a `prefix_end`.
+            # A bound may be one character (4 bytes) longer than the longest key. A client appends a character to the
+            # last key to get the next page, and `prefix_end` may also return a longer string.
             _check_key_size(value, f"`{name}`", KEY_BYTES_MAX + (0 if name == "prefix" else 4))
     prefix = bounds["prefix"] or ""
     ends = [end for end in (bounds["end"], prefix_end(prefix)) if end is not None]
@@ -485,7 +516,8 @@ def _range(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def _request_for(command: Any) -> dict[str, Any]:
-    """The request of which `prepare` makes `command`. If `command` is none of ours, anything else, or an error."""
+    """The inverse of `prepare`: rebuild the request that `command` came from. For a malformed command, this raises an
+    error or returns a request that does not give the same command again."""
     match command:
         case ["put", key, value, *options]:
             return {"op": "put", "key": key, "value": value, **(options[0] if options else {})}
@@ -524,7 +556,7 @@ def _request_for(command: Any) -> dict[str, Any]:
 
 def _key(request: dict[str, Any], name: str = "`key`") -> str:
     key: Any = request.get("key")
-    if type(key) is str and 0 < len(key) <= KEY_SURELY_FITS:
+    if type(key) is str and 0 < len(key) <= SHORT_KEY_LENGTH_MAX:
         return key
     _check_key_size(key, name)
     if not key:
@@ -544,7 +576,7 @@ def _check_key_size(key: Any, name: str, bytes_max: int = KEY_BYTES_MAX) -> None
 
 
 def _shown(value: Any) -> str:
-    """`value` for an error message: as JSON, and short."""
+    """Describe `value` for an error message, in at most 60 characters."""
     if value is None:
         return "null or nothing"
     if isinstance(value, dict | list):
@@ -573,7 +605,7 @@ _FIELDS: Final[dict[str, dict[str, Callable[[dict[str, Any], str], Any]]]] = {
     "user_allow": {"name": _user_name, "allow": _allow},
     "user_remove": {"name": _user_name},
 }
-"""The fields of each write that `_plain` prepares, in the order in which the command has them."""
+"""The fields of each write that `_with_listed_fields` prepares, in the order in which the command has them."""
 _REPEATABLE: Final = ("delete_range", "user_add", "user_allow", "user_remove")
 _REFUSED_BY: Final = {
     "if": (
@@ -584,8 +616,8 @@ _REFUSED_BY: Final = {
     "client": ({"session_open", *_REPEATABLE}, "This op works without `client`; it may be repeated."),
     "seq": ({"session_open", "session_close", *_REPEATABLE}, "This op works without `seq`; it may be repeated."),
 }
-"""Which writes refuse these fields, because they would have no effect, and what the error says."""
-_UNUSUAL: Final = frozenset(_REFUSED_BY)
+"""For each field: the writes that refuse it because it would have no effect there, and the error message."""
+_RESTRICTED_FIELDS: Final = frozenset(_REFUSED_BY)
 _PREPARE: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {
     "put": _put,
     "delete": _delete,
@@ -593,7 +625,7 @@ _PREPARE: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {
     "incr": _incr,
     "batch": _batch,
     "txn": _txn,
-    **dict.fromkeys(_FIELDS, _plain),
+    **dict.fromkeys(_FIELDS, _with_listed_fields),
 }
 WRITES: Final = frozenset(_PREPARE)
 _IN_TXN: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {

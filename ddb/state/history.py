@@ -3,13 +3,14 @@
 The state machine hands over the changes of each batch that it has applied, and they are kept as one *page*. Memory has
 the newest pages. Each checkpoint writes the pages that the snapshot file does not have yet, together with the rows.
 
-    file      (its floor, its applied index]     survives a restart, and is part of a snapshot
-    memory    (base, applied]                    `base` is at most the file's applied index
+    file      the changes after the file's own floor, up to the last checkpoint; they survive a restart
+    memory    the changes after the revision `base`, up to the last applied entry
 
-If memory is full and drops a page that the file does not have, that leaves a gap, and the file's history is ignored.
+Normally these two overlap. If memory drops a page before a checkpoint has written it, there is a gap between them, and
+the history in the file is ignored.
 
 Invariants:
-- All changes after the revision `floor` are here.
+- The history has every change after the revision `floor`. Older changes have been *compacted*, that is, dropped.
 - A revision is never split: a reader gets all changes of a revision, or none.
 """
 
@@ -28,27 +29,33 @@ from typing import Any, Final, NamedTuple, Protocol
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.protocol.messages import Batch, Command
-from ddb.state.commands import prepare_read, whole
+from ddb.state.commands import KEY, OP, RANGE, prepare_read, whole
 from ddb.state.kv import SCAN_BYTES_MAX, Change, answer, get_reply
-from ddb.state.table import Row, Rows, Table
+from ddb.state.table import CREATED, REV, VERSION, Row, Rows, Table
 from ddb.wire import encode_string, optional
 
 log = logging.getLogger(__name__)
 
 Record = tuple[int, str, Row | None, int, int, int]
-"""rev, key, the row it put (None: a deletion), the session that wrote (0: none), term, at (ms since 1970)"""
+"""One change in the history: `(rev, key, row, session, term, at_ms)`. The row is None for a deletion, and the session
+is 0 for a write outside of sessions. `at_ms` is the leader's time of day, in milliseconds since 1970."""
+
+# Positions in a `Record`, for code that needs only one field.
+RECORD_REV: Final = 0
+RECORD_KEY: Final = 1
 
 CHANGE_BYTES: Final = 300  # about what a change takes in memory besides its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
 HISTORY_LIMIT_MAX: Final = 1000
-LOOKED_AT_MAX: Final = 5000  # changes, to find out what a range was; about 0.15 s if they are in the file
+# A read at a past revision may examine this many changes, which takes about 0.15 s if they are in the file.
+LOOKED_AT_MAX: Final = 5000
 
 _first = attrgetter("first")
 _last = attrgetter("last")
 
 
 class Page(NamedTuple):
-    """The changes of one batch, `first` to `last`. They take about `size_bytes`."""
+    """The changes of the batch with the revisions `first` to `last`. They take about `size_bytes` of memory."""
 
     first: int
     last: int
@@ -58,8 +65,8 @@ class Page(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Extract:
-    """What a checkpoint writes: the changes of `pages`. Then it may drop everything up to `floor`, and more until the
-    rest takes at most `bytes_max`."""
+    """The history for one checkpoint to write. The checkpoint adds the changes in `pages` to the file, and drops all
+    changes up to the revision `floor`. If the rest takes more than `bytes_max`, it drops more of the oldest."""
 
     pages: list[Page]
     floor: int
@@ -71,7 +78,7 @@ class StoredHistory(Protocol):
 
     @property
     def history_span(self) -> tuple[int, int]:
-        """All changes after the first of these revisions are stored, up to the second."""
+        """Two revisions `(after, upto)`. All changes with `after < revision <= upto` are stored."""
 
     def history(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
         """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises CorruptStore, and
@@ -82,15 +89,16 @@ def _within(records: Iterator[Record], start: str, end: str | None) -> Iterator[
     """The `records` whose keys are in the range."""
     if start == "" and end is None:
         return records
-    return (record for record in records if start <= record[1] and (end is None or record[1] < end))
+    return (record for record in records if start <= record[RECORD_KEY] and (end is None or record[RECORD_KEY] < end))
 
 
 class History:
-    """The changes after `floor`. `base` is the last revision before those in memory. `stored` has those that the last
-    checkpoint has written.
+    """All changes after the revision `floor`. Those after the revision `base` are in memory, and `stored` has older
+    ones that checkpoints have written.
 
-    `on_page(page)` is called after each batch that changed something. `on_reset(told)` is called before another
-    history replaces this one; `told` is the last revision that this one had for watchers.
+    `on_page(page)` is called after each batch that changed something. `on_reset(old_applied)` is called before a
+    snapshot or a restore replaces the history; `old_applied` is the last revision that watchers could get from the old
+    history.
     """
 
     def __init__(
@@ -110,11 +118,11 @@ class History:
         """Record the `changes` that applying `batch` has made. The state machine calls this."""
         size = len(batch.data) + CHANGE_BYTES * len(changes)
         if len(changes) > batch.last - batch.first + 1:  # one short entry may delete thousands of long keys
-            size += sum([len(change[1]) for change in changes])
+            size += sum([len(key) for _, key, _, _, _ in changes])
         term = batch.term
         at_ms = batch.at_ms
-        # The garbage collector does not walk tuples of atoms. The replaced rows are not kept, because it is quicker to
-        # free them while they are in the processor's cache.
+        # Records are plain tuples, which the garbage collector skips. They leave out the replaced rows, because freeing
+        # those rows is quicker now, while they are still in the processor's cache.
         records = tuple([(rev, key, row, client, term, at_ms) for rev, key, row, _, client in changes])
         page = Page(batch.first, batch.last, records, size)
         pages = self._pages
@@ -132,15 +140,16 @@ class History:
         if self.on_page is not None:
             self.on_page(page)
 
-    def reset(self, told: int, base: int, stored: StoredHistory | None = None) -> None:
-        """Start over: the state at `base`, with the history `stored`, has replaced the state at `told`."""
+    def reset(self, old_applied: int, base: int, stored: StoredHistory | None = None) -> None:
+        """Start over, because the state at the revision `base` has replaced the state at `old_applied`. `stored` is the
+        history that came with the new state."""
         if self.on_reset is not None:
-            self.on_reset(told)
+            self.on_reset(old_applied)
         self.forget(base)
         self.stored = stored
 
     def forget(self, applied: int) -> bool:
-        """Drop everything up to `applied`, the last index recorded. Returns whether there was anything."""
+        """Drop the history up to `applied`, the last applied index. Returns whether there was any to drop."""
         before = self.floor
         self.base = applied
         self._pages.clear()
@@ -149,7 +158,9 @@ class History:
 
     def extract(self, applied: int) -> Extract:
         """The history to write with a checkpoint of the state after `applied`, the last index recorded."""
-        written = self.base if self.stored is None else self.stored.history_span[1]
+        written = self.base
+        if self.stored is not None:
+            _, written = self.stored.history_span
         floor = max(self.floor, applied - self.policy.retain_entries)
         begin = bisect_right(self._pages, max(written, floor), key=_last)
         return Extract(list(islice(self._pages, begin, None)), floor, self.policy.retain_bytes)
@@ -158,7 +169,7 @@ class History:
 
     @property
     def floor(self) -> int:
-        """All changes after this revision are here."""
+        """The revision after which the history is complete. Changes up to this revision have been dropped."""
         if self.stored is not None:
             stored_floor, stored_last = self.stored.history_span
             if stored_floor < self.base <= stored_last:  # there is no gap between the file and memory
@@ -174,20 +185,21 @@ class History:
         if after < self.base and self.stored is not None:
             yield from self._read(after, self.base, start, end, reverse=False)
         for page in islice(self._pages, bisect_right(self._pages, after, key=_last), None):
-            yield from _within((record for record in page.records if record[0] > after), start, end)
+            yield from _within((record for record in page.records if record[RECORD_REV] > after), start, end)
 
     def backwards(self, before: int, start: str = "", end: str | None = None) -> Iterator[Record]:
-        """The same changes before the revision `before`, down to `floor`, the last one first."""
+        """Like `records`, but newest first: the changes before the revision `before`, down to `floor`."""
         for i in range(bisect_left(self._pages, before, key=_first) - 1, -1, -1):
-            yield from _within((r for r in reversed(self._pages[i].records) if r[0] < before), start, end)
+            older = (record for record in reversed(self._pages[i].records) if record[RECORD_REV] < before)
+            yield from _within(older, start, end)
         floor = self.floor
         upto = min(self.base, before - 1)
         if floor < upto and self.stored is not None:
             yield from self._read(floor, upto, start, end, reverse=True)
 
     def _read(self, after: int, upto: int, start: str, end: str | None, *, reverse: bool) -> Iterator[Record]:
-        """The changes that the file has. If its history is damaged, nothing more is read from it. The rows in the file
-        have checksums of their own, and stay."""
+        """Read changes from the snapshot file. If the history there is damaged, this raises Compacted and stops using
+        it. The rows in the file stay in use, because they have checksums of their own."""
         assert self.stored is not None
         try:
             yield from self.stored.history(after, upto, start, end, reverse)
@@ -206,18 +218,21 @@ class History:
     def answer(self, table: Table, command: Command, applied: int) -> bytes:
         """The reply to a read, from `prepare_history` or from `commands.prepare_read`. `applied` is the last revision
         of `table`. Raises BadRequest and Compacted."""
-        op = command[0]
+        op = command[OP]
         if op not in ("history", "at"):
             return answer(table, command, applied)
         floor = self.floor
         try:
             if op == "history":
-                return self._history(command[1], applied)
-            return self._at(table, command[1], command[2], applied)
+                _, query = command
+                return self._history(query, applied)
+            _, rev, read = command
+            return self._at(table, rev, read, applied)
         except Compacted:
             if self.floor == floor:
                 raise
-            return self.answer(table, command, applied)  # a checkpoint has dropped the oldest; answer from what is left
+            # A checkpoint dropped the oldest changes during the read, so try again with the history that is left.
+            return self.answer(table, command, applied)
 
     def _history(self, asked: dict[str, Any], applied: int) -> bytes:
         floor = self.floor
@@ -234,44 +249,46 @@ class History:
         more = b"false"
         records = self.backwards(last + 1, start, end) if asked["reverse"] else self.records(first - 1, start, end)
         for record in records:
-            if not first <= record[0] <= last:
+            if not first <= record[RECORD_REV] <= last:
                 break
-            if record[0] != rev:
+            if record[RECORD_REV] != rev:
                 if len(found) >= limit or size > SCAN_BYTES_MAX:
                     more = b"true"
                     break
-                rev = record[0]
+                rev = record[RECORD_REV]
             found.append(_change_json(record))
             size += len(found[-1])
         changes = b",".join(found)
         return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
 
     def _at(self, table: Table, rev: int, read: Command, applied: int) -> bytes:
-        """The reply that the get, scan or count `read` had at the revision `rev`."""
+        """Answer the get, scan or count `read` from the data as it was at the past revision `rev`."""
         if rev > applied:
             raise BadRequest(f"Revision {rev} does not exist here yet; the latest is {applied}.")
-        if read[0] == "get":
-            start = read[1]
+        if read[OP] == "get":
+            start = read[KEY]
             end = start + "\0"
             now = table.row(start)
-            if now is not None and now[1] <= rev and rev >= self.floor:
+            if now is not None and now[REV] <= rev and rev >= self.floor:
                 return get_reply(start, now)
-            most = 1  # later changes of the key don't matter
+            most = 1  # only the key's first change after `rev` is needed
         else:
-            start = read[1]["start"]
-            end = read[1]["end"]
+            start = read[RANGE]["start"]
+            end = read[RANGE]["end"]
             most = None
         return answer(PastRows(table, self._rows_before_change(rev, start, end, most)), read, rev)
 
     def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> Rows:
-        """The rows at `rev` of those keys in the range that changed later. Reads only the first `most` changes."""
+        """Find the keys in the range that changed after the revision `rev`, and return the rows that they had at `rev`.
+        Only the first `most` changes after `rev` are considered."""
         if rev < self.floor:
             raise self.compacted()
         rows: Rows = {}
-        changed: dict[str, int] = {}  # keys whose old row is still to be found, with their first change
+        changed: dict[str, int] = {}  # keys whose old row is not found yet, each with its first revision after `rev`
         for next_rev, key, row, *_ in _limited(islice(self.records(rev, start, end), most)):
             if key not in rows and key not in changed:
-                if row is not None and row[3] == 1:  # its first version
+                # This change created the key, so the key did not exist at `rev`.
+                if row is not None and row[VERSION] == 1:
                     rows[key] = None
                 else:
                     changed[key] = next_rev
@@ -299,7 +316,8 @@ def _limited(records: Iterator[Record]) -> Iterator[Record]:
 
 
 class PastRows:
-    """A `ReadableTable` of the past: `table`, overlaid with the old rows in `before`."""
+    """A `ReadableTable` that shows a past revision. Keys that have changed since then come from `before`, which has
+    their old rows. All other keys come from the current `table`."""
 
     def __init__(self, table: Table, before: Rows) -> None:
         self._table = table
@@ -309,7 +327,7 @@ class PastRows:
         return self._before[key] if key in self._before else self._table.row(key)
 
     def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
-        same = (item for item in self._table.rows(start, end, reverse) if item[0] not in self._before)
+        same = ((key, row) for key, row in self._table.rows(start, end, reverse) if key not in self._before)
         before = [(key, row) for key, row in self._before.items() if row is not None]
         return merge(same, sorted(before, reverse=reverse), key=itemgetter(0), reverse=reverse)
 
@@ -323,14 +341,15 @@ def event(key: str, row: Row | None, rev: int) -> bytes:
     """A change, encoded for watchers."""
     if row is None:
         return b'{"event":"delete","key":%b,"rev":%d}' % (encode_string(key), rev)
-    return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d}' % (encode_string(key), row[0], rev, row[3])
+    value, _, _, version, _ = row
+    return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d}' % (encode_string(key), value, rev, version)
 
 
 def _change_json(record: Record) -> bytes:
     """A change, encoded for a reply to `history`."""
     rev, key, row, client, term, at_ms = record
     writer = b',"client":%d' % client if client else b""
-    created = b"" if row is None else b',"created":%d' % row[2]
+    created = b"" if row is None else b',"created":%d' % row[CREATED]
     return b'%b%b,"term":%d,"at":%d%b}' % (event(key, row, rev)[:-1], created, term, at_ms, writer)
 
 
@@ -352,18 +371,18 @@ def prepare_history(request: dict[str, Any]) -> Command:
 
 
 def key_range(request: dict[str, Any]) -> dict[str, Any]:
-    """The `start` and `end` of the keys that `key` or `prefix` means. Without either, that is all keys."""
+    """Turn the request's `key` or `prefix` into a range with `start` and `end`. With neither, it covers all keys."""
     key = request.get("key")
     prefix = request.get("prefix")
     if key is None:
-        range: dict[str, Any] = prepare_read({"op": "count", "prefix": prefix})[1]
+        range: dict[str, Any] = prepare_read({"op": "count", "prefix": prefix})[RANGE]
         return range
     if prefix is not None:
         raise BadRequest("Give either a `key` or a `prefix`, not both.")
-    key = prepare_read({"op": "get", "key": key})[1]
+    key = prepare_read({"op": "get", "key": key})[KEY]
     return {"start": key, "end": key + "\0"}
 
 
 def first_revision(request: dict[str, Any]) -> int | None:
-    """The revision in `from`, if there is one. No revision is 0, so 0 means the same as 1."""
+    """The revision in the request's `from`, or None. Revisions begin at 1, so 0 is treated as 1."""
     return None if request.get("from") is None else max(1, whole(request, "from", 0))

@@ -1,13 +1,17 @@
 """The state machine: what each command of the log does to keys, sessions and leases.
 
-It keeps its data in a `Table` (table.py), and does not know whether that is in memory or on a disk.
+Raft gives every member the same log. The members then have the same data only if applying an entry is deterministic
+(Raft §2). So nothing here reads a clock, draws a random number, or depends on the version of Python. The data is kept
+in a `Table` (table.py), which may be in memory or on a disk.
 
 Invariants:
-- The same batches, applied in order, give the same rows, replies and digest on every node. Sessions keep replies, so
-  this includes the texts of errors, also between nodes of two versions.
-- So a rule changes only for the entries that name a later feature level (`commands.at_level`).
+- The same batches, applied in order, give the same rows, replies and digest on every node. That includes the wording of
+  errors, even between two versions of ddb, because sessions store replies and the digest covers sessions.
+- A new rule applies only to entries that name a later feature level (`commands.at_level`). Otherwise an upgraded node A
+  could accept an entry that an older node B refuses, and their data would differ.
 - A command that is refused has changed nothing. If a transaction fails halfway, its changes are undone, newest first.
-- A command that this version does not know stops the node, because skipping it would let the copies drift apart.
+- A command that this version does not know stops the node. If B skipped an entry that A and C applied, it would serve
+  different data from then on.
 """
 
 from __future__ import annotations
@@ -21,33 +25,50 @@ from zlib import crc32
 from ddb.errors import BadRequest, Forbidden, Overloaded, SessionExpired, TooLarge, Unauthorized, invariant
 from ddb.protocol.codec import begins_cluster, decode_batch
 from ddb.protocol.messages import Batch, Command
-from ddb.state.commands import LIMITS_LEVEL, READS, SCAN_LIMIT_MAX, WRAPPERS, may_reply_much, with_parts
+from ddb.state.commands import (
+    INNER,
+    KEY,
+    LIMITS_LEVEL,
+    OP,
+    OPTIONS,
+    PLAIN_PUT_LENGTH,
+    RANGE,
+    READS,
+    SCAN_LIMIT_MAX,
+    WRAPPERS,
+    may_reply_much,
+    with_parts,
+)
 from ddb.state.leases import Leases, seconds
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
-from ddb.state.table import DIGEST_MASK, ReadableTable, Row, Table, checksum
+from ddb.state.table import CHECKSUM, CREATED, DIGEST_MASK, REV, VALUE, VERSION, ReadableTable, Row, Table, checksum
 from ddb.state.users import User, Users
 from ddb.wire import decode_trusted, encode, encode_string, failure
 
 _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
 Change = tuple[int, str, Row | None, Row | None, int]
-"""rev, key, the row now (None: deleted), the row before (None: there was none), the session that wrote (0: none). After
-a plain put, the row before may be only a `Table.header`."""
+"""One change to one key: `(rev, key, new row, old row, session)`. The new row is None for a deletion, the old row is
+None for a new key, and the session is 0 for a write outside of sessions. After a plain put, the old row may be only a
+`Table.header`."""
 
-COUNTER_DIGITS_MAX: Final = 100  # of an integer that can be incremented
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
 OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
-REPLY_BYTES_MAX: Final = 16 << 20  # of one txn's results
-TXN_ROWS_MAX: Final = 20_000  # read by the range operations of one txn, and again by its range conditions
-SCANNED_ROW_WORK: Final = 8  # a row that a scan returns costs as much as this many counted rows
-COMPARED_BYTES_MAX: Final = 16 << 20  # of the values that the conditions of one entry have read
-BATCH_COMPARED_BYTES_MAX: Final = 32 << 20  # by all conditions of one batch: each node reads them in one turn
-DELETED_ROWS_MAX: Final = 2000  # by one step of a delete_range
-DELETED_BYTES_MAX: Final = 4 << 20  # of the values that one such step deletes, not counting the last
-SCAN_BYTES_MAX: Final = 4 << 20  # of one scan's items
-BATCH_REPLY_BYTES_MAX: Final = 32 << 20  # of all but the small replies to one batch; every node builds them
-SMALL_REPLY_BYTES: Final = 4 << 10
+
+# Every member applies every entry on its event loop, so one slow entry would stall all members at once. These limits
+# bound the work. They count rows and bytes, not seconds, so that all members refuse the same entries.
+COUNTER_DIGITS_MAX: Final = 100  # `incr` refuses a stored integer with more digits
+REPLY_BYTES_MAX: Final = 16 << 20  # the total size of the results of one txn
+TXN_ROWS_MAX: Final = 20_000  # the rows that a txn's range operations may read; its conditions may read as many again
+SCANNED_ROW_WORK: Final = 8  # each row that a scan returns counts as this many rows against TXN_ROWS_MAX
+COMPARED_BYTES_MAX: Final = 16 << 20  # the total size of the values that the conditions of one entry may read
+BATCH_COMPARED_BYTES_MAX: Final = 32 << 20  # the same for a whole batch, which a node applies without a break
+DELETED_ROWS_MAX: Final = 2000  # one delete_range entry deletes at most this many keys
+DELETED_BYTES_MAX: Final = 4 << 20  # a delete_range entry also stops once its deleted values exceed this size
+SCAN_BYTES_MAX: Final = 4 << 20  # the total size of the items that one scan returns
+BATCH_REPLY_BYTES_MAX: Final = 32 << 20  # the total size of the replies to one batch, which every node builds
+SMALL_REPLY_BYTES: Final = 4 << 10  # a reply up to this size does not count against BATCH_REPLY_BYTES_MAX
 
 
 class StateMachine:
@@ -65,12 +86,12 @@ class StateMachine:
         self.users = Users(table.system_records)
         self.on_changes: Callable[[Batch, list[Change]], None] | None = None
         self._changes: list[Change] = []
-        self._attached: list[tuple[str, int]] = []  # keys whose lease this batch has changed, with the old lease
+        self._attached: list[tuple[str, int]] = []  # (key, old lease) for each change of a key's lease, for `_undo`
         self._level = 1  # the feature level whose rules hold for the entry that is being applied
         self._client = 0  # the session whose write is being applied
-        self._user: User | None = None  # the user whose write is being applied; None has all rights
-        self._reply_bytes_left = 0  # for the replies to this batch
-        self._compared_bytes_left = 0  # for the conditions of this batch
+        self._user: User | None = None  # the user whose write is being applied; None means all rights
+        self._reply_bytes_left = 0  # how much of BATCH_REPLY_BYTES_MAX the current batch has left
+        self._compared_bytes_left = 0  # how much of BATCH_COMPARED_BYTES_MAX the current batch has left
         self._apply_by_op: dict[str, Callable[[int, Command], bytes]] = {
             "put": self._put,
             "delete": self._delete,
@@ -97,16 +118,19 @@ class StateMachine:
         self._known = READS.union(self._apply_by_op)
 
     def close(self) -> None:
-        """Stop applying. Sessions and leases are then freed with the last reference to this machine."""
-        self._apply_by_op.clear()  # its methods refer to the machine
+        """Make the machine unusable, so that Python frees its sessions and leases without a garbage collection."""
+        self._apply_by_op.clear()  # the bound methods in this dict form a reference cycle with the machine
 
     def check(self, batch: Batch) -> None:
-        """Raise BadRequest if this version can't apply `batch`. A follower must not append such a batch, because it
-        would then stop at every start."""
+        """Raise BadRequest if `batch` has a command that this version does not know.
+
+        A follower checks this before it appends a batch. Once such a batch was in its log and committed, the follower
+        would stop when it applies the batch, and again at every restart.
+        """
         try:
-            names = {command[0] for command in batch.commands or []}
-            if names != {"put"}:  # which has no parts
-                names = {command[0] for command in with_parts(batch.commands or [])}
+            names = {command[OP] for command in batch.commands or []}
+            if names != {"put"}:  # puts contain no other commands, so a batch of puts needs no deeper search
+                names = {command[OP] for command in with_parts(batch.commands or [])}
         except (LookupError, TypeError, AttributeError):
             names = {"?"}
         if not names <= self._known:
@@ -118,16 +142,21 @@ class StateMachine:
     def apply_batch(self, batch: Batch) -> list[bytes]:
         """Apply the entries of `batch` and return their replies, one each, in order.
 
-        A configuration changes no row, but its entry has a reply, too. Raises InvariantError if the batch is not the
-        next one or holds an unknown command, and CorruptStore if the table is damaged. After either, the table must not
-        be used again.
+        An entry that changes the members changes no row, but it gets a reply, too. Raises InvariantError if the batch
+        is not the next one or holds an unknown command, and CorruptStore if the table is damaged. After either, the
+        table must not be used again.
         """
         rev = batch.first
-        if rev != self.applied + 1:  # checked first, because making the message costs more than the batch
+        # Entries are applied in log order, each exactly once (Raft §5.3). A member that skipped or repeated an `incr`
+        # would have another count than the others. The `if` avoids formatting the message for every batch.
+        if rev != self.applied + 1:
             invariant(False, f"batches are applied in order: {batch} does not follow {self.applied}")
         if batch.config is not None:
             self.applied = batch.last
-            if begins_cluster(batch):  # the old one may have answered later writes of sessions, and later keepalives
+            if begins_cluster(batch):
+                # This cluster was restored from a backup, and the old cluster may have run on after that backup. It may
+                # have answered writes that the sessions here don't know, so they can't recognize retries and are
+                # closed. It may also have answered keepalives, so overdue leases get their full ttl again.
                 self.sessions.expire(list(self.sessions.last_uses()))
                 self.leases.renew(list(self.leases.overdue))
                 self._digest_records()
@@ -137,7 +166,7 @@ class StateMachine:
         self._reply_bytes_left = BATCH_REPLY_BYTES_MAX
         self._compared_bytes_left = BATCH_COMPARED_BYTES_MAX
         replies = self._run(commands or (), rev, 1)
-        self.applied = batch.last  # only now, because a damaged table stops this
+        self.applied = batch.last  # not earlier, because `_run` raises halfway if the table is damaged
         self._digest_records()
         self._attached.clear()
         if self._changes:
@@ -153,38 +182,46 @@ class StateMachine:
         table.system_records.growth = 0
 
     def _run(self, commands: Iterable[Command], rev: int, step: int) -> list[bytes]:
-        """Apply entries of the log from the revision `rev` on, and return their replies. A `step` of 0 instead of 1
-        means that the commands are parts of one entry, which have no replies."""
+        """Apply `commands`, the first of them at the revision `rev`, and return their replies.
+
+        With a `step` of 1, each command is a log entry with its own revision and reply. With a `step` of 0, the
+        commands are the parts of one entry: they share its revision, and get no replies.
+        """
         # This is the hot path, and locals are quicker than attributes.
         table = self.table
         recent = table.recent
-        row_of = table.header if step else table.row  # only the parts of an entry may be undone
+        # A part of an entry may be undone, and that needs the whole old row. A plain put that is an entry of its own
+        # never fails, so the header is enough.
+        row_of = table.header if step else table.row
         put = table.put
         quote = encode_string
         changes = self._changes
         client = self._client
         leased = self.leases.of
-        recording = self.on_changes is not None or not step  # a later part may fail, and then these are undone
-        special = recording or bool(leased)
-        added = 0  # to the digest, by the plain puts below
-        grown = 0  # bytes that they add to the values in `recent`
+        # The changes are needed for `on_changes`, or to undo the first parts of an entry if a later part fails.
+        recording = self.on_changes is not None or not step
+        needs_bookkeeping = recording or bool(leased)
+        digest_growth = 0  # what the plain puts below add to the digest
+        grown_bytes = 0  # how much longer those puts make the values in `recent`
         replies: list[bytes] = []
         try:
             for command in commands:
-                if command[0] == "as" and self._is_allowed_plain_put(command):
-                    command = command[2]  # it has the same effect whoever does it
-                if command[0] == "put" and len(command) == 3:
-                    # The same as `_put` and `_change`, inlined: most writes are plain puts. A row that changed lately
-                    # is replaced in `recent` without `row` and `put`, which saves a third of the time.
+                op = command[OP]
+                if op == "as" and self._is_allowed_plain_put(command):
+                    command = command[INNER]  # once it is allowed, a plain put does not depend on its user
+                    op = "put"
+                if op == "put" and len(command) == PLAIN_PUT_LENGTH:
+                    # This branch does the work of `_put` and `_change` inline, because most writes are plain puts. It
+                    # replaces a recently changed row directly in `recent`, which saves a third of the time.
                     _, key, value = command
                     if type(value) is not bytes:
                         value = quote(value) if type(value) is str else encode(value)
                     old = recent.get(key)
                     replaces = old is not None
                     if old is not None or (old := row_of(key)) is not None:
-                        created = old[2]
-                        version = old[3] + 1
-                        added -= old[4] * old[4]
+                        old_value, _, created, version, old_crc = old
+                        version += 1
+                        digest_growth -= old_crc * old_crc
                     else:
                         created = rev
                         version = 1
@@ -192,32 +229,33 @@ class StateMachine:
                     row = (value, rev, created, version, crc)
                     if replaces:
                         recent[key] = row
-                        grown += len(value) - len(old[0])  # type: ignore[index]
+                        grown_bytes += len(value) - len(old_value)
                     else:
                         put(key, row, old)
-                    added += crc * crc
-                    if special:
+                    digest_growth += crc * crc
+                    if needs_bookkeeping:
                         if recording:
                             changes.append((rev, key, row, old, client))
                         if key in leased:
-                            self._attach(key, 0)
+                            self._attach(key, 0)  # otherwise the end of the old lease would delete the new value
                     if step:
                         replies.append(b'{"ok":true,"rev":%d,"version":%d}' % (rev, version))
                 elif step:
                     replies.append(self._apply(rev, command))
-                    special = recording or bool(leased)
+                    needs_bookkeeping = recording or bool(leased)
                 else:
-                    self._apply_by_op[command[0]](rev, command)
+                    self._apply_by_op[op](rev, command)
                 rev += step
         finally:
-            table.digest = (table.digest + added) & DIGEST_MASK
-            table.grown(grown)
+            table.digest = (table.digest + digest_growth) & DIGEST_MASK
+            table.grown(grown_bytes)
         return replies
 
     def _apply(self, rev: int, command: Command) -> bytes:
-        do = self._apply_by_op.get(command[0])
+        """Apply one command, and return its reply. If the command is refused, the reply is the error."""
+        do = self._apply_by_op.get(command[OP])
         if do is None:
-            invariant(False, f"entry {rev} holds {command[0]!r}, which this version of ddb can't apply; upgrade it")
+            invariant(False, f"entry {rev} holds {command[OP]!r}, which this version of ddb can't apply; upgrade it")
             raise AssertionError
         mark = len(self._changes), len(self._attached)
         try:
@@ -225,22 +263,27 @@ class StateMachine:
                 raise Overloaded(TOO_LONG)
             reply = do(rev, command)
             if len(reply) > SMALL_REPLY_BYTES:
-                self._charge_reply(command[0], reply)
+                self._charge_reply(command[OP], reply)
             return reply
         except (BadRequest, TooLarge, Overloaded, SessionExpired, Unauthorized, Forbidden) as error:
+            # The entry is committed and stays in the log, so a refusal is a result like any other. Without the undo, a
+            # txn that debits one key and then fails to credit another would be half applied.
             self._undo(*mark)
             return failure(error)
 
     def _charge_reply(self, op: str, reply: bytes) -> None:
-        """Count a long reply against its limit. Raises TooLarge or Overloaded, and the command is then undone."""
+        """Count a reply above SMALL_REPLY_BYTES against the size limits. Raises TooLarge or Overloaded, and the command
+        is then undone."""
         if op == "user_allow":
-            return  # this can't be undone
+            return  # `_undo` can't restore a user's rights, so this reply must not be refused
         if self._client and self._level < LIMITS_LEVEL:
             check_reply(reply)
-        elif op not in WRAPPERS:  # the command in it was counted, and a session may have kept the reply
-            self._spend(len(reply))
+        elif op not in WRAPPERS:
+            # A wrapper passes on the reply of its inner command, which was counted already. Refusing it now could also
+            # undo a write that a session has just recorded as done.
+            self._spend_reply_budget(len(reply))
 
-    def _spend(self, reply_bytes: int) -> None:
+    def _spend_reply_budget(self, reply_bytes: int) -> None:
         self._reply_bytes_left -= reply_bytes
         if self._reply_bytes_left < 0:
             raise Overloaded(TOO_LONG)
@@ -253,24 +296,25 @@ class StateMachine:
             self._level = 1
 
     def _change(self, rev: int, key: str, old: Row | None, row: Row | None) -> None:
-        """Replace `old` with `row` (None: there is none), and remember the change."""
+        """Replace the row `old` with `row`, update the digest, and record the change for the history and for `_undo`.
+        `old` is None for a new key, and `row` is None for a deletion."""
         table = self.table
         if row is not None:
             table.put(key, row, old)
-            table.digest += row[4] * row[4]
+            table.digest += row[CHECKSUM] * row[CHECKSUM]
         elif old is not None:
             table.remove(key, old)
         if old is not None:
-            table.digest -= old[4] * old[4]
+            table.digest -= old[CHECKSUM] * old[CHECKSUM]
         table.digest &= DIGEST_MASK
         self._changes.append((rev, key, row, old, self._client))
 
     def _undo(self, changes: int, attached: int) -> None:
-        """Roll this batch back to the point at which it had that many `changes` and `attached` keys."""
+        """Undo the newest changes, until `_changes` has only `changes` items and `_attached` has only `attached`."""
         while len(self._changes) > changes:
             rev, key, row, old, _ = self._changes.pop()
             self._change(rev, key, row, old)
-            self._changes.pop()
+            self._changes.pop()  # `_change` has recorded the undo itself as a change
         while len(self._attached) > attached:
             self.leases.attach(*self._attached.pop())
 
@@ -282,19 +326,24 @@ class StateMachine:
 
     def _write(self, rev: int, key: str, old: Row | None, value: bytes) -> Row:
         """Put `value` under `key`. Each write is a new version, even the second one in the same entry."""
-        created = rev if old is None else old[2]
-        version = 1 if old is None else old[3] + 1
+        created = rev if old is None else old[CREATED]
+        version = 1 if old is None else old[VERSION] + 1
         row = (value, rev, created, version, checksum(key, value, rev, created, version))
         self._change(rev, key, old, row)
         return row
 
     def _put(self, rev: int, command: Command) -> bytes:
-        key = command[1]
-        value = command[2]
-        options = command[3] if len(command) > 3 else {}
+        if len(command) == PLAIN_PUT_LENGTH:
+            _, key, value = command
+            options = {}
+        else:
+            _, key, value, options = command
         lease = options.get("lease", 0)
         if lease:
+            # The lease may have ended since the client sent this put. Nothing would ever delete a key attached to it.
             self.leases.require(lease, self._owner)
+        # Conditions are tested when the entry is applied, not when the request arrives. If two clients both put a key
+        # "if it does not exist", both requests may arrive while it is missing, but only the first in the log succeeds.
         old = self.table.row(key)
         if not self._all_hold(options.get("if", ())):
             return _not_applied(b"", old)
@@ -302,12 +351,12 @@ class StateMachine:
         row = self._write(rev, key, old, data)
         self._attach(key, lease)
         applied = b',"applied":true' if "if" in options else b""
-        return b'{"ok":true%b,"rev":%d,"version":%d}' % (applied, rev, row[3])
+        return b'{"ok":true%b,"rev":%d,"version":%d}' % (applied, rev, row[VERSION])
 
     def _delete(self, rev: int, command: Command) -> bytes:
         _, key, *options = command
         old = self.table.row(key)
-        if options and not self._all_hold(options[0]["if"]):
+        if options and not self._all_hold(command[OPTIONS]["if"]):
             return _not_applied(b',"deleted":0', old)
         if old is not None:
             self._change(rev, key, old, None)
@@ -326,7 +375,7 @@ class StateMachine:
                 following = encode_string(key)
                 break
             found.append((key, row))
-            size += len(row[0])
+            size += len(row[VALUE])
         for key, row in found:
             self._change(rev, key, row, None)
             self._attach(key, 0)
@@ -343,9 +392,10 @@ class StateMachine:
         return encode(reply), reply["deleted"]
 
     def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
+        """Whether all `conditions` are true. Raises TooLarge or Overloaded if they would read too much data."""
         if conditions and self._compared_bytes_left < 0:
             raise Overloaded("Other conditions have compared large values just now, so nothing was done; try again.")
-        values = _Values(self._level)
+        values = _ConditionReader(self._level)
         try:
             return all(holds(self.table, condition, values) for condition in conditions)
         finally:
@@ -354,16 +404,18 @@ class StateMachine:
     def _incr(self, rev: int, command: Command) -> bytes:
         _, key, by = command
         old = self.table.row(key)
-        value = (0 if old is None else _integer(key, old[0])) + by
-        row = self._write(rev, key, old, encode(value))
-        return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (row[0], rev, row[3])
+        value = (0 if old is None else _integer(key, old[VALUE])) + by
+        data, _, _, version, _ = self._write(rev, key, old, encode(value))
+        return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (data, rev, version)
 
     def _batch(self, rev: int, command: Command) -> bytes:
-        self._run(command[1], rev, 0)
+        _, parts = command
+        self._run(parts, rev, 0)
         return b'{"ok":true,"rev":%d}' % rev
 
     def _outcome(self, rev: int, command: Command) -> bytes:
-        """Do the writes, and give the reply, that were decided before the entry came into this log."""
+        """Apply an entry that a migration wrote. It lists the writes and the reply that the original command had under
+        an older version's rules (engine/migration.py)."""
         _, writes, reply = command
         self._run(writes, rev, 0)
         return str(reply).encode()
@@ -375,13 +427,13 @@ class StateMachine:
         bytes_left = REPLY_BYTES_MAX
         rows_left = TXN_ROWS_MAX
         for operation in then if succeeded else otherwise:
-            op = operation[0]
+            op = operation[OP]
             if op == "scan":
-                result, looked_at = _scan(self.table, operation[1], rev, rows_left // SCANNED_ROW_WORK + 1)
-                rows_left -= SCANNED_ROW_WORK * looked_at
+                result, rows_read = _scan(self.table, operation[RANGE], rev, rows_left // SCANNED_ROW_WORK + 1)
+                rows_left -= SCANNED_ROW_WORK * rows_read
             elif op == "count":
-                result, looked_at = _count(self.table, operation[1], rev, rows_left)
-                rows_left -= looked_at
+                result, rows_read = _count(self.table, operation[RANGE], rev, rows_left)
+                rows_left -= rows_read
             elif op == "delete_range":
                 result, deleted = self._delete_whole_range(rev, operation)
                 rows_left -= deleted
@@ -403,20 +455,31 @@ class StateMachine:
 
     @property
     def _owner(self) -> int:
-        """The id of the user who owns new sessions and leases, or 0."""
+        """The id of the user whose write is being applied, or 0. That user owns the sessions and leases it creates."""
         return 0 if self._user is None else self._user.id
 
     def lease_owner(self, user: int) -> int | None:
-        """The owner whose leases `user` may see, renew and revoke, or None for all. Raises Unauthorized."""
+        """Whose leases `user` may see, renew and revoke: its own (the result is `user`), or everybody's (None) if it
+        has all rights. Raises Unauthorized."""
         return None if not user or self.users.require(user).rights.is_admin else user
 
     def _is_allowed_plain_put(self, command: Command) -> bool:
-        """Whether the write of a user is a put without options, and the user may do it."""
+        """Whether the `as` command wraps a put without options, and its user may write that key."""
         _, id, inner = command
         user = self.users.by_id.get(id)
-        return inner[0] == "put" and len(inner) == 3 and user is not None and inner[1].startswith(user.rights.writable)
+        return (
+            inner[OP] == "put"
+            and len(inner) == PLAIN_PUT_LENGTH
+            and user is not None
+            and inner[KEY].startswith(user.rights.writable)
+        )
 
     def _as(self, rev: int, command: Command) -> bytes:
+        """Apply a write on behalf of a user.
+
+        The rights are checked here, in log order. If only the receiving node checked them, a follower that has not yet
+        applied a revocation would let the user's write through.
+        """
         _, id, inner = command
         user = self.users.require(id)
         user.rights.check(inner)
@@ -427,46 +490,62 @@ class StateMachine:
             self._user = None
 
     def _user_add(self, rev: int, command: Command) -> bytes:
-        self.users.add(rev, *command[1:])
+        _, name, token_hash, allow = command
+        self.users.add(rev, name, token_hash, allow)
         return b'{"ok":true,"rev":%d}' % rev
 
     def _user_allow(self, rev: int, command: Command) -> bytes:
         _, name, changes = command
         user = self.users.named(name)
-        now = self.users.change(user, changes)
-        if not now.rights.include(user.rights):
-            self._take_away(now)
-        return b'{"ok":true,"allow":%b,"rev":%d}' % (encode(now.rights.by_prefix), rev)
+        changed = self.users.change(user, changes)
+        if not changed.rights.include(user.rights):
+            self._revoke_access(changed)
+        return b'{"ok":true,"allow":%b,"rev":%d}' % (encode(changed.rights.by_prefix), rev)
 
     def _user_remove(self, rev: int, command: Command) -> bytes:
-        user = self.users.named(command[1])
+        _, name = command
+        user = self.users.named(name)
         self.users.remove(user)
-        self._take_away(replace(user, rights=Rights({})))
+        self._revoke_access(replace(user, rights=Rights({})))
         self.leases.end_unused(user.id)
         return b'{"ok":true,"rev":%d}' % rev
 
-    def _take_away(self, user: User) -> None:
-        """`user` has lost rights. Its sessions may keep replies that it may not read any more, and its leases may have
-        keys that it may not write any more."""
+    def _revoke_access(self, user: User) -> None:
+        """Close the indirect ways to keys that `user` has just lost the rights to.
+
+        A retry in one of its sessions could return a stored reply with values that it may no longer read. Revoking one
+        of its leases could delete keys that it may no longer write.
+        """
         self.sessions.close_all(user.id)
         self.leases.take_away(user.id, lambda key: key.startswith(user.rights.writable))
 
     # --- sessions and leases ------------------------------------------------------------------------------------
 
     def _once(self, rev: int, command: Command) -> bytes:
+        """Apply a write of a session, unless it was applied before (Raft §8, dissertation §6.3).
+
+        Leader A commits an `incr`, and crashes before it replies. The client retries at the new leader B, so the log
+        has the write twice. The second entry must return the stored reply, or the counter would grow by two.
+        """
         _, client, seq, *after, inner = command
         reply = self.sessions.recall(client, seq, rev, self._owner)
         if reply is None:
-            if after and not self.sessions.has_applied(after[0][0], after[0][1], self._owner):
-                # That write was refused or lost on its way. Its repetition would overwrite this one.
-                raise Overloaded("The write before this one is missing, so nothing was done; send both.", resend=True)
+            for earlier_client, earlier_seq in after:  # at most one
+                # Suppose the client sent x=1 and then x=2, but the first write was refused or lost. If x=2 were applied
+                # now, the retry of x=1 would overwrite it.
+                if not self.sessions.has_applied(earlier_client, earlier_seq, self._owner):
+                    raise Overloaded(
+                        "The write before this one is missing, so nothing was done; send both.", resend=True
+                    )
             self._client = client
             reply = self._apply(rev, inner)
             self._client = 0
-            if not reply.startswith(OVERLOADED):  # the same write may be sent again
+            # `overloaded` asks the client to retry. If the session stored that reply, every retry would get it, too.
+            if not reply.startswith(OVERLOADED):
                 self.sessions.keep(client, seq, rev, reply)
-        elif len(reply) > REPLIES_BYTES_MAX:  # each repetition gets a copy on its way to the client
-            self._spend(len(reply))
+        elif len(reply) > REPLIES_BYTES_MAX:
+            # A stored reply is copied each time it is sent, so many retries of a long one could exhaust the memory.
+            self._spend_reply_budget(len(reply))
         return reply
 
     def _session_open(self, rev: int, _: Command) -> bytes:
@@ -474,25 +553,32 @@ class StateMachine:
         return b'{"ok":true,"client":%d,"rev":%d}' % (rev, rev)
 
     def _session_close(self, rev: int, command: Command) -> bytes:
-        return b'{"ok":true,"closed":%d,"rev":%d}' % (self.sessions.close(command[1], self._owner), rev)
+        _, client = command
+        return b'{"ok":true,"closed":%d,"rev":%d}' % (self.sessions.close(client, self._owner), rev)
 
     def _session_expire(self, rev: int, command: Command) -> bytes:
-        return b'{"ok":true,"expired":%d,"rev":%d}' % (self.sessions.expire(command[1]), rev)
+        _, unused = command
+        return b'{"ok":true,"expired":%d,"rev":%d}' % (self.sessions.expire(unused), rev)
 
     def _lease_grant(self, rev: int, command: Command) -> bytes:
-        self.leases.grant(rev, command[1], self._owner)
-        return b'{"ok":true,"lease":%d,"ttl":%b,"rev":%d}' % (rev, encode(seconds(command[1])), rev)
+        _, ttl_ms = command
+        self.leases.grant(rev, ttl_ms, self._owner)
+        return b'{"ok":true,"lease":%d,"ttl":%b,"rev":%d}' % (rev, encode(seconds(ttl_ms)), rev)
 
     def _lease_revoke(self, rev: int, command: Command) -> bytes:
-        self.leases.require(command[1], self.lease_owner(self._owner))
-        return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, [command[1]]), rev)
+        _, lease = command
+        self.leases.require(lease, self.lease_owner(self._owner))
+        return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, [lease]), rev)
 
     def _lease_expire(self, rev: int, command: Command) -> bytes:
-        existing = [lease for lease in command[1] if lease in self.leases.ttl_ms]
+        _, leases = command
+        # A client may have revoked one of these leases after the leader proposed this entry.
+        existing = [lease for lease in leases if lease in self.leases.ttl_ms]
         return b'{"ok":true,"deleted":%d,"rev":%d}' % (self._end_leases(rev, existing), rev)
 
     def _lease_time(self, rev: int, command: Command) -> bytes:
-        self.leases.note_time(*command[1:])
+        _, clock_ms, overdue, renewed = command
+        self.leases.note_time(clock_ms, overdue, renewed)
         return b'{"ok":true,"rev":%d}' % rev
 
     def _end_leases(self, rev: int, leases: list[int]) -> int:
@@ -510,32 +596,36 @@ class StateMachine:
 
 
 def _not_applied(more: bytes, old: Row | None) -> bytes:
+    """The reply to a write whose condition is false. It shows the key's current row `old`, and the fields in `more`."""
     if old is None:
         return b'{"ok":true,"applied":false%b,"found":false,"value":null,"rev":0}' % more
-    return b'{"ok":true,"applied":false%b,"found":true,"value":%b,"rev":%d}' % (more, old[0], old[1])
+    return b'{"ok":true,"applied":false%b,"found":true,"value":%b,"rev":%d}' % (more, old[VALUE], old[REV])
 
 
 def _integer(key: str, value: bytes) -> int:
     if not value.removeprefix(b"-").isdigit():
-        raise BadRequest(f"The value under {_name(key)} is not an integer, so it can't be incremented.")
+        raise BadRequest(f"The value under {_quoted(key)} is not an integer, so it can't be incremented.")
     if len(value) > COUNTER_DIGITS_MAX:
         raise BadRequest(
-            f"The integer under {_name(key)} has more than {COUNTER_DIGITS_MAX} digits, so it can't be incremented."
+            f"The integer under {_quoted(key)} has more than {COUNTER_DIGITS_MAX} digits, so it can't be incremented."
         )
     return decode_trusted(value)  # type: ignore[no-any-return]
 
 
-def _name(key: str) -> str:
-    """`key` for an error, the same on every node: `repr` depends on the version of Python."""
+def _quoted(key: str) -> str:
+    """Quote `key` for an error message. This avoids `repr`, whose output depends on the version of Python: sessions
+    store error messages, so they must be the same on every node."""
     return encode_string(key if len(key) <= 60 else key[:57] + "…").decode()
 
 
 # -------------------------------------------------------------- conditions
 
 
-class _Values:
-    """Reads what the conditions of one entry compare, and decodes each value once. From LIMITS_LEVEL on, it also
-    examines each range once."""
+class _ConditionReader:
+    """Reads the data that the conditions of one entry compare, and enforces the limits on how much they read.
+
+    It decodes each value only once. From the feature level LIMITS_LEVEL on, it also reads each range only once.
+    """
 
     def __init__(self, level: int = 1) -> None:
         self.bytes = 0
@@ -547,17 +637,17 @@ class _Values:
     def decoded(self, key: str, row: Row) -> Any:
         """The decoded value of `row`, the row of `key`. Raises TooLarge."""
         if key not in self._decoded:
-            self.bytes += len(row[0])
+            self.bytes += len(row[VALUE])
             if self.bytes > COMPARED_BYTES_MAX:
                 raise TooLarge(
                     f"The values that these conditions compare have more than {COMPARED_BYTES_MAX} bytes; "
                     "compare the keys' `rev` instead."
                 )
-            self._decoded[key] = decode_trusted(row[0])
+            self._decoded[key] = decode_trusted(row[VALUE])
         return self._decoded[key]
 
     def of_range(self, table: ReadableTable, condition: dict[str, Any]) -> int:
-        """The number of keys in a range, or the revision of their latest change. Raises TooLarge."""
+        """The number that a range `condition` tests: the count of keys, or their highest revision. Raises TooLarge."""
         bounds = condition["start"], condition["end"]
         if bounds not in self._ranges or self._level < LIMITS_LEVEL:
             self._ranges[bounds] = self._examine(table, *bounds)
@@ -568,9 +658,9 @@ class _Values:
         newest = 0
         count = 0
         for _, row in table.rows(start, end):
-            newest = max(newest, row[1])
+            newest = max(newest, row[REV])
             count += 1
-            self.bytes += len(row[0])
+            self.bytes += len(row[VALUE])
             if self._rows + count > TXN_ROWS_MAX or self.bytes > COMPARED_BYTES_MAX:
                 raise TooLarge(self._refusal())
         self._rows += count
@@ -585,23 +675,23 @@ class _Values:
         return f"These conditions examine more than {excess}; use smaller ranges."
 
 
-def holds(table: ReadableTable, condition: dict[str, Any], values: _Values) -> bool:
+def holds(table: ReadableTable, condition: dict[str, Any], values: _ConditionReader) -> bool:
     """Whether a condition from state/commands.py holds in `table`.
 
     An absent key has revision 0, version 0 and no value, so only `!=` holds for its value. `null` is a value. `<` and
     `>` compare two numbers exactly, or two strings by code points. They don't hold between other values.
 
-    The `rev` of a range is the highest of its keys. If that and the `count` are as they were, nothing in the range has
-    changed: a new or changed key would have a higher revision, and without one, a deleted key would be missing.
+    The `rev` of a range is the highest revision of its keys. A client can test `rev` and `count` together to make sure
+    that nothing in a range has changed: a put raises the `rev`, and a deletion without a put lowers the `count`.
     """
     compare = _COMPARE[condition["op"]]
     if "start" in condition:
         return compare(values.of_range(table, condition), condition["count" if "count" in condition else "rev"])
     row = table.row(condition["key"])
     if "rev" in condition:
-        return compare(0 if row is None else row[1], condition["rev"])
+        return compare(0 if row is None else row[REV], condition["rev"])
     if "version" in condition:
-        return compare(0 if row is None else row[3], condition["version"])
+        return compare(0 if row is None else row[VERSION], condition["version"])
     if "exists" in condition:
         return compare(row is not None, condition["exists"])
     op = condition["op"]
@@ -612,8 +702,9 @@ def holds(table: ReadableTable, condition: dict[str, Any], values: _Values) -> b
         held = values.decoded(condition["key"], row)
         ordered = (type(held) is str and type(wanted) is str) or (_is_number(held) and _is_number(wanted))
         return ordered and compare(held, wanted)
-    same = row[0] == encode(wanted)
-    if not same and type(wanted) is not str:  # a string has one encoding, `1` and `1.0` are equal
+    same = row[VALUE] == encode(wanted)
+    # Equal strings have equal bytes, but other values may not: `1` equals `1.0`.
+    if not same and type(wanted) is not str:
         same = json_equal(values.decoded(condition["key"], row), wanted)
     return same is (op == "=")
 
@@ -641,13 +732,15 @@ def json_equal(a: Any, b: Any) -> bool:
 
 def answer(table: ReadableTable, command: Command, rev: int) -> bytes:
     """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`. Raises CorruptStore."""
-    op = command[0]
+    op = command[OP]
     if op == "get":
-        return get_reply(command[1], table.row(command[1]))
+        return get_reply(command[KEY], table.row(command[KEY]))
     if op == "count":
-        return _count(table, command[1], rev)[0]
+        reply, _ = _count(table, command[RANGE], rev)
+        return reply
     invariant(op == "scan", f"{op!r} is a read")
-    return _scan(table, command[1], rev)[0]
+    reply, _ = _scan(table, command[RANGE], rev)
+    return reply
 
 
 def get_reply(key: str, row: Row | None) -> bytes:
@@ -655,30 +748,37 @@ def get_reply(key: str, row: Row | None) -> bytes:
     name = encode_string(key)
     if row is None:
         return b'{"ok":true,"found":false,"key":%b,"value":null,"rev":0,"created":0,"version":0}' % name
-    value, rev, created, version = row[:4]
+    value, rev, created, version, _ = row
     end = b',"rev":%d,"created":%d,"version":%d}' % (rev, created, version)
-    # `%` would take a quarter more memory at first. With large values, that leaves holes that the next reply can't use.
+    # `join` allocates the exact size. Formatting with `%` allocates a quarter more at first, which fragments the heap
+    # if values are large.
     return b"".join((b'{"ok":true,"found":true,"key":', name, b',"value":', value, end))
 
 
 def _count(table: ReadableTable, range: dict[str, Any], rev: int, most: int | None = None) -> tuple[bytes, int]:
-    """The reply, and how many rows were looked at. The number of all keys is known, so that takes none. If there are
-    more than `most`, both numbers may be wrong."""
+    """Answer a count. Returns the reply and the number of rows read, which is 0 for a count of all keys because the
+    table knows that total. If the range has more than `most` keys, both numbers may be too low."""
     count = table.count(range["start"], range["end"], most)
-    looked_at = 0 if range["start"] == "" and range["end"] is None else count
-    return b'{"ok":true,"count":%d,"rev":%d}' % (count, rev), looked_at
+    rows_read = 0 if range["start"] == "" and range["end"] is None else count
+    return b'{"ok":true,"count":%d,"rev":%d}' % (count, rev), rows_read
 
 
 def _scan(table: ReadableTable, range: dict[str, Any], rev: int, most: int = SCAN_LIMIT_MAX) -> tuple[bytes, int]:
-    """The reply, and how many rows are in it: at most `most`."""
+    """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
     limit = min(range["limit"], most)
     keys_only = range["keys_only"]
     items: list[bytes] = []
     size = 0
     more = b"false"
-    for key, row in table.rows(range["start"], range["end"], range["reverse"]):
-        value = b"" if keys_only else b'"value":%b,' % row[0]
-        item = b'{"key":%b,%b"rev":%d,"created":%d,"version":%d}' % (encode_string(key), value, row[1], row[2], row[3])
+    for key, (data, row_rev, created, version, _) in table.rows(range["start"], range["end"], range["reverse"]):
+        value = b"" if keys_only else b'"value":%b,' % data
+        item = b'{"key":%b,%b"rev":%d,"created":%d,"version":%d}' % (
+            encode_string(key),
+            value,
+            row_rev,
+            created,
+            version,
+        )
         size += len(item)
         if len(items) == limit or (items and size > SCAN_BYTES_MAX):
             more = b"true"

@@ -3,14 +3,15 @@
 This is the part that every node agrees on: which leases exist, the ttl that each was granted with, and the keys
 attached to it. Only the leader knows how much time a lease has left (engine/lease_expiry.py). If the keepalives have
 stopped, the lease is *overdue*, and the leader logs its end: `["lease_time", CLOCK, [[LEASE, END], …], [RENEWED, …]]`.
-These times are by the *lease clock*, which only runs while a leader counts. So one number ages all overdue leases.
+These times are readings of the *lease clock*, a replicated clock that runs only while there is a leader. Logging one
+new reading is enough to bring all overdue leases closer to their ends.
 
 Invariants:
 - A lease ends only by an entry of the log, `lease_revoke` or `lease_expire`, which deletes all its keys, too.
 - A key is attached to at most one lease. A put attaches or detaches it, a delete detaches it, an `incr` changes
   nothing.
 - A lease's id is the revision of the entry that granted it, so no id is used twice.
-- A user knows nothing of others' leases, and may write all keys that are on its own ones.
+- A user can't see the leases of other users. It has the right to write every key that is attached to its own leases.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ddb.state.system_records import SystemRecords
 from ddb.wire import decode_trusted
 
 LEASES_MAX: Final = 100_000
-KEYS_MAX: Final = 10_000  # attached to one lease, because one entry deletes them all
+KEYS_MAX: Final = 10_000  # the most keys on one lease; a single entry must be able to delete them all
 
 _KIND: Final = "lease/"
 _KEY_KIND: Final = "leased/"
@@ -35,8 +36,9 @@ _CLOCK: Final = "lease_clock"
 class Leases:
     """All leases, kept in `records`.
 
-    `ttl_ms` is each lease's time to live, in the order of the ids. `owner` is the user of each, or 0. `of` is the lease
-    of each attached key. `overdue` says when each overdue lease ends, by the lease clock, which stands at `clock_ms`.
+    `ttl_ms` maps each lease to its time to live, in the order of the ids. `owner` maps each lease to its user, or to 0.
+    `of` maps each attached key to its lease. `overdue` maps each overdue lease to its end on the lease clock, and
+    `clock_ms` is the last logged reading of that clock.
     """
 
     def __init__(self, records: SystemRecords) -> None:
@@ -66,7 +68,7 @@ class Leases:
         return len(self.ttl_ms)
 
     def grant(self, rev: int, ttl_ms: int, owner: int = 0) -> None:
-        """Grant the lease `rev`. Raises Overloaded."""
+        """Create a lease whose id is `rev`, the revision of the entry that grants it. Raises Overloaded."""
         if owner and self._counts[owner] > LEASES_MAX - len(self.ttl_ms):
             raise Overloaded(f"You have {self._counts[owner]} leases, and fewer are left for all others; revoke some.")
         if len(self.ttl_ms) >= LEASES_MAX:
@@ -77,12 +79,13 @@ class Leases:
         self._records.set(f"{_KIND}{rev}", b"[%d,%d]" % (ttl_ms, owner) if owner else b"%d" % ttl_ms)
 
     def require(self, lease: int, owner: int | None = None) -> None:
-        """Raise BadRequest if there is no such lease, or if it is not one of `owner` (None: of anybody)."""
+        """Raise BadRequest unless `lease` exists and belongs to `owner`. If `owner` is None, any owner will do."""
         if lease not in self.ttl_ms or owner not in (self.owner[lease], None):
             raise unknown_lease(lease)
 
     def note_time(self, clock_ms: int, overdue: list[list[int]], renewed: list[int]) -> None:
-        """Apply an entry `lease_time`. Some of its leases may have been revoked since it was proposed."""
+        """Apply a `lease_time` entry: set the lease clock, and record which leases are overdue or renewed. Some of its
+        leases may have been revoked since it was proposed."""
         self.clock_ms = clock_ms
         self._records.set(_CLOCK, b"%d" % clock_ms)
         for lease, end_ms in overdue:
@@ -92,13 +95,14 @@ class Leases:
         self.renew(renewed)
 
     def renew(self, leases: list[int]) -> None:
-        """`leases` are not overdue any more, so the next leader gives them their full ttl."""
+        """Mark `leases` as no longer overdue, so that the next leader gives them their full ttl."""
         for lease in leases:
             if self.overdue.pop(lease, None) is not None:
                 self._records.set(f"{_OVERDUE_KIND}{lease}", None)
 
     def take_away(self, owner: int, may_write: Callable[[str], bool]) -> None:
-        """`owner` may write fewer keys than before. Its leases with other keys run out, and nobody can keep them."""
+        """Take from the user `owner` each lease with a key that it may no longer write. The user can then neither renew
+        nor revoke that lease, so the lease expires."""
         for lease in [lease for lease, of in self.owner.items() if of == owner]:
             if not all(map(may_write, self._keys.get(lease, ()))):
                 self.owner[lease] = 0
@@ -106,7 +110,7 @@ class Leases:
                 self._records.set(f"{_KIND}{lease}", b"%d" % self.ttl_ms[lease])
 
     def end_unused(self, owner: int) -> None:
-        """`owner` is gone. End its leases without keys."""
+        """End those leases of the removed user `owner` that have no keys attached."""
         for lease in [lease for lease, of in self.owner.items() if of == owner and lease not in self._keys]:
             self.end(lease)
 
@@ -157,5 +161,5 @@ def unknown_lease(lease: int) -> BadRequest:
 
 
 def seconds(ttl_ms: int) -> int | float:
-    """A time to live as replies say it."""
+    """Convert a time to live to seconds for a reply: 2000 gives 2, and 2500 gives 2.5."""
     return ttl_ms // 1000 if ttl_ms % 1000 == 0 else ttl_ms / 1000

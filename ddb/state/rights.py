@@ -1,11 +1,11 @@
 """Rights: which keys a request touches, and what a user may do with them.
 
-A right belongs to a prefix. `r` allows to read the keys that begin with it. `rw` allows to write them, too: replies to
-writes tell versions and values, so who writes can always read. The right `admin` allows everything, and `metrics`
-only to read the metrics. Both belong to the empty prefix.
+A right applies to all keys that begin with a prefix. `r` allows reading them, and `rw` allows writing them, too. There
+is no right to write without reading, because replies to writes reveal versions and values. The right `admin` allows
+everything, and `metrics` allows only reading the metrics. These two are given for the empty prefix.
 
-`needs` says what a command touches. It gets commands in the form of state/commands.py, which are what is done in the
-end, so no field of a request can mean one thing here and another thing there.
+`needs` lists the keys that a command touches. It examines the command (state/commands.py) and not the client's request,
+because the command is what gets executed. So the check and the execution can't interpret a request differently.
 
 Invariants:
 - A command that `needs` does not know is refused.
@@ -21,17 +21,17 @@ from typing import Any, Final, NamedTuple
 from ddb.errors import Forbidden
 from ddb.protocol.messages import Command
 from ddb.protocol.operations import OPERATIONS, Who
-from ddb.state.commands import prefix_end
+from ddb.state.commands import INNER, KEY, OP, PLAIN_PUT_LENGTH, prefix_end
 
 READ: Final = "r"
 WRITE: Final = "rw"
-ADMIN: Final = "admin"  # of the empty prefix
-METRICS: Final = "metrics"  # of the empty prefix
+ADMIN: Final = "admin"  # valid only for the empty prefix
+METRICS: Final = "metrics"  # valid only for the empty prefix
 
 _NEEDED: Final[Mapping[Who, tuple[str, ...]]] = {
     Who.ANYONE: (),
-    Who.USERS: (),  # they touch no key. For users, `status` leaves out what tells of all keys
-    Who.OWNER: (),  # a user has only its own sessions and leases (state/kv.py), and may write all keys on them
+    Who.USERS: (),  # these operations touch no key, and `status` hides figures about all keys from users
+    Who.OWNER: (),  # state/kv.py restricts a user to its own sessions and leases
     Who.WRITERS: (WRITE,),
     Who.MONITORS: (METRICS,),
     Who.ADMINISTRATORS: (ADMIN,),
@@ -40,7 +40,8 @@ _NEEDED: Final[Mapping[Who, tuple[str, ...]]] = {
 
 
 class Range(NamedTuple):
-    """The keys from `start` up to but not including `end` (None: to the last), which are read, or written as well."""
+    """The keys from `start` up to but not including `end` (None: no upper bound). `writes` says whether a command
+    writes these keys or only reads them."""
 
     start: str
     end: str | None
@@ -48,8 +49,11 @@ class Range(NamedTuple):
 
 
 def needs(command: Command) -> Iterator[Range | str]:
-    """Yield the ranges of keys that `command` touches, or ADMIN, METRICS, or WRITE if it serves only those who write.
-    Raises Forbidden if there is no rule for it."""
+    """Yield what a user needs for `command`: each `Range` of keys that it touches, or the name of a right.
+
+    The names are ADMIN, METRICS and WRITE, where WRITE means the right to write under any prefix. Raises Forbidden if
+    there is no rule for the command.
+    """
     match command:
         case ["get", key]:
             yield _key(key)
@@ -77,7 +81,7 @@ def needs(command: Command) -> Iterator[Range | str]:
         case [op, *_] if op in OPERATIONS and OPERATIONS[op].who in _NEEDED:
             yield from _NEEDED[OPERATIONS[op].who]
         case _:
-            raise Forbidden(f"There is no rule about who may do {command[0]!r:.50}, so only administrators may.")
+            raise Forbidden(f"There is no rule about who may do {command[OP]!r:.50}, so only administrators may.")
 
 
 def _conditions(conditions: Iterable[dict[str, Any]]) -> Iterator[Range]:
@@ -91,10 +95,10 @@ def _key(key: str, writes: bool = False) -> Range:
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """The rights of somebody: one for each prefix."""
+    """The rights of one user. `by_prefix` maps each key prefix to a right, for example `{"jobs/": "rw"}`."""
 
     by_prefix: Mapping[str, str]
-    readable: tuple[str, ...] = field(init=False, repr=False, compare=False)  # the prefixes of the keys to read
+    readable: tuple[str, ...] = field(init=False, repr=False, compare=False)  # the prefixes that the user may read
     writable: tuple[str, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -109,11 +113,11 @@ class Rights:
 
     def check(self, command: Command) -> None:
         """Raise Forbidden if `command` is not allowed."""
-        # Most commands get or put one key, and are allowed. That takes no ranges.
-        inner = command[-1] if command[0] == "once" else command
-        if inner[0] == "get" and inner[1].startswith(self.readable):
+        # Fast path: most commands get or put one key and are allowed, which can be checked without building ranges.
+        inner = command[INNER] if command[OP] == "once" else command
+        if inner[OP] == "get" and inner[KEY].startswith(self.readable):
             return
-        if inner[0] == "put" and len(inner) == 3 and inner[1].startswith(self.writable):
+        if inner[OP] == "put" and len(inner) == PLAIN_PUT_LENGTH and inner[KEY].startswith(self.writable):
             return
         self._check_needs(command)
 
@@ -126,7 +130,7 @@ class Rights:
                     continue
                 if need == WRITE:
                     raise Forbidden("You may write nothing, so a session or a lease would be of no use to you.")
-                raise Forbidden(f"Only administrators may do {command[0]!r}.")
+                raise Forbidden(f"Only administrators may do {command[OP]!r}.")
             if not self.cover(need):
                 raise Forbidden(
                     f"You may not {'write' if need.writes else 'read'} {_shown(need)}; an administrator can allow it "
@@ -136,7 +140,7 @@ class Rights:
     def cover(self, range: Range) -> bool:
         """Whether all of `range` is allowed."""
         start, end, writes = range
-        if self.is_admin or (end is not None and end <= start):  # there is no such key
+        if self.is_admin or (end is not None and end <= start):  # an empty range needs no right
             return True
         for prefix, right in self.by_prefix.items():
             if start.startswith(prefix) and (right == WRITE or (right == READ and not writes)):
@@ -146,7 +150,7 @@ class Rights:
         return False
 
     def include(self, others: Rights) -> bool:
-        """Whether everything that `others` allow is allowed here, too."""
+        """Whether these rights allow everything that the rights `others` allow."""
         return self.is_admin or not (
             others.is_admin
             or any(

@@ -1,19 +1,21 @@
 """Sessions: a write is applied once, however often it is sent (Raft dissertation §6.3).
 
-A client that gets no reply can't know whether its write was done. In a session it sends the write again, with the same
-number (*seq*), to any node, until it gets a reply. A session keeps the replies to its highest seqs. Seqs may arrive in
-any order, because a client may have several writes under way.
+A client that gets no reply can't know whether its write was applied: the leader may have crashed just before or just
+after the commit. In a session, the client numbers its writes, and retries with the same number (*seq*) at any node. The
+session stores the replies to its highest seqs, and answers a retry with the stored reply. Sessions are part of the
+replicated state, so a new leader knows them, too. Seqs may arrive in any order, because a client may have several
+writes in flight.
 
-A *long* reply is one that does not fit into a session's own space. It stays until the session's next write, or until
-later long replies of other sessions need the space that all of them share.
+A *long* reply is one above REPLIES_BYTES_MAX. All sessions share one budget for long replies. A long reply is stored
+until its session's next write, or until newer long replies need the space.
 
 Invariants:
-- A write that is sent again gets the first reply, byte for byte, and changes nothing.
-- If that reply is forgotten, the write is refused, because nobody can tell whether it was done.
-- Only an entry of the log ends a session. If nodes did so by their clocks, they would disagree about what is a
-  repetition.
+- A retry gets the first reply, byte for byte, and changes nothing.
+- If that reply was dropped, the retry is refused, because nobody can tell whether the write was applied.
+- Only a log entry ends a session. If each node used its own clock, A might still have a session that B has ended. A
+  would then apply the session's next write, and B would refuse it.
 - A session's id is the revision of the entry that opened it, so no id is used twice.
-- A user knows nothing of others' sessions: to name one is the same as to name one that does not exist.
+- A user can't use or detect the sessions of other users. They get the same answer as sessions that don't exist.
 """
 
 from __future__ import annotations
@@ -28,9 +30,9 @@ from ddb.state.system_records import SystemRecords
 from ddb.wire import decode_trusted
 
 SESSIONS_MAX: Final = 10_000
-REPLIES_MAX: Final = 64  # that a session keeps
-REPLIES_BYTES_MAX: Final = 32 << 10  # in total; the last one is kept whatever its size
-LONG_REPLIES_BYTES_MAX: Final = 64 << 20  # of all sessions together
+REPLIES_MAX: Final = 64  # the most replies that one session stores
+REPLIES_BYTES_MAX: Final = 32 << 10  # their total size; the newest reply is stored even if it is larger
+LONG_REPLIES_BYTES_MAX: Final = 64 << 20  # the total size of the long replies of all sessions
 
 _KIND: Final = "session/"
 
@@ -38,7 +40,7 @@ _KIND: Final = "session/"
 @dataclass(slots=True)
 class Session:
     """One session. `rev` is the last revision that used it, `forgotten` the highest seq whose reply was dropped, and
-    `bytes` the size of the `replies`, which are by seq. `owner` is a user's id, or 0."""
+    `owner` the id of its user, or 0. `replies` maps each seq to its reply, and `bytes` is their total size."""
 
     rev: int
     forgotten: int = 0
@@ -48,7 +50,8 @@ class Session:
 
 
 class Sessions:
-    """All sessions, kept in `records`."""
+    """All sessions. Each change is also written to `records`, so that it reaches the snapshot. Otherwise a node that
+    restarts from its snapshot would lose the sessions that the other nodes still have."""
 
     def __init__(self, records: SystemRecords) -> None:
         self._records = records
@@ -68,6 +71,8 @@ class Sessions:
         self._counts = Counter(session.owner for session in self._sessions.values())
         self._long: dict[int, int] = {}  # the sizes of the long replies by session, the least recently used first
         self._long_bytes = 0
+        # Restore the order of use. A node that starts from a snapshot must drop the same long reply next as a node that
+        # has applied the whole log, or the two would answer a retry differently.
         for client, session in sorted(self._sessions.items(), key=lambda pair: pair[1].rev):
             self._count_long(client, session.bytes)
 
@@ -79,14 +84,18 @@ class Sessions:
         return ((client, session.rev) for client, session in self._sessions.items())
 
     def is_crowded(self, client: int) -> bool:
-        """Whether over nine tenths of all sessions are open, or of the share of the user who owns `client`. A user's
-        share is half of what the others leave."""
+        """Whether sessions are running out, so that the session `client` should expire sooner if it is idle.
+
+        That is so if over 90% of SESSIONS_MAX are open, or if the session's user has over 90% of its quota. A user's
+        quota is half of the sessions that the other users leave free.
+        """
         owner = self._sessions[client].owner
         share = (self._counts[owner] + SESSIONS_MAX - len(self._sessions)) // 2
         return len(self._sessions) > SESSIONS_MAX * 9 // 10 or bool(owner and self._counts[owner] > share * 9 // 10)
 
     def open(self, rev: int, owner: int = 0) -> None:
-        """Open the session `rev`. Raises Overloaded."""
+        """Open a session whose id is `rev`, the revision of the entry that opens it. Raises Overloaded."""
+        # A user who holds more sessions than remain free gets no more, so one faulty program can't take all of them.
         if owner and self._counts[owner] > SESSIONS_MAX - len(self._sessions):
             raise Overloaded(f"You have {self._counts[owner]} sessions, and fewer are left for all others; close some.")
         if len(self._sessions) >= SESSIONS_MAX:
@@ -95,7 +104,7 @@ class Sessions:
             )
         self._sessions[rev] = session = Session(rev, owner=owner)
         self._counts[owner] += 1
-        self._record(rev, session)
+        self._save(rev, session)
 
     def close(self, client: int, owner: int | None = None) -> bool:
         """Forget a session, if it belongs to `owner` (None: to anybody). Returns whether there was one."""
@@ -116,8 +125,12 @@ class Sessions:
             self.close(client)
 
     def expire(self, unused: Iterable[tuple[int, int]]) -> int:
-        """Close those of the sessions `(id, rev)` that were not used after `rev`, and return how many. A write that was
-        under way when the expiry was proposed is before it in the log, so it keeps its session."""
+        """Close idle sessions, and return how many. `unused` has pairs of a session's id and the revision of its last
+        use, as the leader saw them when it proposed the expiry.
+
+        A session that was used again stays open. For example, the leader sees a last use at 50 and proposes the expiry
+        as entry 91, while a write of that session is still uncommitted at 90.
+        """
         expired = 0
         for client, rev in unused:
             session = self._sessions.get(client)
@@ -126,32 +139,36 @@ class Sessions:
         return expired
 
     def recall(self, client: int, seq: int, rev: int, owner: int = 0) -> bytes | None:
-        """The reply that write `seq` of session `client` got; None if the write is new. `rev` is its revision now.
+        """Return the stored reply if the write `seq` of the session `client` is a retry, or None if it is new. `rev` is
+        the revision of the entry that is being applied.
 
         Raises SessionExpired if `owner` has no such session, or if it has forgotten the reply.
         """
         session = self._sessions.get(client)
         if session is None or session.owner != owner:
+            # Opening a new session here would be unsafe: it would take a retry for a new write (dissertation §6.3).
             raise SessionExpired(
                 f"There is no session {client} (any more), so nothing was done now. It may have been done before."
             )
         reply = session.replies.get(seq)
         if reply is not None:
             session.rev = rev
-            self._record(client, session)
+            self._save(client, session)
         elif seq <= session.forgotten:
+            # A delayed copy of write 3 may arrive after its reply was dropped. It must not pass for a new write.
             raise SessionExpired(
                 f"Session {client} has forgotten its replies up to write {session.forgotten}, so nothing was done now."
             )
         return reply
 
     def has_applied(self, client: int, seq: int, owner: int = 0) -> bool:
-        """Whether write `seq` of the session `client` of `owner` was applied, or is too old ever to be."""
+        """Whether write `seq` of the session `client` of `owner` was applied, or is so old that it would be refused."""
         session = self._sessions.get(client)
         return session is not None and session.owner == owner and (seq in session.replies or seq <= session.forgotten)
 
     def keep(self, client: int, seq: int, rev: int, reply: bytes) -> None:
-        """Keep the `reply` to the new write `seq`, whose revision is `rev`. That write may have closed the session."""
+        """Store the `reply` to the new write `seq`, whose revision is `rev`, and drop old replies to make room. Does
+        nothing if that write has closed its own session."""
         session = self._sessions.get(client)
         if session is None:
             return
@@ -164,11 +181,11 @@ class Sessions:
         session.bytes += len(reply)
         session.rev = rev
         self._records.set(f"{_KIND}{client}/{seq}", reply)
-        self._record(client, session)
+        self._save(client, session)
         while self._long_bytes > LONG_REPLIES_BYTES_MAX:
             oldest = next(iter(self._long))
             self._forget_lowest(oldest, self._sessions[oldest])  # a long reply is its session's only one
-            self._record(oldest, self._sessions[oldest])
+            self._save(oldest, self._sessions[oldest])
 
     def _forget_lowest(self, client: int, session: Session) -> None:
         lowest = min(session.replies)
@@ -177,21 +194,21 @@ class Sessions:
         self._records.set(f"{_KIND}{client}/{lowest}", None)
 
     def _count_long(self, client: int, size: int) -> None:
-        """The replies of session `client` now have `size` bytes. If that is a long one, it is the last to be
-        dropped."""
+        """Update the accounting of long replies, now that the session `client` stores `size` bytes. If it has a long
+        reply, that reply becomes the most recently used, and so the last to be dropped."""
         self._long_bytes -= self._long.pop(client, 0)
         if size > REPLIES_BYTES_MAX:
             self._long[client] = size
             self._long_bytes += size
 
-    def _record(self, client: int, session: Session) -> None:
+    def _save(self, client: int, session: Session) -> None:
         self._count_long(client, session.bytes)
         owner = b",%d" % session.owner if session.owner else b""
         self._records.set(f"{_KIND}{client}", b"[%d,%d%b]" % (session.rev, session.forgotten, owner))
 
 
 def check_reply(reply: bytes) -> None:
-    """Raise TooLarge if `reply` is long. That is the rule of feature level 1."""
+    """Raise TooLarge if `reply` is over REPLIES_BYTES_MAX. At feature level 1, sessions don't store longer replies."""
     if len(reply) > REPLIES_BYTES_MAX:
         raise TooLarge(
             f"The reply has {len(reply)} bytes, where a session keeps {REPLIES_BYTES_MAX}, so nothing was done; "

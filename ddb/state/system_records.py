@@ -7,7 +7,7 @@ A record is a short compact JSON text under a name that begins with its kind:
     lease/14         its ttl in milliseconds, or [TTL, ID OF ITS USER]
     leased/KEY       the lease that KEY is attached to
     overdue/14       when lease 14 ends, by the lease clock
-    lease_clock      the milliseconds that leaders have counted
+    lease_clock      the reading of the lease clock in milliseconds (leases.py)
     user/NAME        [ID, HASH OF THE TOKEN, {PREFIX: RIGHT, …}]
 
 There is one record for each fact, so a write costs the same however many replies a session keeps, or keys a lease has.
@@ -25,12 +25,13 @@ Records = dict[str, bytes | None]
 
 
 def record_checksum(name: str, value: bytes) -> int:
-    """The CRC-32 of a record: of the name, LF and the value. Compact JSON holds no line feed."""
+    """The CRC-32 of a record's name and value. A line feed separates them, because compact JSON never contains one."""
     return crc32(b"%b\n%b" % (name.encode(), value))
 
 
 class SystemRecords:
-    """All system records. `growth` is what changes have added to the digest since it was last set to 0."""
+    """All system records. `growth` collects how much their changes alter the table's digest. The state machine adds it
+    to the digest after each batch, and resets it to 0."""
 
     def __init__(self, by_name: dict[str, bytes] | None = None) -> None:
         self.by_name: dict[str, bytes] = by_name or {}
@@ -52,10 +53,10 @@ class SystemRecords:
         self._changed[name] = value
 
     def take_changes(self) -> Records:
-        """What has changed since the last call (None: removed), for a checkpoint to write."""
+        """Return the records that changed since the last call, for a checkpoint to write. None marks a removed one."""
         changes, self._changed = self._changed, {}
         return changes
 
     def give_back(self, changes: Records) -> None:
-        """The checkpoint failed to write `changes`, so the next one gets them, too."""
+        """Take back the `changes` that a checkpoint failed to write, so that the next checkpoint writes them."""
         self._changed = {**changes, **self._changed}

@@ -15,20 +15,28 @@ from zlib import crc32
 from ddb.state.system_records import SystemRecords
 
 Row = tuple[bytes, int, int, int, int]
-"""The value (compact JSON), rev, created (a rev), version, checksum. A row is a plain tuple because the garbage
-collector skips those. A million objects would add 155 ms to each collection."""
+"""The data of one key: `(value, rev, created, version, checksum)`. A row is a plain tuple because the garbage collector
+skips tuples of bytes and numbers. A million objects of a class would add 155 ms to each collection."""
+
+# The positions in a `Row`, for code that needs only one field.
+VALUE: Final = 0
+REV: Final = 1
+CREATED: Final = 2
+VERSION: Final = 3
+CHECKSUM: Final = 4
 
 Rows = dict[str, Row | None]
 """Rows by key. None means that the key does not exist."""
 
 DIGEST_MASK: Final = 2**64 - 1
-"""The digest of a table is the sum of the squares of its rows' checksums. A change updates it without reading the
-other rows. In a sum without squares, two differences could cancel each other."""
+"""The *digest* of a table is the sum of the squares of its rows' checksums, cut to 64 bits. Members compare their
+digests to find corrupt data. Because it is a sum, a write can update it without reading the other rows. Without the
+squares, two wrong checksums could more easily cancel each other."""
 
 
 def checksum(key: str, value: bytes, rev: int, created: int, version: int) -> int:
-    """The CRC-32 of a row: of the key, LF, the value, LF, and `rev created version` in decimal. Compact JSON holds no
-    line feed, so different rows give different bytes."""
+    """The CRC-32 of a row's key and fields. Line feeds separate the key, the value and the numbers. Compact JSON holds
+    no line feed, so two different rows never give the same input."""
     return crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
 
 
@@ -45,7 +53,8 @@ class ReadableTable(Protocol):
         """The keys in the range with their rows. The iterator is valid until the next change."""
 
     def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
-        """The number of keys in the range. If there are more than `most`, any number above `most` will do."""
+        """The number of keys in the range. Counting may stop early: if the range has more than `most` keys, the result
+        is some number above `most`."""
 
 
 class Table(ReadableTable, Protocol):
@@ -54,28 +63,29 @@ class Table(ReadableTable, Protocol):
     system_records: SystemRecords
 
     digest: int
-    """Covers the rows and the system records. The state machine keeps it up to date."""
+    """A checksum of all rows and system records (see DIGEST_MASK). The state machine keeps it up to date."""
 
     recent: Rows
-    """The fast path for puts. The state machine may replace a row in this dict directly, instead of calling `row` and
-    `put`. It then calls `grown`. It never adds or removes a key here."""
+    """The rows that changed recently, exposed as a fast path for puts. The state machine may replace a row in this dict
+    directly, instead of calling `row` and `put`. It must then report the change in size to `grown`. It never adds or
+    removes a key in this dict."""
 
     cold: bool
     """Whether rows came from the disk lately, so that a `prefetch` is likely to save time."""
 
     def header(self, key: str) -> Row | None:
-        """Like `row`, but only `created`, the version and the checksum need be right. That is enough to replace the
-        row, and not enough to undo that."""
+        """A cheaper form of `row`, in which only `created`, the version and the checksum are sure to be right. A put
+        needs no more than these to overwrite the row. A write that may be undone needs the old value, too."""
 
     def put(self, key: str, row: Row, old: Row | None) -> None:
-        """Store `row` under `key`. `old` is the present row."""
+        """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""
 
     def remove(self, key: str, old: Row) -> None:
-        """Remove `key`. `old` is the present row."""
+        """Remove `key`, whose current row is `old`."""
 
     def grown(self, by_bytes: int) -> None:
-        """Account for values that were replaced in `recent`: together they are now `by_bytes` longer."""
+        """Record that the caller has replaced rows in `recent`, and that their values grew by `by_bytes` in total."""
 
     def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
-        """Load the rows of `keys` in one go, because they are about to be read one by one. Of those that are also
-        `overwritten`, only the `header` is."""
+        """Load the rows of `keys` together, because the caller is about to read them one by one. For the keys that are
+        also in `overwritten`, the caller will need only the `header`."""

@@ -1,10 +1,10 @@
-"""Users: who may do what, as every node knows it.
+"""Users: their names, the hashes of their tokens, and their rights.
 
 This is a part of the replicated state, so each node has it, also after a restart and from a snapshot.
 
 Invariants:
-- A user's id is the revision of the entry that made it, so no id is used twice, also if a name is.
-- `by_id` is never changed but replaced, so a look at it tells whether anything has changed.
+- A user's id is the revision of the entry that made it, so no id is used twice, even if a name is reused.
+- The dict `by_id` is replaced on each change, never mutated. So a caller can detect changes by comparing with `is`.
 - A write of a user is in the log as `["as", ID, COMMAND]`, and the rights are checked when that is applied. So no write
   is done after the right to do it was taken away, whichever node has received it.
 """
@@ -51,7 +51,7 @@ class Users:
         return user
 
     def with_token(self, token_hash: str) -> User | None:
-        """The user whose token has this hash, or the newest of several."""
+        """The user whose token has this hash, or None. If several users share the token, the newest one is returned."""
         return self._by_hash.get(token_hash)
 
     def require(self, id: int) -> User:
@@ -62,7 +62,7 @@ class Users:
         return user
 
     def add(self, id: int, name: str, token_hash: str, allow: dict[str, str]) -> None:
-        """Add a user. To add the same one again changes nothing. Raises BadRequest and Overloaded."""
+        """Add a user. Adding the same name and token again changes nothing. Raises BadRequest and Overloaded."""
         known = next((user for user in self.by_id.values() if user.name == name), None)
         if known is not None and known.token_hash != token_hash:
             raise BadRequest(f"There is a user {name!r} already; remove it first, or choose another name.")
@@ -72,8 +72,8 @@ class Users:
             self.change(User(id, name, token_hash, Rights({})), allow)
 
     def change(self, user: User, changes: dict[str, str]) -> User:
-        """Give `user` the rights in `changes`, where an empty one takes the right away. Returns the user as it is
-        now."""
+        """Apply `changes`, which maps prefixes to rights, and return the updated user. The right "" removes the right
+        that the user had for that prefix."""
         allow = {prefix: right for prefix, right in {**user.rights.by_prefix, **changes}.items() if right}
         changed = replace(user, rights=Rights(allow))
         self._set(changed)

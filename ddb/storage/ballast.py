@@ -1,12 +1,13 @@
-"""The ballast: a file without content, which keeps space for the time when the disk is full.
+"""The ballast: a file that only reserves disk space, which the node releases when the disk is full.
 
 A full disk must not be a dead end. To free space, people delete keys, and each deletion is written to the log before a
 checkpoint can shrink the data. To serve reads after a restart, the members must elect a leader, and each vote is
 written, too. So a write that finds no free space gives up a part of the ballast, and tries again.
 
 Invariants:
-- Each step gives up half of what is left, so that it lasts. The last bit goes only when a node starts.
-- A checkpoint that makes the file larger gets no more than half. The rest is for deletions.
+- A write that finds no space releases half of the remaining ballast, so that some is left for later writes. The last
+  1/32 is released only when the node starts.
+- A checkpoint that adds keys to the snapshot may use at most half of the ballast. The rest is kept for deletions.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from typing import Final
 from ddb.protocol.messages import FreeSpace
 from ddb.storage.disk import Disk
 
-BALLAST_BYTES: Final = 32 << 20  # more than the largest write and those beside it that may be on their way
-LAST_SHARE: Final = 32  # this part is for the next start
-LOW_SHARE: Final = 4  # with less than this part, not even deletions are taken
+BALLAST_BYTES: Final = 32 << 20  # enough for the largest write, plus other writes that are in flight with it
+LAST_SHARE: Final = 32  # 1/32 of the ballast is always kept, so that the node can start again
+LOW_SHARE: Final = 4  # with less than 1/4 of the ballast left, the node refuses even deletions
 
 
 class Ballast:
-    """The file `path`. It holds no space until `take` is called. Any thread may call it."""
+    """The ballast file at `path`. It reserves no space until `take` is called. Any thread may call the methods."""
 
     def __init__(self, disk: Disk, path: Path, size_bytes: int = BALLAST_BYTES) -> None:
         """Open the file, and release its space, because the start may need it. Raises OSError."""
@@ -47,15 +48,18 @@ class Ballast:
 
     def give(self) -> bool:
         """Release half of the held space, because a write ran out of it. Returns whether to try the write again."""
-        return self._keep(self.held_bytes // 2) > 0
+        return self._shrink_to(self.held_bytes // 2) > 0
 
     def lend(self, grows: bool) -> None:
-        """Release space for a checkpoint until `take` is called: half of the ballast if the checkpoint `grows` the
-        file, and otherwise all but the last share. `free_space` does not change."""
-        self.lent_bytes += self._keep(self.size_bytes // (2 if grows else LAST_SHARE))
+        """Release space for a checkpoint, until the next `take` reserves it again.
 
-    def _keep(self, size_bytes: int) -> int:
-        """Shrink to `size_bytes`, but not below the last share. Returns how many bytes were released."""
+        If the checkpoint `grows` the snapshot, the ballast shrinks to half of its full size. Otherwise it shrinks to
+        1/32. Lent space still counts as reserved, so `free_space` does not change.
+        """
+        self.lent_bytes += self._shrink_to(self.size_bytes // (2 if grows else LAST_SHARE))
+
+    def _shrink_to(self, size_bytes: int) -> int:
+        """Shrink to `size_bytes`, but not below 1/32 of the full size. Returns how many bytes were released."""
         with self._lock:
             given_bytes = self.held_bytes - max(size_bytes, self.size_bytes // LAST_SHARE)
             if self._handle is None or given_bytes <= 0:
@@ -71,15 +75,15 @@ class Ballast:
             while self._handle is not None and wanted > self.held_bytes and wanted * LAST_SHARE >= self.size_bytes:
                 try:
                     self._disk.allocate(self._handle, wanted)
-                    self._disk.fdatasync(self._handle)  # a start after a power failure needs it, too
+                    self._disk.fdatasync(self._handle)  # the reservation must survive a power failure
                     self.held_bytes = wanted
                 except OSError:
-                    self._disk.truncate(self._handle, self.held_bytes)  # it may have got a part
+                    self._disk.truncate(self._handle, self.held_bytes)  # the failed call may have allocated a part
                     wanted //= 2
             self.lent_bytes = 0
 
     def close(self) -> None:
-        """Leave the file as it is, so that its space is there at the next start. May be called twice."""
+        """Close the file. It keeps its size, so that the next start can use the space. May be called twice."""
         with self._lock:
             handle = self._handle
             self._handle = None

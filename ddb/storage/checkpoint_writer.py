@@ -1,7 +1,8 @@
 """Writing a checkpoint: a worker thread brings the snapshot file up to date.
 
-While Python code runs in this thread, the loop waits. So SQLite gets hundreds of rows with one statement
-(sqlite_rows.py), and there are pauses in between. The keys are sorted, so that SQLite fills one page after another.
+While this thread runs Python code, it holds the global lock, and the event loop has to wait. So it passes hundreds of
+rows to SQLite in one statement (sqlite_rows.py), and pauses in between. It sorts the keys, so that SQLite fills one
+page after another.
 """
 
 from __future__ import annotations
@@ -30,20 +31,20 @@ from ddb.storage.sqlite_snapshot import Meta, errors, translated
 
 logger = logging.getLogger(__name__)
 
-KEYS_AT_ONCE: Final = 512  # written with a few statements
-RUN_KEYS: Final = 2048  # sorted without a pause: under a millisecond
+KEYS_AT_ONCE: Final = 512  # how many keys are written between two pauses
+RUN_KEYS: Final = 2048  # how many keys are sorted between two pauses, which takes under a millisecond
 SAMPLED_EVERY: Final = 64
-COPIED_AT_ONCE: Final = 32  # few, because their values are in memory and may be large
+COPIED_AT_ONCE: Final = 32  # rows copied to a new file in one step; few, because their values may be large
 WRITER_CACHE_KIB: Final = 4 << 10  # the keys come in order, so few pages are needed twice
-UNUSED_PAGES_MIN: Final = 256  # 1 MiB, which the next checkpoint is likely to need
-SHRINK_PAGES: Final = 512  # given back in one step
+UNUSED_PAGES_MIN: Final = 256  # `shrink` leaves this many free pages (1 MiB) for the next checkpoint
+SHRINK_PAGES: Final = 512  # how many pages one call of `shrink` returns to the operating system
 
 
 class Checkpoint:
     """A running checkpoint. It writes the changed `rows`, the system `records` and an `extract` of the history to
     `file`, as the state `meta`. It also brings the `headers` of these rows up to date.
 
-    It calls `go_on()` every few hundred rows, which may raise to cancel it. On a full disk it calls
+    It calls `pause_or_cancel()` every few hundred rows, which may raise to cancel it. On a full disk it calls
     `lend_space(grows)`, which may free some of the ballast (ballast.py).
     """
 
@@ -56,7 +57,7 @@ class Checkpoint:
         extract: Extract,
         *,
         headers: HeaderCache,
-        go_on: Callable[[], None],
+        pause_or_cancel: Callable[[], None],
         lend_space: Callable[[bool], object],
     ) -> None:
         self.meta = meta
@@ -66,7 +67,7 @@ class Checkpoint:
         self._rows = rows
         self._extract = extract
         self._headers = headers
-        self._go_on = go_on
+        self._pause_or_cancel = pause_or_cancel
         self._lend_space = lend_space
 
     def __repr__(self) -> str:
@@ -107,7 +108,8 @@ class Checkpoint:
             closing(sqlite_snapshot.connect(file.disk, file.path)) as connection,
         ):
             connection.execute(f"PRAGMA cache_size=-{WRITER_CACHE_KIB}")
-            # This raises if there is no space to move the write-ahead log into the database. It must not grow then.
+            # First move SQLite's write-ahead log into the database. On a full disk this raises, which keeps the
+            # write-ahead log from growing further.
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
             try:
                 connection.execute("BEGIN IMMEDIATE")
@@ -131,9 +133,10 @@ class Checkpoint:
             connection.execute("BEGIN")
             connection.execute(f"PRAGMA max_page_count={old_pages}")  # beyond that, SQLite says that the disk is full
             writer = RowWriter(connection)
-            unchanged = (item for item in sqlite_snapshot.select_rows(old, file.path) if item[0] not in self._rows)
+            old_rows = sqlite_snapshot.select_rows(old, file.path)
+            unchanged = ((key, row) for key, row in old_rows if key not in self._rows)
             while some := dict(islice(unchanged, COPIED_AT_ONCE)):
-                self._go_on()
+                self._pause_or_cancel()
                 writer.write(list(some), some)
             sqlite_snapshot.write_records(connection, dict(sqlite_snapshot.select_records(old, file.path)))
             self._write_changes(connection, writer, Extract([], self.meta.applied, 0))
@@ -143,7 +146,7 @@ class Checkpoint:
     def _write_changes(self, connection: sqlite3.Connection, writer: RowWriter, extract: Extract) -> None:
         """Write what has changed, inside the open transaction, and commit it."""
         for keys in sorted_keys(self._rows):
-            self._go_on()
+            self._pause_or_cancel()
             self._headers.update(keys, self._rows)
             writer.write(keys, self._rows)
         sqlite_snapshot.write_records(connection, self.records)
@@ -170,8 +173,8 @@ def shrink(file: SnapshotFile) -> bool:
 
 
 def _empty_wal(connection: sqlite3.Connection, path: Path) -> bool:
-    """Move what was committed from the write-ahead log into the database, where it is durable, too. Returns whether
-    that was possible.
+    """Move the committed pages from SQLite's write-ahead log (WAL) into the database file, and truncate the WAL.
+    Returns whether that was possible.
 
     A full disk is no failure here, and neither is a reader that blocks the move. The commit is durable in the
     write-ahead log, and the next checkpoint tries again.
@@ -189,8 +192,11 @@ def _empty_wal(connection: sqlite3.Connection, path: Path) -> bool:
 
 
 def sorted_keys(rows: Rows) -> Iterator[list[str]]:
-    """The keys of `rows` in order, some hundred at a time. Sorting all at once would block the loop's thread. So this
-    sorts short runs, cuts all of them at the same sampled keys, and sorts one section after another."""
+    """Yield the keys of `rows` in order, a few hundred at a time.
+
+    One large sort would hold Python's global lock, and block the event loop. So this is a sample sort: it sorts short
+    runs of keys, picks boundary keys from them, and then sorts the keys between two boundaries at a time.
+    """
     keys = iter(rows)
     runs: list[list[str]] = []
     while run := sorted(islice(keys, RUN_KEYS)):

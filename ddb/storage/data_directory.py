@@ -9,12 +9,12 @@
     ddb.address     where such a node last listened
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
-    set-aside-…/    old data that the cluster does without, and why.txt
+    set-aside-…/    old data that the node no longer uses, with the reason in why.txt
     migration-…/    new files for the data of an old version, until they replace it (engine/migration.py)
     lock            locked while a process uses the directory
 
-The node's id is made with the directory. So a node whose disk was wiped is a new member, and has no right to the old
-one's vote.
+The node's id is created with the directory. So a node whose disk was wiped joins as a new member, and can't vote under
+its old id, whose votes and entries it has forgotten.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ from ddb.errors import CorruptLog, StartupError
 from ddb.storage.ballast import BALLAST_BYTES, Ballast
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, read_file, remove_database, replace_durably
 
-FORMAT: Final = 2  # of all that is in the directory
+FORMAT: Final = 2  # the version of the directory's layout and files
 STARTS_MAX: Final = 50
 RESTORING: Final = {"restoring": True}
-"""As `founding`, while `ddb restore` writes the snapshot. If that is interrupted, the next start removes it."""
+"""The value of `Identity.founding` while `ddb restore` writes the snapshot. If a start finds this value, the restore
+was interrupted, and the unfinished snapshot is removed."""
 START_ANEW: Final = (
     "Restore that file. If the other members have a majority without this node, move the whole directory away instead, "
     "and start the node again: it joins as a new member."
@@ -75,22 +76,25 @@ class Identity:
 
     id: str
     cluster: str | None = None
-    founding: dict[str, Any] | None = None  # the configuration of a cluster that it founds, until that is known
-    born: bool = False  # the log has been made: if it is missing later, it was lost
+    founding: dict[str, Any] | None = None  # the first configuration of the cluster, while this node is founding it
+    born: bool = False  # whether the log was ever created; if so, a missing log means lost data
     starts: tuple[str, ...] = ()  # the ids of this node's latest starts
-    seen: dict[str, tuple[str, str]] = field(default_factory=dict)  # the last start and address of other members
-    missing: str | None = None  # a start of this node that others know and this data does not
+    # For each other member: its latest known start, and its address.
+    seen: dict[str, tuple[str, str]] = field(default_factory=dict)
+    missing: str | None = None  # a start of this node that others saw but `starts` lacks: the data is an old copy
     aside: str | None = None  # the folder into which old data is being moved
 
 
 def is_start(word: object) -> TypeGuard[str]:
-    """Whether `word` is the id of a start: its number, and some characters that nobody else has."""
+    """Whether `word` is a valid id for one start of a node: a counter and a random suffix, such as "7-3fa85f64"."""
     return type(word) is str and START.fullmatch(word) is not None
 
 
 def lacks(starts: Sequence[str], seen: str) -> bool:
-    """Whether the data with these `starts` knows nothing of the start `seen`, and is not just too new to remember
-    it."""
+    """Whether a data directory that lists `starts` has missed the start `seen`, which shows that it is an old copy.
+
+    Only the latest STARTS_MAX starts are listed, so a start from before all of them does not count as missed.
+    """
     return seen not in starts and (not starts or _number(seen) >= min(map(_number, starts)))
 
 
@@ -108,7 +112,8 @@ class DataDirectory:
         new_id: Callable[[], str] = lambda: str(uuid.uuid4()),
         ballast_bytes: int = BALLAST_BYTES,
     ) -> None:
-        """Lock the directory `path`, made if it is not there, and read the identity, or make one with `new_id()`.
+        """Create the directory `path` if needed, lock it, and read its identity. A new directory gets the id
+        `new_id()`.
 
         Raises StartupError if it can't be written, is in use, or holds something else.
         """
@@ -132,7 +137,7 @@ class DataDirectory:
             raise
 
     def expect_log(self) -> None:
-        """Raise CorruptLog if there was a log and it is gone: the directory, or all files in it."""
+        """Raise CorruptLog if this node once had a log, but the log's folder is now missing or has no log files."""
         names = self._disk.list(self.log_path) if self._disk.exists(self.log_path) else []
         if self.identity.born and not any(name.endswith(".log") for name in names):
             raise CorruptLog(
@@ -147,7 +152,7 @@ class DataDirectory:
             self.save(changed)
 
     def save(self, identity: Identity) -> None:
-        """Make `identity` the directory's, durably."""
+        """Write `identity` to identity.json, durably. Raises StartupError if the disk refuses."""
         try:
             replace_durably(self._disk, self.path / "identity.json", encode_identity(identity))
         except OSError as error:
@@ -158,7 +163,8 @@ class DataDirectory:
         self.identity = identity
 
     def note(self, seen: dict[str, tuple[str, str]]) -> None:
-        """Remember the last start of each other member. On a full disk, that is written with the next change."""
+        """Remember the last start of each other member. If the write fails, the next change of the identity saves
+        it."""
         try:
             self.change(seen=seen)
         except StartupError as error:
@@ -166,13 +172,13 @@ class DataDirectory:
             self.identity = replace(self.identity, seen=seen)
 
     def accept(self, start: str) -> None:
-        """Count the data here as that of the `start` which it lacks."""
+        """Add the missed `start` to this node's list of starts, so that its data no longer counts as an old copy."""
         *before, present = self.identity.starts
         self.change(starts=(*before, start, present), missing=None)
 
     def set_aside(self, why: str, at_ms: int, id: str) -> Path:
-        """Move all data into a folder of its own, and begin anew in the same cluster as the node `id`. Returns the
-        folder.
+        """Move all data into a new `set-aside-…` folder, and return that folder. The directory then belongs to an empty
+        node with the given `id`, in the same cluster.
 
         If this is interrupted, either nothing has happened, or the next start finishes it. Raises OSError and
         StartupError.
@@ -195,7 +201,7 @@ class DataDirectory:
         reasons = {}
         for name in sorted(self._disk.list(self.path)):
             if name.startswith("set-aside-"):
-                with contextlib.suppress(OSError):  # these folders are the operator's, who may change them
+                with contextlib.suppress(OSError):  # the operator may have changed or removed the folder
                     why = read_file(self._disk, self.path / name / "why.txt")
                     reasons[self.path / name] = why.decode(errors="replace").strip()
         return reasons
@@ -208,13 +214,13 @@ class DataDirectory:
         fsync_directory(self._disk, self.path)
 
     def undo_restore(self) -> None:
-        """Make the directory empty again."""
+        """Remove the snapshot that an unfinished `ddb restore` has written."""
         remove_database(self._disk, self.store_path)
         fsync_directory(self._disk, self.path)
         self.change(founding=None)
 
     def close(self) -> None:
-        """Let another process use it."""
+        """Unlock the directory, so that another process can use it."""
         self.ballast.close()
         if self._lock is not None:
             self._disk.close(self._lock)
@@ -248,8 +254,9 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
     """Make the directory `path` if need be, readable by its owner alone, and lock it for this process. Returns the
     lock's handle.
 
-    `main_file` shows that the directory is a node's or a registry's. Raises StartupError if another process uses it, if
-    it can't be written, or if it holds something else: nobody should lose access to /tmp.
+    A directory that contains `main_file` is recognized as ddb's own. Raises StartupError if another process uses the
+    directory, if it can't be written, or if it holds unrelated files. The last check keeps a mistake such as
+    `--data-dir /tmp` from making a shared directory private.
     """
     try:
         disk.make_directory(path)

@@ -1,9 +1,10 @@
 """Files, as ddb uses them.
 
-The log, the snapshot, the data directory and the registry touch files only through a `Disk`. The simulator puts one in
-its place that tears, forgets and fills up (tools/sim/disk.py). Nothing here retries: every method may raise OSError.
+The log, the snapshot, the data directory and the registry touch files only through a `Disk`. The simulator substitutes
+a disk that tears writes, loses unsynced data and runs out of space (tools/sim/disk.py). Nothing here retries: every
+method may raise OSError.
 
-What was written is durable only after an fdatasync of its file, and a *name* only after an fsync of its directory.
+Written data is durable only after an fdatasync of its file, and a file's *name* only after an fsync of its directory.
 Before that, a crash may leave any subset of the written sectors, and any subset of the names (Pillai et al., "All File
 Systems Are Not Created Equal", OSDI 2014). So a file that must be whole is written under another name, synced and
 renamed: see `replace_durably`.
@@ -26,20 +27,20 @@ from urllib.parse import quote
 
 DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # to wait for another program that holds a lock on the file
 FLUSH_EVERY_S: Final = 0.01
-PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get the interpreter
+PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get Python's global lock
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 UNREADABLE: Final = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
-"""A read that fails with one of these has met a bad sector, or a wrong checksum of the file system."""
+"""The error numbers of a read that hit a bad sector, or a checksum error in the file system."""
 
 
 def _full_fsync(handle: int) -> None:
-    """Empty the disk's own cache, too. On macOS, fsync leaves data there, and a power cut would lose it."""
+    """Sync a file on macOS, where a plain fsync leaves data in the drive's cache, and a power cut would lose it."""
     try:
         fcntl.fcntl(handle, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined, unused-ignore]
     except OSError as error:
         if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
             raise
-        os.fsync(handle)  # this file system, such as one on the network, has no cache to empty
+        os.fsync(handle)  # some file systems, such as network ones, don't support F_FULLFSYNC
 
 
 _fsync = _full_fsync if hasattr(fcntl, "F_FULLFSYNC") else os.fsync
@@ -52,7 +53,7 @@ class Disk:
     # -- names
 
     def make_directory(self, path: Path) -> None:
-        """Make `path` and what is missing above it, durably. It may be there already."""
+        """Create the directory `path` and any missing parents, durably. It may exist already."""
         missing = [p for p in (path, *path.parents) if not p.exists()]
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for made in missing:
@@ -69,7 +70,7 @@ class Disk:
     def exists(self, path: Path) -> bool:
         """Whether there is a file or a directory at `path`."""
         try:
-            os.stat(path)  # since Python 3.14, Path.exists says no if it may not look
+            os.stat(path)  # not Path.exists, which since Python 3.14 returns False if permission is denied
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True
@@ -80,7 +81,7 @@ class Disk:
         return status.f_bavail * status.f_frsize
 
     def rename(self, old: Path, new: Path) -> None:
-        """Give `old` the name `new`, replacing what had it."""
+        """Rename `old` to `new`, replacing any file of that name."""
         os.rename(old, new)
 
     def remove(self, path: Path) -> None:
@@ -117,7 +118,7 @@ class Disk:
         return handle
 
     def close(self, handle: int) -> None:
-        """Give the handle back."""
+        """Close the file or directory that is open as `handle`."""
         os.close(handle)
 
     # -- contents
@@ -127,7 +128,7 @@ class Disk:
         return os.fstat(handle).st_size
 
     def drop_cache(self, handle: int) -> None:
-        """Let the next reads come from the medium, not from memory, if the system can do that."""
+        """Drop the file from the operating system's cache, if possible, so that the next reads come from the disk."""
         if sys.platform != "darwin" and hasattr(os, "posix_fadvise"):
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -156,10 +157,10 @@ class Disk:
             try:
                 os.posix_fallocate(handle, 0, size)
                 if os.fstat(handle).st_blocks * 512 >= size:
-                    return  # ZFS only looks whether there is space, and takes none
+                    return  # the check is for ZFS, where posix_fallocate succeeds without reserving space
             except OSError as error:
                 if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS):
-                    raise  # else this file system can't do that
+                    raise  # the three errors above only mean that the file system lacks posix_fallocate
         write_all(self, handle, os.urandom(size), 0)  # zeros might be compressed to nothing
 
     def fdatasync(self, handle: int) -> None:
@@ -171,13 +172,14 @@ class Disk:
     def database(self, path: Path) -> sqlite3.Connection:
         """A connection, in autocommit mode, to the SQLite database in the existing file `path`. Raises sqlite3.Error.
 
-        As long as there is one, nobody in this process may close another descriptor of the file. POSIX would then take
-        all locks that the process has on it, and another program that looks into the database would remove the
-        write-ahead log that this one writes to.
+        While the connection is open, this process must not close any other descriptor of the file. POSIX would then
+        release all of the process's locks on the file. Another program that opens the database would think that it is
+        alone, and remove the write-ahead log that this connection writes to.
         """
-        name = quote(os.fsencode(os.path.abspath(path)))  # it need not be UTF-8
+        name = quote(os.fsencode(os.path.abspath(path)))  # a path may contain bytes that are not UTF-8
         return sqlite3.connect(
-            f"file://{name}?mode=rw",  # the empty host: `file://tmp/x` would name a host
+            # With an explicit empty host, because a path such as //tmp/x would be read as one.
+            f"file://{name}?mode=rw",
             uri=True,
             isolation_level=None,
             check_same_thread=False,
@@ -186,11 +188,14 @@ class Disk:
 
     @contextlib.contextmanager
     def flushing(self, path: Path, handle: int) -> Iterator[None]:
-        """While this is open, a thread writes the database in the file `path`, which is open as `handle`, to the medium
-        a little at a time. Otherwise SQLite would do that with a single fsync, and the log's next one would wait behind
+        """Sync the database at `path` every few milliseconds, on a background thread, for the duration of the `with`
+        block. `handle` is the open database file.
+
+        Otherwise SQLite would sync a whole checkpoint at once, and the next fsync of the Raft log would wait behind
         hundreds of megabytes.
 
-        Raises OSError at the end if that failed, because the system might report the failure to nobody else.
+        Raises OSError at the end if a sync failed. The system may report such a failure only once, so SQLite's own
+        fsync might not see it.
         """
         ended = threading.Event()
         failures: list[OSError] = []
@@ -199,9 +204,10 @@ class Disk:
             try:
                 while not ended.wait(FLUSH_EVERY_S):
                     try:
-                        wal = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)  # SQLite's locks are on another file
+                        # Closing this descriptor is safe, because SQLite holds no locks on the -wal file.
+                        wal = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)
                     except OSError:
-                        pass  # it is not there, or no descriptor is left; SQLite syncs it in any case
+                        pass  # the file is missing, or no descriptor is free; SQLite syncs it at the commit
                     else:
                         try:
                             _fdatasync(wal)
@@ -223,7 +229,7 @@ class Disk:
 
 
 def pause() -> None:
-    """Let the loop's thread have the interpreter. A worker should do that after each few hundred rows."""
+    """Sleep briefly, so that the event loop gets Python's global lock. Workers call this every few hundred rows."""
     time.sleep(PAUSE_S)
 
 
@@ -271,7 +277,7 @@ def replace_durably(disk: Disk, path: Path, data: bytes) -> None:
     beside = path.with_suffix(".new")
     handle = disk.open(beside)
     try:
-        disk.truncate(handle, 0)  # what an interrupted call left
+        disk.truncate(handle, 0)  # an interrupted earlier call may have left data in this file
         write_all(disk, handle, data, 0)
         disk.fdatasync(handle)
     finally:

@@ -1,11 +1,13 @@
 """The headers of rows that checkpoints have written, so that a plain put need not read the row that it replaces.
 
 A row's *header* is all that such a put needs of it: `created`, `version` and the checksum. A row in a dict takes 420
-bytes besides its value. Here, a header takes its key and some 20 bytes, because many share one string, a *bucket*:
+bytes besides its value. In this cache, a header takes only about 20 bytes besides its key, because many headers are
+packed into one byte string, a *bucket*:
 
     FF key FE created version checksum FF key FE …
 
-The bytes FF and FE never occur in UTF-8. The newest headers of a bucket come first, and a full one loses the last.
+The bytes FF and FE can serve as separators because they never occur in UTF-8. The newest header of a bucket comes
+first, and a full bucket drops its oldest.
 
 Invariant: a header here is that of the key's newest row, unless the key has changed since the last checkpoint began. So
 the store asks only for unchanged keys, and a running checkpoint may update the headers of its keys from its own thread.
@@ -17,15 +19,15 @@ from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
-from ddb.state.table import Row, Rows
+from ddb.state.table import CHECKSUM, CREATED, VERSION, Row, Rows
 
 BUCKET_BYTES_MAX: Final = 1024
-HEADER_BYTES_MAX: Final = 256  # a longer key would push many others out
-BUCKET_OVERHEAD_BYTES: Final = 120  # of a string in a dict
+HEADER_BYTES_MAX: Final = 256  # a longer header is not cached, because it would push many others out
+BUCKET_OVERHEAD_BYTES: Final = 120  # the memory that Python needs for a bucket, besides its content
 
 
 class HeaderCache:
-    """Takes at most about `bytes_max` bytes of memory."""
+    """A cache of row headers that takes at most about `bytes_max` bytes of memory."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bucket_count = max(1, bytes_max // (BUCKET_BYTES_MAX + BUCKET_OVERHEAD_BYTES))
@@ -38,7 +40,7 @@ class HeaderCache:
         return self._bytes + BUCKET_OVERHEAD_BYTES * len(self._buckets)
 
     def get(self, key: str) -> Row | None:
-        """The row of `key` with an empty value and the revision 0, or None if nothing is known of it."""
+        """The header of `key`, as a row with an empty value and the revision 0. Returns None if it is not cached."""
         name = b"\xff%b\xfe" % key.encode()
         _, found, rest = self._buckets.get(crc32(name) % self._bucket_count, b"").partition(name)
         if not found:
@@ -47,7 +49,8 @@ class HeaderCache:
         return b"", 0, int(created), int(version), int(crc)
 
     def update(self, keys: Iterable[str], rows: Rows) -> None:
-        """Remember the headers that `keys` have in `rows` (None: removed). One thread at a time may call this."""
+        """Cache the headers of `keys`, taken from `rows`. A key whose row is None is dropped from the cache. Only one
+        thread at a time may call this."""
         buckets = self._buckets
         for key in keys:
             name = b"\xff%b\xfe" % key.encode()
@@ -56,7 +59,7 @@ class HeaderCache:
             before, _, rest = old.partition(name)
             _, mark, after = rest.partition(b"\xff")
             row = rows[key]
-            header = b"" if row is None else b"%b%d %d %d" % (name, row[2], row[3], row[4])
+            header = b"" if row is None else b"%b%d %d %d" % (name, row[CREATED], row[VERSION], row[CHECKSUM])
             new = b"".join((header if len(header) <= HEADER_BYTES_MAX else b"", before, mark, after))
             if len(new) > BUCKET_BYTES_MAX:
                 new = new[: new.rfind(b"\xff", 0, BUCKET_BYTES_MAX + 1)]

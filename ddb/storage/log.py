@@ -1,4 +1,10 @@
-"""The replicated log on disk. Everything that a node makes durable, and when:
+"""The replicated log on disk, with the member's term and vote: the persistent state of Raft's Figure 2.
+
+A member must not forget what it has promised (Raft dissertation §3.8). Suppose that leader A and follower B have an
+entry, so that A commits it. If B lost the entry in a power cut, B and C could elect a leader without it. If B forgot
+its vote, it could vote twice in one term, and there could be two leaders.
+
+This table lists everything that a node makes durable, and when:
 
     what                        durable before                      how
     entries, terms, votes       anybody hears that they are saved   `Log.sync`: one fdatasync for all that waited
@@ -7,14 +13,16 @@
     a received snapshot         it replaces the old one             IncomingFile.verify, sqlite_snapshot.put_in_place
     identity.json               the node acts on it                 disk.replace_durably: written beside, then renamed
 
-A failed fsync is never retried, because nobody knows then what the disk holds. The process ends instead.
+A failed fsync is never retried. The system may have discarded the unwritten data, so a second fsync could report
+success for entries that are lost. The process ends instead.
 
 The log is a series of files, the segments `00000001.log` and on, with one record a line (log_record.py). log_segment.py
 writes one segment, and recovers it after a crash. log_writer.py decides which thread calls `sync`.
 
 Invariants:
-- Records are only ever appended. If a new leader overwrites entries, a later record says so.
-- Every read compares the checksum, so a batch comes back as it was written or not at all.
+- Records are only ever appended, so a crash can't damage records that are already durable. If a new leader overwrites
+  entries, a later `Cut` record declares them void.
+- Every read compares the checksum. Otherwise a leader could copy a flipped bit from its disk to a follower.
 - On a full disk, records wait in memory, and are written at the same offset later.
 """
 
@@ -24,6 +32,7 @@ import contextlib
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.protocol.messages import Batch, HardState
@@ -33,17 +42,24 @@ from ddb.storage.log_record import Cut, Header, Record, encode, encode_group
 from ddb.storage.log_segment import RESERVE_BYTES, Segment, corrupt, disk_full
 from ddb.wire import LF
 
+# Positions in the pair (index, term) that identifies an entry.
+INDEX: Final = 0
+TERM: Final = 1
+
 
 class Log:
     """The log in `directory`, which is recovered or created. A context manager.
 
     One thread calls `write`, `sync` and `close`. Other threads may call `read` and `drop_below`, which see only what
-    is durable. `base` and `last` are (index, term): of the entry before the first batch, and of the last entry.
-    `batches` is what was recovered, without `data` and `commands`, until the first write.
+    is durable. `base` is the (index, term) of the entry before the first batch, and `last` that of the last entry.
+    `batches` lists the batches found at the start, without their `data` and `commands`. The first write empties that
+    list.
     """
 
     def __init__(self, directory: Path, disk: Disk | None = None, segment_bytes_max: int = 16 << 20) -> None:
-        """A segment that has `segment_bytes_max` is full. Raises CorruptLog if what was durable is damaged, and
+        """Open the log. A new segment begins when the last one reaches `segment_bytes_max`.
+
+        Raises CorruptLog if durable records are damaged, and
         StartupError if the directory can't be used."""
         self.hard_state = HardState()
         self.base = (0, 0)
@@ -58,9 +74,11 @@ class Log:
             raise StartupError(f"the log in {directory} can't be used: {error}") from error
         self._segment_bytes_max = segment_bytes_max
         self._reserve_bytes = min(RESERVE_BYTES, segment_bytes_max // 4)
-        self._lock = threading.Lock()  # over segments, their places and base: held for microseconds, or one read
-        self._waiting: list[tuple[Record, bytes]] = []  # for the next sync
-        self._end = self.last  # of the log, including the waiting records
+        # Protects `segments`, their `places`, and `base`. It is never held during an fsync, so readers don't wait for
+        # one.
+        self._lock = threading.Lock()
+        self._waiting: list[tuple[Record, bytes]] = []  # records, with their JSON, that the next sync writes
+        self._end = self.last  # like `last`, but including the records that wait for the next sync
         self._is_segment_due = False
         self._unusable: str | None = None
 
@@ -75,25 +93,27 @@ class Log:
     def _recover(self) -> list[Batch]:
         """Read all segments, or create the first one. Returns the log's batches. Raises CorruptLog and OSError."""
         numbers = log_segment.list_segments(self._disk, self._path)
+        # The last process may have died before a new segment's name was durable. If entries went into that segment now,
+        # a power cut could lose the whole file.
         fsync_directory(self._disk, self._path)
         if not numbers:
             self.segments.append(log_segment.create(self._disk, self._path, Header(1, self.hard_state, self.base)))
             return []
         batches: dict[int, Batch] = {}  # by first index, including those that a later record cuts off
 
-        def take(record: Record, offset: int, line_bytes: int) -> None:
-            self._take(record, offset, line_bytes)
+        def register(record: Record, offset: int, line_bytes: int) -> None:
+            self._register(record, offset, line_bytes)
             if isinstance(record, Batch):
                 batches[record.first] = record
 
         try:
             for number in range(numbers[0], numbers[-1] + 1):
                 path = log_segment.segment_path(self._path, number)
-                if number not in numbers:
+                if number not in numbers:  # the missing segment may hold entries that this member has acknowledged
                     raise corrupt(path, 0, "the file is missing")
                 segment = Segment(number, path, self._disk.open(path))
                 self.segments.append(segment)
-                log_segment.recover(self._disk, segment, take, is_last=number == numbers[-1])
+                log_segment.recover(self._disk, segment, register, is_last=number == numbers[-1])
         except BaseException:
             for segment in self.segments:
                 self._disk.close(segment.handle)
@@ -105,12 +125,15 @@ class Log:
     def write(
         self, hard_state: HardState | None, batches: Sequence[Batch] = (), reset: tuple[int, int] | None = None
     ) -> None:
-        """Add to the group that the next `sync` makes durable, in this order: `hard_state`, `reset`, `batches`.
+        """Queue records for the next `sync`, in this order: `hard_state` (term, vote and commit index), `reset`,
+        `batches`.
 
-        A batch that begins at or below the last index replaces all entries from there on. `reset` (index, term) says
-        that the log continues after a snapshot.
+        A batch that begins at or below the last index replaces all entries from there on. `reset` is the (index, term)
+        of an installed snapshot, after which the log continues (Raft §7).
         """
-        self.batches = []  # whatever opened the log has read them by now
+        self.batches = []  # free the recovered batches, which the caller needed only at the start
+        # The term goes first. A crash may keep only the start of a group, and must not leave entries of term 5 in a log
+        # whose current term is still 4.
         if hard_state is not None:
             self._waiting.append((hard_state, encode(hard_state)))
         if reset is not None:
@@ -119,10 +142,12 @@ class Log:
             first = batch.first
             term = batch.term
             data = batch.data
-            if first <= self._end[0]:
+            if first <= self._end[INDEX]:
+                # A new leader overrules uncommitted entries (Raft §5.3). If this log has 1 to 9 and the leader sends
+                # another 7, a `Cut` records that the old 7 to 9 are void. Without it, a restart would find two 7s.
                 self._cut(self._ending_at(first - 1))
-            invariant(first == self._end[0] + 1, "a batch begins right after the log's last entry")
-            invariant(term >= self._end[1], "terms never go back along the log")
+            invariant(first == self._end[INDEX] + 1, "a batch begins right after the log's last entry")
+            invariant(term >= self._end[TERM], "terms never go back along the log")
             invariant(LF not in data and data[:1] == b"{", "a batch's data is one JSON object without a line feed")
             self._end = (batch.last, term)
             self._waiting.append((batch, data))
@@ -133,7 +158,7 @@ class Log:
         self._waiting.append((record, encode(record)))
 
     def _ending_at(self, index: int) -> tuple[int, int]:
-        """The last entry up to `index` that ends a batch, and its term."""
+        """The (index, term) at which the last batch ends that lies wholly at or before `index`."""
         for record, _ in reversed(self._waiting):
             if isinstance(record, Batch) and record.last <= index:
                 return record.last, record.term
@@ -149,8 +174,8 @@ class Log:
     def sync(self) -> None:
         """Make everything written since the last sync durable: one write, one fdatasync.
 
-        Raises ReadOnly if the disk is full. The group is kept, and the call may be repeated. After an OSError, the log
-        can't be written any more, and the process must end.
+        The records of one sync are called a *group*. Raises ReadOnly if the disk is full. The group is then kept, and
+        the call may be repeated. After an OSError, the log can't be written any more, and the process must end.
         """
         waiting = self._waiting
         if not waiting:
@@ -163,31 +188,36 @@ class Log:
             lines = encode_group([data for _, data in waiting], offset)
             active.append(self._disk, b"".join(lines), self._reserve_bytes)
         except OSError as error:
+            # This group may be missing on the disk. A later group would be acknowledged with a hole before it.
             self._unusable = str(error)
             raise
-        with self._lock:  # let readers see it, now that it is durable
+        with self._lock:  # the group is durable, so `read` may find it from now on
             for position, line in enumerate(lines):
-                self._take(waiting[position][0], offset, len(line))
+                record, _ = waiting[position]
+                self._register(record, offset, len(line))
                 offset += len(line)
         self._waiting = []
 
-    def _take(self, record: Record, offset: int, line_bytes: int) -> None:
-        """Account for the next durable record of the last segment. Raises ValueError if it is out of place."""
+    def _register(self, record: Record, offset: int, line_bytes: int) -> None:
+        """Update the state in memory for a durable record at `offset` of the last segment. Both `sync` and recovery use
+        this, so a restart arrives at the same state. Raises ValueError if the record does not fit the log so far."""
         if type(record) is Batch:
-            if record.first != self.last[0] + 1 or record.last < record.first:
-                raise ValueError(f"batch {record.first}..{record.last} after entry {self.last[0]}")
-            if record.term < self.last[1]:
-                raise ValueError(f"batch of term {record.term} after term {self.last[1]}")
+            if record.first != self.last[INDEX] + 1 or record.last < record.first:
+                raise ValueError(f"batch {record.first}..{record.last} after entry {self.last[INDEX]}")
+            if record.term < self.last[TERM]:
+                raise ValueError(f"batch of term {record.term} after term {self.last[TERM]}")
             self.segments[-1].places[record.first] = (record.last, record.term, offset, line_bytes)
             self.last = (record.last, record.term)
         elif type(record) is HardState:
             self.hard_state = record
         elif type(record) is Cut:
-            self._take_cut(record)
+            self._register_cut(record)
         elif type(record) is Header:
-            self._take_header(record)
+            self._register_header(record)
 
-    def _take_cut(self, cut: Cut) -> None:
+    def _register_cut(self, cut: Cut) -> None:
+        """Forget the batches after the entry that `cut` names. If the log does not have that entry, it came with a
+        snapshot: all batches are forgotten, and the log begins after it (Raft §7)."""
         self.last = (cut.index, cut.term)
         for segment in reversed(self.segments):
             while segment.places:
@@ -196,7 +226,7 @@ class Log:
                 segment.places.popitem()
         self.base = self.last
 
-    def _take_header(self, header: Header) -> None:
+    def _register_header(self, header: Header) -> None:
         if header.segment != self.segments[-1].number:
             raise ValueError(f"this is segment {header.segment} under another's name")
         if len(self.segments) == 1:
@@ -211,13 +241,16 @@ class Log:
         active = self.segments[-1]
         if active.end < self._segment_bytes_max and not (self._is_segment_due and active.places):
             return active
-        try:  # first, so that no torn group can stand before a new segment
+        # Trim and sync the old segment before the new one exists. Recovery accepts a torn write only in the last
+        # segment, so leftovers of a failed write at the end of an older one would look like damage.
+        try:
             active.finish(self._disk)
             self._disk.fdatasync(active.handle)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
             raise disk_full(active.path) from error
+        # The header repeats the term and the vote. Otherwise dropping the old segments would drop the vote, too.
         fresh = log_segment.create(self._disk, self._path, Header(active.number + 1, self.hard_state, self.last))
         with self._lock:
             self.segments.append(fresh)
@@ -229,12 +262,13 @@ class Log:
         self._is_segment_due = True
 
     def close(self) -> None:
-        """Cut the reserve off and close the files. What was written but not synced is lost. May be called twice."""
+        """Cut off the unused space at the end of the files, and close them. What was written but not synced is lost.
+        May be called twice."""
         segments = self.segments
         self.segments = []
         for segment in segments:
             if self._unusable is None:
-                with contextlib.suppress(OSError):  # a leftover reserve does no harm
+                with contextlib.suppress(OSError):  # recovery ignores unused space that is left over
                     segment.finish(self._disk)
             self._disk.close(segment.handle)
         self._unusable = self._unusable or "it is closed"
@@ -251,30 +285,36 @@ class Log:
             for segment in reversed(self.segments):
                 place = segment.places.get(first)
                 if place is not None:
-                    return segment.payload_at(self._disk, place[2], place[3])
-            oldest = self.base[0] + 1
+                    _, _, offset, line_bytes = place
+                    return segment.payload_at(self._disk, offset, line_bytes)
+            oldest = self.base[INDEX] + 1
         raise Compacted(f"the log keeps no batch that begins at {first}; it begins at {oldest}", oldest=oldest)
 
     def last_before(self, newest_bytes: int) -> int:
-        """The last index before the newest segments that hold `newest_bytes` together."""
+        """Skip the newest segments until they add up to `newest_bytes`, and return the last index before them."""
         for segment in reversed(self.segments):
             if newest_bytes <= 0 and segment.last:
-                return segment.last[0]
+                return segment.last[INDEX]
             newest_bytes -= segment.end
-        return self.base[0]
+        return self.base[INDEX]
 
     def drop_below(self, index: int) -> tuple[int, int]:
         """Remove the segments that hold no entry past `index`, except the active one. Returns the new `base`.
 
-        Removing a big file takes milliseconds, so a worker thread should do it. Raises OSError if a file can't be
-        removed. It and all later ones stay, because a log with a gap can't be read again.
+        This is log compaction (Raft §7). A durable snapshot must cover `index`, or a crash would lose these entries.
+        Removing a big file takes milliseconds, so a worker thread should do it.
+
+        Raises OSError if a file can't be removed. That file and all later ones stay, because recovery refuses a log
+        with a gap.
         """
         while True:
             with self._lock:
                 oldest = self.segments[0]
-                if oldest is self.segments[-1] or (oldest.last or self.base)[0] > index:
+                if oldest is self.segments[-1] or (oldest.last or self.base)[INDEX] > index:
                     return self.base
-            # A directory whose sync failed is not synced again. The next call then finds no file here, and fails too.
+            # Each removal is made durable before the next, or a crash could bring back segment 1 without segment 2. If
+            # the fsync fails, the segment stays in the list. The next call then fails at `remove`, and so never retries
+            # the fsync.
             self._disk.remove(oldest.path)
             fsync_directory(self._disk, self._path)
             with self._lock:

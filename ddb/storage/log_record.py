@@ -5,13 +5,13 @@ r"""The records of the log, one line of text each.
 
 - LENGTH: how many bytes the JSON has. It contains no line feed.
 - GROUP: where in the file the record's *group* begins. One fdatasync makes a group durable, and the next group is
-  written after it. So a record whose group begins at 500 proves that all bytes before 500 were durable. That tells
-  damage from a write that a crash tore.
+  written after it. So a record whose group begins at 500 proves that all bytes before 500 were durable. Recovery uses
+  that to tell real damage from a write that a crash tore.
 - CRC: CRC-32 of `GROUP SPACE JSON`, in hexadecimal.
 
-A string in a client's value may look like a record, with a correct checksum. But no JSON string contains `{"` and a
-letter, because a letter can't follow the quote that ends it. Each record's JSON begins with that, and `search` looks
-for it.
+A client could store a string that looks like a record, with a correct checksum. `search` is not fooled by that, because
+it requires the JSON to begin with `{"` and a letter. Inside a JSON string, that quote would be escaped, and the quote
+that ends a string is never followed by a letter.
 
 The JSON is one of these:
 
@@ -35,7 +35,7 @@ from ddb import wire
 from ddb.protocol.messages import Batch, Configuration, HardState
 
 FORMAT: Final = 2
-FILL: Final = b"\n"  # what reserved space is filled with: a blank line is no record, and the file stays text
+FILL: Final = b"\n"  # fills the space reserved for later records; blank lines keep the file readable as text
 
 _PREFIX = re.compile(rb"([1-9][0-9]{0,9}) (0|[1-9][0-9]{0,11}) ([0-9a-f]{8}) (?=\{)")
 _BEGINNING = re.compile(_PREFIX.pattern + rb'(?=\{"[a-z])')
@@ -44,7 +44,8 @@ _BATCH = re.compile(rb'\{"first":([0-9]+),"last":([0-9]+),"term":([0-9]+),"at":(
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A record as it lies in its file: bytes `start` to `end`, the LF included, in the group that begins at `group`."""
+    """One record in a file. It takes the bytes from `start` up to `end`, including its line feed. `group` is the offset
+    at which its group begins, and `payload` is its JSON."""
 
     start: int
     end: int
@@ -54,7 +55,8 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """A segment's first record: what was true when it began, so that the segments before it may go.
+    """A segment's first record. It repeats the term, the vote and the log's position, so that older segments can be
+    deleted.
 
     `after` is the (index, term) of the entry that precedes the segment's first batch.
     """
@@ -100,9 +102,9 @@ def line_at(buffer: bytes, start: int) -> Line | None:
 
 
 def lines(buffer: bytes) -> Iterator[Line]:
-    """The records from the beginning of `buffer` on, as far as each follows from the one before.
+    """Yield the records from the beginning of `buffer`, and stop at the first one that is invalid or out of place.
 
-    Each belongs to the group of the one before, or begins a group of its own.
+    A record is in place if it belongs to the same group as the previous record, or begins a new group.
     """
     at = 0
     group = 0
@@ -115,10 +117,10 @@ def lines(buffer: bytes) -> Iterator[Line]:
 
 
 def search(buffer: bytes, start: int) -> Iterator[Line]:
-    """All valid records from `start` of `buffer` on, whatever is between them."""
+    """Yield all valid records from the offset `start` of `buffer` on, skipping any damaged bytes between them."""
     at = start
     while (match := _BEGINNING.search(buffer, at)) is not None:
-        at = match.start() + 1  # digit by digit: a record's LENGTH may follow digits that are garbage
+        at = match.start() + 1  # advance by one byte only: garbage digits may precede a record's real LENGTH
         line = line_at(buffer, match.start())
         if line is not None:
             yield line
@@ -127,7 +129,7 @@ def search(buffer: bytes, start: int) -> Iterator[Line]:
 
 def encode(record: Header | HardState | Cut) -> bytes:
     """The JSON of `record`. A batch needs no encoding: it is its `data`."""
-    if isinstance(record, HardState):  # nearly every group has one
+    if isinstance(record, HardState):  # a fast path, because nearly every group has a HardState
         return b'%b,"commit":%d}' % (_term_and_vote(record.term, record.vote), record.commit)
     if isinstance(record, Cut):
         return wire.encode({"cut": {"index": record.index, "term": record.term}})
@@ -137,20 +139,21 @@ def encode(record: Header | HardState | Cut) -> bytes:
 
 @lru_cache(1)
 def _term_and_vote(term: int, vote: str | None) -> bytes:
-    """The JSON of a HardState up to its commit index, which alone changes often."""
+    """The start of a HardState's JSON, with the term and the vote. It is cached, because these two seldom change."""
     return wire.encode({"term": term, "vote": vote})[:-1]
 
 
 def decode(payload: bytes) -> Record:
-    """The record that `payload` is; a batch of entries without `commands` and `data`, for its bytes stay in the file.
+    """Decode the JSON of one record. A batch comes back without `commands` and `data`, which are read on demand.
 
-    Raises ValueError if it is none of them.
+    Raises ValueError if `payload` is not a record.
     """
     match = _BATCH.match(payload)
     try:
         if match is not None:
-            first, last, term, at_ms = map(int, match.groups()[:4])
-            is_plain = match[5] == b"entries"
+            *numbers, kind = match.groups()
+            first, last, term, at_ms = map(int, numbers)
+            is_plain = kind == b"entries"
             config = None if is_plain else Configuration.from_json(json.loads(payload)["config"])
             return Batch(first, last, term, b"", at_ms, None, config)
         value = json.loads(payload)

@@ -14,8 +14,8 @@ Invariants:
 - A segment gets its name only when its header is durable. Until then it is called `00000001.new`, and is removed after
   a crash.
 - Recovery can be interrupted at any point and repeated.
-- What recovery reads is durable: it syncs names and contents first, and then reads past the cache. A failed fsync
-  leaves bytes in the cache that look saved and never will be.
+- Recovery trusts only durable data: it syncs the files first, and then reads from the disk, not from the system's
+  cache. After a failed fsync, that cache may hold bytes that look saved but will never reach the disk.
 """
 
 from __future__ import annotations
@@ -32,17 +32,20 @@ from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, replace_durably, write_
 from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
 RESERVE_BYTES: Final = 1 << 20
-RESERVE_PIECE_BYTES: Final = 64 << 10  # Linux caches what one call writes as a unit, and each fdatasync walks all of it
+# The reserve is written in pieces of this size. Linux may cache one large write as a single unit, and each later
+# fdatasync would have to process all of it.
+RESERVE_PIECE_BYTES: Final = 64 << 10
 LARGE_WRITE_BYTES: Final = 48 << 10
 
 _log = logging.getLogger(__name__)
 
-Place = tuple[int, int, int, int]  # a batch's last index and term, its line's offset and its line's bytes
+Place = tuple[int, int, int, int]  # where a batch is: (last index, term, offset in the file, length in bytes)
 
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """The open file `number`. `end` is where its last durable record ends; up to `reserved` it has been written.
+    """One open file of the log. Its durable records end at the offset `end`. The space from there up to `reserved` is
+    filled with line feeds, for later records to overwrite.
 
     `places` maps each batch's first index to its place in the file. It is always in ascending order, because a dict
     keeps the order of insertion, and a cut removes the later batches before others are added.
@@ -54,12 +57,15 @@ class Segment:
     end: int = 0
     reserved: int = 0
     places: dict[int, Place] = field(default_factory=dict)
-    may_reserve: bool = True  # until the disk has been full
+    may_reserve: bool = True  # becomes False once a write finds the disk full
 
     @property
     def last(self) -> tuple[int, int] | None:
-        """The (index, term) of its last entry."""
-        return self.places[next(reversed(self.places))][:2] if self.places else None
+        """The (index, term) of the segment's last entry, or None if it has no entries."""
+        if not self.places:
+            return None
+        index, term, _, _ = self.places[next(reversed(self.places))]
+        return index, term
 
     def append(self, disk: Disk, data: bytes, reserve_bytes: int) -> None:
         """Put `data` at the end, durably, and reserve more space if it doesn't fit into the reserve.
@@ -80,8 +86,10 @@ class Segment:
             if error.errno not in NO_SPACE:
                 raise
             self.may_reserve = False
-            with contextlib.suppress(OSError):  # some file systems need space to truncate; the next try overwrites it
-                disk.truncate(self.handle, self.end)  # a part of a group that was never acknowledged: not a torn tail
+            # Remove the part of the group that was written, so that recovery does not report a torn write. Some file
+            # systems need space even to truncate; then the next attempt overwrites that part.
+            with contextlib.suppress(OSError):
+                disk.truncate(self.handle, self.end)
                 self.reserved = self.end
             if reserves:
                 self.append(disk, data, 0)
@@ -103,7 +111,7 @@ class Segment:
         return line.payload
 
     def finish(self, disk: Disk) -> None:
-        """Cut the unused reserve off."""
+        """Truncate the file after its last record, which removes the unused reserve."""
         if self.reserved > self.end:
             disk.truncate(self.handle, self.end)
             self.reserved = self.end
@@ -147,7 +155,7 @@ def corrupt(path: Path, offset: int, reason: str) -> CorruptLog:
 
 
 def list_segments(disk: Disk, directory: Path) -> list[int]:
-    """The numbers of the segments in `directory`, ascending. Removes what an interrupted `create` has left."""
+    """The numbers of the segments in `directory`, ascending. Also removes the files of an interrupted `create`."""
     numbers = []
     for name in disk.list(directory):
         if name.endswith(".new"):
@@ -181,13 +189,13 @@ def recover(disk: Disk, segment: Segment, take: Callable[[Record, int, int], Non
             if (line.start == 0) is not isinstance(record, Header):
                 raise ValueError("a header begins a segment, and nothing else does")
             take(record, line.start, line.end - line.start)
-        except ValueError as error:  # the checksum is right, so no crash did this
+        except ValueError as error:  # the checksum is right, so this is not a write that a crash tore
             raise corrupt(path, line.start, str(error)) from error
         segment.end = line.end
     end = segment.end
     if end == 0:  # a segment gets its name only when its header is durable
         raise corrupt(path, 0, "its header is not valid")
-    if buffer.count(FILL, end) != len(buffer) - end:
+    if buffer.count(FILL, end) != len(buffer) - end:  # something other than reserve follows the last valid record
         if not is_last or any(line.group > end for line in search(buffer, end)):
             raise corrupt(path, end, "no valid record begins here")
         _log.warning(

@@ -1,12 +1,13 @@
 """Group commit: many saves share one fdatasync.
 
-A thread takes all that was saved during one fdatasync and makes it durable with the next. So the busier a node is, the
-less a save costs. A follower that has nothing else to do may save in place, on the loop's thread: that is quicker than
-to hand the work over and to be woken. If the disk is slow or stalls just then, it holds up the loop, and the writer's
-thread tells the other members in its place.
+The writer's thread collects all saves that arrive during one fdatasync, and makes them durable with the next one. So
+the busier a node is, the less a save costs.
 
-A leader's save mostly ends before the first follower answers, and commits nothing by itself. Then the loop is not
-woken, and hears of the save together with that answer.
+An idle follower may save *in place*, that is, on the event loop's thread, which avoids two thread switches. If the disk
+is slow just then, the event loop is blocked. The writer's thread notices that, and informs the other members.
+
+A leader's own save usually ends before any follower has answered, so it can't commit anything yet. The writer then does
+not wake the event loop, which learns of the save when the next answer arrives.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ddb.protocol.messages import Batch, HardState
 from ddb.storage.log import Log
 from ddb.util.histogram import Histogram
 
-QUICK_SYNC_S: Final = 0.005  # if the disk takes longer, the thread waits for it
+QUICK_SYNC_S: Final = 0.005  # after a sync that takes longer, saves go to the writer's thread and not in place
 SLOW_SYNCS: Final = 20  # the disk counts as quick again this many syncs after a slow one
 STALLED_S: Final = 3.0  # a disk that has not finished a save for so long counts as failed
 WATCH_EVERY_S: Final = 0.1
@@ -34,8 +35,7 @@ _Save = tuple[HardState | None, Sequence[Batch], tuple[int, int] | None]
 
 
 class LogWriter:
-    """Makes durable what `save` was given, and then calls these functions through `post`, which runs them on the loop's
-    thread:
+    """Writes the log on a thread of its own. It reports through these callbacks, which `post` runs on the event loop:
 
     - `on_saved(save_id)`: all saves up to that one are durable.
     - `on_space(False)`: the disk is full, and the log waits for space. `on_space(True)`: it has found some.
@@ -53,13 +53,14 @@ class LogWriter:
         self.saved = 0  # the id of the latest save that is durable
         self.failed = False
         self.sync_times = Histogram()
-        self.free_up_space: Callable[[], bool] = lambda: False  # called on a full disk: whether to try again at once
-        # These two are called on the writer's thread, again and again while a save in place is slow, or has stalled.
-        # The loop's thread can't go on before they return, so they may touch what belongs to the loop.
+        self.free_up_space: Callable[[], bool] = lambda: False  # called on a full disk; returns whether it freed any
+        # The writer's thread calls the next two functions repeatedly while a save in place is slow, or has stalled. The
+        # event loop stays blocked until they return, so they may safely use its state.
         self.on_loop_held_up: Callable[[], None] = lambda: None
         self.on_loop_stalled: Callable[[], None] = lambda: None
-        self.is_awaited = True  # the loop sets this: whether it must be woken when a save ends
-        self.post_saved: Callable[..., None] = post  # for `on_saved` alone, so that it can heed `is_awaited`
+        self.is_awaited = True  # the event loop sets this to say whether it must be woken when a save ends
+        # Posts `on_saved`; a node replaces it with a function that wakes the event loop only if `is_awaited`.
+        self.post_saved: Callable[..., None] = post
         self._log = log
         self._post = post
         self._on_saved = on_saved
@@ -70,7 +71,7 @@ class LogWriter:
         self._last_save_id = 0
         self._full = False
         self._slow_syncs = 0  # syncs to go until the disk counts as quick again
-        self._in_place_s: float | None = None  # for how long the thread has watched the present save in place
+        self._in_place_s: float | None = None  # how long the current save in place has taken; None if there is none
         self._watching = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="log-writer", daemon=True)
@@ -88,25 +89,25 @@ class LogWriter:
         *,
         in_place: bool = False,
     ) -> int:
-        """Queue what `Log.write` takes. Returns its id: 1, 2, 3, …
+        """Queue a save, with the arguments of `Log.write`. Returns the id of the save: 1, 2, 3, …
 
         With `in_place`, the caller's thread does the work itself if the writer's is idle and the disk has been quick
-        lately. Then `saved` says so at once, and `on_saved` is not called. If the disk fails, `on_failure` is called at
-        once. If it is full, the writer's thread takes over.
+        lately. Then `saved` is up to date when this returns, and `on_saved` is not called. If the disk fails,
+        `on_failure` is called at once. If it is full, the writer's thread takes over.
         """
         in_place = in_place and self.saved == self._last_save_id and self.is_quick
         self._last_save_id += 1
         if not in_place:
             self._queue.put((hard_state, batches, reset))
             return self._last_save_id
-        # The thread has reported all that it was given. It touches the log only when something is queued, which only
-        # this thread does.
+        # The writer's thread has finished all earlier saves, and only this thread can give it more. So this thread may
+        # use the log without a lock.
         self._log.write(hard_state, batches, reset)
         try:
             self._sync_watched()
             self.saved = self._last_save_id
         except ReadOnly:
-            self._queue.put((None, (), None))  # the log keeps the group: let the thread wait for space
+            self._queue.put((None, (), None))  # the log keeps the records; the writer's thread retries the sync
         except OSError as error:
             self.failed = True
             self._on_failure(error)
@@ -126,19 +127,23 @@ class LogWriter:
                 self._in_place_s = None
 
     def _watch(self) -> None:
-        """Look at the save in place. Looks are counted, because a clock would go on while the process is stopped."""
+        """Check whether a save in place is taking too long. The writer's thread calls this every WATCH_EVERY_S.
+
+        It adds up these intervals and reads no clock. Otherwise a process that was suspended for a while would mistake
+        the pause for a stalled disk.
+        """
         with self._watching:
             if self._in_place_s is not None:
                 self._in_place_s += WATCH_EVERY_S
                 if self._in_place_s >= STALLED_S:
                     self.on_loop_stalled()
-                elif self._in_place_s > WATCH_EVERY_S:  # a quick save may meet one look
+                elif self._in_place_s > WATCH_EVERY_S:  # even a quick save may be running during one check
                     self.on_loop_held_up()
 
     def _sync_timed(self) -> None:
-        began_s = time.monotonic()
+        began_at = time.monotonic()
         self._log.sync()
-        took_s = time.monotonic() - began_s
+        took_s = time.monotonic() - began_at
         self.sync_times.add(took_s)
         if took_s > QUICK_SYNC_S:
             self._slow_syncs = SLOW_SYNCS
@@ -159,13 +164,13 @@ class LogWriter:
         try:
             while not (self._stopping.is_set() and self._queue.empty()):
                 taken = self.take()
-                if self.failed:  # in place, on the loop's thread: nothing is written any more
+                if self.failed:  # a save in place has failed, so nothing more may be written
                     return
                 while not self.sync():
                     if self._stopping.wait(self.space_retry_s):
                         return
                 self.report(taken)
-        except BaseException as error:  # an invariant, too: whatever it is, nothing more may be acknowledged
+        except BaseException as error:  # after any error, even a bug, no more saves may be reported as durable
             self.fail(error)
 
     def take(self) -> int:
@@ -212,7 +217,7 @@ class LogWriter:
             self.post_saved(self._on_saved, self.saved)
 
     def fail(self, error: BaseException) -> None:
-        """The disk has failed: report that, and nothing more."""
+        """Mark the writer as failed, and report `error` to the event loop."""
         self.failed = True
         if not isinstance(error, DdbError):
             _log.critical("the log can't be written any more: %s", error)

@@ -1,4 +1,4 @@
-"""Rows in memory: those that have changed since the last checkpoint began, and those that are worth keeping at hand.
+"""Rows in memory: those that have changed since the last checkpoint began, and a cache of the snapshot's rows.
 
 A write costs one entry in a dict. Sorted keys are needed only for scans, so a scan sorts what has been added since the
 last one.
@@ -13,36 +13,37 @@ from collections.abc import Collection, Iterator
 from itertools import chain, filterfalse, islice
 from typing import Any, Final
 
-from ddb.state.table import Row, Rows
+from ddb.state.table import VALUE, Row, Rows
 from ddb.storage.disk import pause
 
-ROW_OVERHEAD_BYTES: Final = 420  # of a row in a dict, beside its key's and its value's bytes, as measured in a node
-INSERTED_MAX: Final = 64  # more new keys than this are sorted in, not inserted one by one
-REMOVALS_MIN: Final = 200  # after so many, and a part of the sorted keys more, it pays to drop removed keys from those
+ROW_OVERHEAD_BYTES: Final = 420  # the measured memory of a row in a dict, besides the bytes of its key and value
+INSERTED_MAX: Final = 64  # up to this many new keys are inserted into the sorted list one by one; more need a sort
+# Removed keys are purged from the sorted list after REMOVALS_MIN removals, plus one for every REMOVALS_PART keys in it.
+REMOVALS_MIN: Final = 200
 REMOVALS_PART: Final = 16
 MOVED_MAX: Final = 10_000  # rows that one call may move between dicts: about a millisecond
 GENERATIONS_MAX: Final = 4
 KEPT_PART: Final = 16  # the cache keeps a sixteenth of its memory, however much has changed
-SLACK_PART: Final = 1024
-SLICE_KEYS: Final = 1000  # handled without a pause: some 0.3 ms
+SLACK_PART: Final = 1024  # a cache that is over its limit shrinks to 1/1024 below it
+SLICE_KEYS: Final = 1000  # how many rows are freed between two pauses, which takes about 0.3 ms
 
 UNKNOWN: Final[Any] = object()
-"""The result of a look-up that knows nothing of the key. None means that the key is known to be absent."""
+"""The result of a look-up that misses the cache. It differs from None, which means that the key does not exist."""
 
 
 def row_bytes(key: str, row: Row | None) -> int:
     """About how much memory `key` and `row` take, in bytes."""
-    return len(key) + ROW_OVERHEAD_BYTES + (0 if row is None else len(row[0]))
+    return len(key) + ROW_OVERHEAD_BYTES + (0 if row is None else len(row[VALUE]))
 
 
 class Memtable:
-    """The keys that have changed since some moment, and their rows (None: removed).
+    """The keys that have changed since a checkpoint began, with their new rows. The row of a removed key is None.
 
-    `created` has the keys that did not exist at that moment, so that keys can be counted without reading the file.
-    `removed` has those that don't exist now. Keys are only ever added to `rows`.
+    `created` has the keys that did not exist when that checkpoint began, and `removed` has those that don't exist now.
+    With these sets, keys can be counted without reading their old rows. No key is ever deleted from `rows`.
 
-    Locks and queues create and remove key after key. Those mean nothing to a scan, so they are dropped from the sorted
-    keys from time to time.
+    Locks and queues create many keys and soon remove them again. Such keys would slow scans down, so they are dropped
+    from the sorted list of keys from time to time.
     """
 
     __slots__ = ("_dropped", "_order", "_removals", "_returned", "bytes", "created", "removed", "rows")
@@ -53,14 +54,14 @@ class Memtable:
         self.removed: set[str] = set()
         self.bytes = 0
         self._order: list[str] = []
-        self._dropped: set[str] = set()  # from `_order`
-        self._returned: list[str] = []  # dropped, and then created again
-        self._removals = 0  # since keys were last dropped
+        self._dropped: set[str] = set()  # keys that were created and removed, and then left out of `_order`
+        self._returned: list[str] = []  # dropped keys that exist again, and must go back into `_order`
+        self._removals = 0  # the number of removals since keys were last dropped from `_order`
 
     def put(self, key: str, row: Row | None, old: Row | None) -> None:
-        """Set `key` to `row` (None: removed). `old` is the present row."""
+        """Set `key` to `row` (None: removed). `old` is the row that it replaces, or None."""
         if key in self.rows:
-            self.bytes += (0 if row is None else len(row[0])) - (0 if old is None else len(old[0]))
+            self.bytes += (0 if row is None else len(row[VALUE])) - (0 if old is None else len(old[VALUE]))
             if old is None:
                 self.removed.discard(key)
                 if key in self._dropped:
@@ -91,7 +92,7 @@ class Memtable:
         indexes = range(last - 1, first - 1, -1) if reverse else range(first, last)
         keys: Iterator[str] = map(self._order.__getitem__, indexes)
         for hidden in (self.removed, newer):
-            if hidden:  # many keys may have been deleted, so no Python runs for each of them
+            if hidden:  # `filterfalse` skips keys in C, which matters if very many were deleted
                 keys = filterfalse(hidden.__contains__, keys)
         rows: dict[str, Any] = self.rows
         return ((key, rows[key]) for key in keys)
@@ -107,7 +108,7 @@ class Memtable:
         rows = self.rows
         missing = len(rows) - len(order) - len(self._dropped)
         if missing:
-            # A dict keeps the order of insertion, and this one loses no key: the last ones are those not yet sorted.
+            # A dict keeps the order of insertion, and `rows` never loses a key. So the unsorted keys are its last ones.
             new = chain(islice(reversed(rows), missing - len(self._returned)), self._returned)
             self._returned = []
             if missing <= INSERTED_MAX:
@@ -119,7 +120,8 @@ class Memtable:
         if self._removals > REMOVALS_MIN + len(order) // REMOVALS_PART:
             self._removals = 0
             self._dropped = self.created & self.removed
-            self._order = order = list(filterfalse(self._dropped.__contains__, order))  # a scan may read the old list
+            # Build a new list, because a running scan may still read the old one.
+            self._order = order = list(filterfalse(self._dropped.__contains__, order))
         return bisect_left(order, start), len(order) if end is None else bisect_left(order, end)
 
 
@@ -127,11 +129,12 @@ class RowCache:
     """Copies of rows in the snapshot file, which save look-ups there. They take about `bytes_max` bytes of memory, or
     what `limit_to` says.
 
-    They are in a few generations of dicts, the newest first. A hit in an older one copies the row to the newest, and
-    rows are dropped from the oldest. That is nearly LRU, and costs a dict look-up rather than a linked list. After a
-    checkpoint, its memtable becomes a generation as it is.
+    The rows are kept in a few dicts, the *generations*, the newest first. A hit in an older generation copies the row
+    to the newest, and rows are evicted from the oldest. That comes close to LRU without the cost of a linked list.
+    After a large checkpoint, the dict of its memtable becomes a generation without being copied.
 
-    A generation may hide an outdated row in an older one. So it loses no row while an older one exists.
+    Only the oldest generation may lose rows. Evicting a row from a newer one could expose an outdated row of the same
+    key in an older one.
     """
 
     __slots__ = ("_generations", "_limit", "_share", "_sizes", "bytes_max")
@@ -149,7 +152,7 @@ class RowCache:
         return sum(self._sizes)
 
     def pick(self, keys: Collection[str]) -> Rows:
-        """The rows of those `keys` that are here. That does not count as a use."""
+        """The cached rows among `keys`. Unlike `get`, this does not mark them as recently used."""
         found: Rows = {}
         for generation in reversed(self._generations):
             for key in filter(generation.__contains__, keys):
@@ -157,7 +160,7 @@ class RowCache:
         return found
 
     def get(self, key: str) -> Any:
-        """The row. None: the key is known to be absent. UNKNOWN: nothing is known of it."""
+        """The cached row of `key`, None if the key is known not to exist, or UNKNOWN if it is not in the cache."""
         generations = self._generations
         row = generations[0].get(key, UNKNOWN)
         if row is UNKNOWN:
@@ -169,7 +172,7 @@ class RowCache:
         return row
 
     def add(self, key: str, row: Row | None) -> None:
-        """Remember `row`, the newest that is known of `key`."""
+        """Cache `row` as the current row of `key`. None records that the key does not exist."""
         self._generations[0][key] = row
         self._sizes[0] += row_bytes(key, row)
         self._grown()
@@ -184,7 +187,7 @@ class RowCache:
         self._grown()
 
     def limit_to(self, size_bytes: int) -> None:
-        """Take at most `size_bytes` from now on, or a small part of `bytes_max` if that is more."""
+        """Limit the cache to `size_bytes` from now on, but never to less than a sixteenth of `bytes_max`."""
         self._limit = max(size_bytes, self.bytes_max // KEPT_PART)
         self._shrink()
 
@@ -201,7 +204,7 @@ class RowCache:
             self._drop_oldest()
 
     def _shrink(self) -> None:
-        """Drop the oldest rows until the rest is within the limit. A little more goes, so that this seldom has work."""
+        """Evict old rows until the cache is a little below its limit, so that the next few additions evict nothing."""
         while (excess := sum(self._sizes) - self._limit) > 0:
             oldest = self._generations[-1]
             share = (excess + self._limit // SLACK_PART) / max(1, self._sizes[-1])

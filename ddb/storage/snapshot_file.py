@@ -27,7 +27,8 @@ from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
 
 POINT: Final = "SELECT CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key = ?"
 MANY: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key IN"
-READER_CACHE_KIB: Final = 8 << 10  # the inner pages of some two million rows; 2 MiB would double a look-up's time
+# Enough for the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes twice as long.
+READER_CACHE_KIB: Final = 8 << 10
 
 
 def prepare(disk: Disk, path: Path) -> None:
@@ -125,10 +126,10 @@ class SnapshotFile:
             found = execute_in(self._connection, MANY, keys)
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
-        return {fields[0]: self._checked(fields[0], fields[1:]) for fields in found}
+        return {fields[0]: self._checked(fields[0], fields[1:]) for fields in found}  # the key, then the row
 
     def rows(self, start: str, end: str | None, reverse: bool, *, skip_changed: bool) -> Iterator[tuple[str, Row]]:
-        """The rows in the range, read lazily. With `skip_changed`, SQLite leaves out the keys that `is_changed`."""
+        """The rows in the range, read lazily. With `skip_changed`, keys with a newer row in memory are left out."""
         return sqlite_snapshot.select_rows(self._connection, self.path, start, end, reverse, skip_changed=skip_changed)
 
     def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
@@ -138,18 +139,20 @@ class SnapshotFile:
         return fields
 
     def begin_count(self, start: str, end: str | None, *, for_worker: bool) -> tuple[int, Callable[[int], int]]:
-        """Begin a transaction that counts the keys in the range. A count `for_worker` gets a connection of its own.
+        """Begin a transaction that counts the keys in the range. With `for_worker`, it gets a connection of its own,
+        for use on a worker thread.
 
-        Returns the applied index that the transaction sees, and a function that the caller must call once. That counts
-        up to a limit (-1: none), and ends the transaction.
+        Returns the applied index that the transaction sees, and a function that the caller must call once. The function
+        counts up to the limit that it is given (-1: no limit), and ends the transaction.
         """
         with errors(self.path), ExitStack() as opened:
             connection = sqlite_snapshot.connect(self.disk, self.path) if for_worker else self._connection
             if for_worker:
                 opened.callback(connection.close)
             connection.execute("BEGIN")
-            opened.callback(connection.execute, "ROLLBACK")  # or later reads would not see later checkpoints
-            applied = sqlite_snapshot.read_meta(connection, self.path).applied  # the first read fixes what it sees
+            opened.callback(connection.execute, "ROLLBACK")  # an open transaction would hide later checkpoints
+            # The first read pins the version of the database that this transaction sees.
+            applied = sqlite_snapshot.read_meta(connection, self.path).applied
             transaction = opened.pop_all()
         where = "key >= ?" if end is None else "key >= ? AND key < ?"
         bounds = [start] if end is None else [start, end]
@@ -171,7 +174,7 @@ class SnapshotFile:
         while found := self._changes(low, high, start, end, reverse):
             for _, record in found:
                 yield record
-            last_id = found[-1][0]
+            last_id, _ = found[-1]
             if reverse:
                 high = last_id
             else:

@@ -1,9 +1,11 @@
 """The history in the snapshot file: a row for each change.
 
-The `id` of a row is its revision times 2^20, and one entry's changes are counted up from there. (After `ddb restore`,
-revisions are so high that ids have to count from a later one, the `origin`.) A deletion has no `value`. `client` is the
-session that wrote (0: none), `at` the leader's time in milliseconds, and `crc` is of all the rest. `Kept`, which is
-in `meta`, tells whether a row is missing.
+The first change of a revision has the `id` revision * 2^20, and further changes of the same revision count up from
+there. After `ddb restore`, revisions are too high for that, so a base revision, the `origin`, is subtracted first.
+
+A deletion has no `value`. `client` is the session that wrote (0: none), `at` is the leader's time in milliseconds, and
+`crc` is the checksum of the change. The table `meta` stores the count and the sum of these checksums (`Kept`), which
+reveals a missing row.
 """
 
 from __future__ import annotations
@@ -13,8 +15,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from ddb.state.history import Extract, Record
-from ddb.state.table import checksum
+from ddb.state.history import RECORD_REV, Extract, Record
+from ddb.state.table import CHECKSUM, checksum
 from ddb.storage.disk import pause
 from ddb.storage.sqlite_rows import insert
 
@@ -26,15 +28,15 @@ INSERT: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?, CAST(? AS TEXT))"
 SELECT: Final = "SELECT id, key, created, version, client, term, at, crc, CAST(value AS BLOB) FROM history"
 TOTALS: Final = "SELECT count(*), coalesce(sum(crc), 0), coalesce(sum(size), 0) FROM history"
 CHANGE_BITS: Final = 20
-ORIGIN_STEP: Final = 1 << 42  # an id has 63 bits
+ORIGIN_STEP: Final = 1 << 42  # the origin moves once revisions are this far above it, so that ids fit into 63 bits
 CHANGE_BYTES: Final = 50  # about what a change takes besides its key and value
 WRITTEN_AT_ONCE: Final = 512
 READ_AT_ONCE: Final = 50
 
 
 class Kept(NamedTuple):
-    """The history in the file: all changes after `floor`. The sum of their checksums is `sum`. Ids count from the
-    revision `origin`."""
+    """A summary of the history in the file. It has all changes after the revision `floor`. `change_count` is their
+    number, and `sum` the sum of their checksums. Their ids are relative to the revision `origin`."""
 
     floor: int = 0
     change_count: int = 0
@@ -55,8 +57,10 @@ def read(
     end: str | None = None,
     reverse: bool = False,
 ) -> list[tuple[int, Record]]:
-    """The next changes with an id from `low` up to and without `high`, and a key from `start` up to and without `end`:
-    at most READ_AT_ONCE, each with its id. Raises sqlite3.Error, and ValueError if one is not what was written."""
+    """Read up to READ_AT_ONCE changes with `low <= id < high` and `start <= key < end`, each with its id.
+
+    Raises sqlite3.Error, and ValueError if a change has a wrong checksum.
+    """
     keys = "key >= ?" if end is None else "key >= ? AND key < ?"
     bounds = (start,) if end is None else (start, end)
     where = f" WHERE id >= ? AND id < ? AND {keys} ORDER BY id {'DESC' if reverse else 'ASC'} LIMIT ?"
@@ -69,7 +73,7 @@ def read(
             record = (rev, key, row, client, term, at_ms)
             is_intact = _checksum(id, record) == crc
         except (AttributeError, TypeError):
-            is_intact = False  # not even of the right types
+            is_intact = False  # damage has changed the type of a field
         if not is_intact:
             raise ValueError(f"what it tells of revision {rev} is not what was written")
         found.append((id, record))
@@ -77,16 +81,18 @@ def read(
 
 
 def write(connection: sqlite3.Connection, extract: Extract, before: Kept, applied: int) -> Kept:
-    """Write `extract` inside the open transaction, and drop what is too old. The file has had `before`, up to the
-    revision `applied`. Raises sqlite3.Error."""
+    """Write `extract` inside the open transaction, and drop what is too old. `before` describes the history that the
+    file has so far, which ends at the revision `applied`. Returns the new summary. Raises sqlite3.Error."""
     floor = extract.floor
-    if connection.execute(TOTALS).fetchone()[:2] != (before.change_count, before.sum):
-        floor = max(floor, applied)  # changes are missing, and the new sum would hide that
+    count, total, _ = connection.execute(TOTALS).fetchone()
+    if (count, total) != (before.change_count, before.sum):
+        # Some stored changes are missing. Drop the whole stored history, because a new sum would hide the gap.
+        floor = max(floor, applied)
     if floor >= applied and floor - before.origin >= ORIGIN_STEP:
         connection.execute("DELETE FROM history")
         before = Kept(origin=floor)
     connection.execute("DELETE FROM history WHERE id < ?", (before.first_id(floor + 1),))
-    records = (record for page in extract.pages for record in page.records if record[0] > floor)
+    records = (record for page in extract.pages for record in page.records if record[RECORD_REV] > floor)
     id = 0
     while some := list(islice(records, WRITTEN_AT_ONCE)):
         fields: list[Any] = []
@@ -112,4 +118,4 @@ def write(connection: sqlite3.Connection, extract: Extract, before: Kept, applie
 
 def _checksum(id: int, record: Record) -> int:
     _, key, row, client, term, at_ms = record
-    return crc32(b"%d %d %d %d" % (id, client, term, at_ms), crc32(key.encode()) if row is None else row[4])
+    return crc32(b"%d %d %d %d" % (id, client, term, at_ms), crc32(key.encode()) if row is None else row[CHECKSUM])

@@ -11,11 +11,13 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ddb.state.table import Row
+from ddb.state.table import VALUE, Row
 
-PARTS_MAX: Final = 4  # of one value
+PARTS_MAX: Final = 4  # the most parts that one value is cut into
 PART_BYTES_MAX: Final = 1008  # four of them fill a page
-ROW_BYTES_MAX: Final = 960  # of a key and a value that stay together; SQLite allows 1,002 with the numbers
+# A key and its value stay in one row of `kv` up to this size. SQLite's limit is 1,002 bytes, which includes the other
+# columns.
+ROW_BYTES_MAX: Final = 960
 STATEMENT_ROWS: Final = (512, 64, 8, 1)
 
 KV: Final = (
@@ -33,8 +35,8 @@ DATA: Final = (
 class RowWriter:
     """Writes rows inside the open transaction of `connection`.
 
-    One statement writes hundreds of rows. Other threads run Python during a statement, and a statement for each row
-    would have to wait for its turn each time.
+    One statement writes hundreds of rows. SQLite releases Python's global lock during a statement, so with one
+    statement for each row, this thread would have to wait for the lock after every row.
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -44,7 +46,7 @@ class RowWriter:
         self._next = 0 if last is None else (last // PARTS_MAX + 1) * PARTS_MAX
 
     def write(self, keys: Sequence[str], rows: Mapping[str, Row | None]) -> None:
-        """Make the rows of `keys`, some hundred, what `rows` says (None: removed). Raises sqlite3.Error."""
+        """Write the `rows` of a few hundred `keys`. A key whose row is None is deleted. Raises sqlite3.Error."""
         places = self._places(keys)
         unused = {part for place in places.values() for part in range(place, place + PARTS_MAX)}
         written: list[Any] = []
@@ -55,7 +57,7 @@ class RowWriter:
             if row is None:
                 removed.append(key)
                 continue
-            value = row[0]
+            value = row[VALUE]
             if len(value) + 4 * len(key) <= ROW_BYTES_MAX or len(value) + len(key.encode()) <= ROW_BYTES_MAX:
                 written.append(key)
                 written += row
@@ -65,7 +67,8 @@ class RowWriter:
             if place is None:
                 place = self._next
                 self._next += PARTS_MAX
-            written += (key, None, *row[1:], place)
+            _, rev, created, version, crc = row
+            written += (key, None, rev, created, version, crc, place)
             if len(value) > PARTS_MAX * PART_BYTES_MAX:
                 insert(self._connection, "parts", "(?, ?)", [place, value])
                 unused.discard(place)
@@ -83,14 +86,15 @@ class RowWriter:
             execute_in(self._connection, "DELETE FROM parts WHERE id IN", sorted(unused))
 
     def _places(self, keys: Sequence[str]) -> dict[str, int]:
-        """Where in `parts` the file has the values of those `keys` whose values are there."""
+        """For each of `keys` whose value is stored in the table `parts`, the id of its first part."""
         if not self._has_parts:
             return {}
         return dict(execute_in(self._connection, "SELECT key, parts FROM kv WHERE parts IS NOT NULL AND key IN", keys))
 
 
 def insert(connection: sqlite3.Connection, table: str, row: str, fields: list[Any]) -> None:
-    """Insert or replace rows with a few statements. `row` has a `?` for each of a row's `fields`."""
+    """Insert or replace rows with a few statements. `row` is the SQL for one row, such as "(?, ?)". `fields` has the
+    values of all rows in one flat list."""
     first = 0
     width = row.count("?")
     rows_max = max(1, _variables_max(connection) // width)
@@ -107,7 +111,8 @@ def execute_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) 
     found: list[Any] = []
     for first in range(0, len(values), most):
         some = values[first : first + most]
-        # With a power of two, sqlite3 finds a compiled statement. To compile one costs as much as to look up five keys.
+        # Pad the list to a power of two by repeating its last value, so that sqlite3 can reuse a compiled statement.
+        # Compiling one costs as much as looking up five keys.
         count = min(1 << (len(some) - 1).bit_length(), most)
         found += connection.execute(f"{sql} ({','.join('?' * count)})", [*some, *[some[-1]] * (count - len(some))])
     return found

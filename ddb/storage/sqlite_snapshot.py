@@ -12,7 +12,8 @@ Invariants:
 - The rows and the index that they belong to are committed in one transaction.
 - A file under its final name is always whole: it is written under another name, synced and renamed.
 - Nothing that was read is used before its checksum has been compared.
-- Only real damage raises CorruptStore, because a member gives up a damaged file. A limit or a shortage does not.
+- Only real damage raises CorruptStore, because a member then discards its file. A full disk or an exceeded limit raises
+  another error.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from zlib import crc32
 from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.protocol.messages import Configuration
 from ddb.state.system_records import record_checksum
-from ddb.state.table import DIGEST_MASK, Row, checksum
+from ddb.state.table import CHECKSUM, DIGEST_MASK, Row, checksum
 from ddb.storage import sqlite_history
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, pause, read_file, remove_database, replace_durably
 from ddb.storage.sqlite_history import HISTORY, Kept
@@ -40,21 +41,21 @@ from ddb.wire import decode_trusted, encode
 
 FORMAT: Final = 5
 SQLITE_OLDEST: Final = (3, 25)  # the first with window functions, which sqlite_history.py uses
-PATH_BYTES_MAX: Final = 500  # SQLite takes 512, with the suffix of a side file
+PATH_BYTES_MAX: Final = 500  # SQLite allows 512 bytes, which must include a suffix such as "-journal"
 META: Final = "CREATE TABLE meta (name TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID"
 LEDGER: Final = "CREATE TABLE ledger (name TEXT PRIMARY KEY, value TEXT, crc INT) WITHOUT ROWID"
 TABLES: Final = (KV, PARTS, DATA, META, LEDGER, HISTORY)
 SELECT: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data"
 SYNCHRONOUS: Final = "FULL"  # in WAL mode, anything less would commit without fsync
-HASHED_BYTES: Final = 256 << 10  # read in one go
-SPARE_FACTOR: Final = 1.25  # of a copy's size must be free: the log needs space, too
+HASHED_BYTES: Final = 256 << 10  # a file is read in pieces of this size to compute its hash
+FREE_SPACE_FACTOR: Final = 1.25  # a copy needs this many times its size in free space, to leave room for the log
 PAUSE_EVERY_ROWS: Final = 500
-FAILURES: Final = (sqlite3.Error, ValueError)  # the second: what was read makes no sense
+FAILURES: Final = (sqlite3.Error, ValueError)  # a ValueError means that the data read from the file is invalid
 
 
 @dataclass(frozen=True, slots=True)
 class Meta:
-    """Which state a snapshot is: all entries up to `applied`, which is of `term`, and nothing after it."""
+    """Describes a snapshot. It holds the effect of all log entries up to the index `applied`, whose term is `term`."""
 
     applied: int = 0
     term: int = 0
@@ -107,7 +108,8 @@ def connect(disk: Disk, path: Path) -> sqlite3.Connection:
 NOT_WRITTEN: Final = frozenset(
     {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_TRUNCATE, sqlite3.SQLITE_IOERR_SHMSIZE}
 )
-"""Nothing was changed, so it may be tried again, unless the disk is broken: see `expect_full`."""
+"""The SQLite errors that a full disk causes. The write changed nothing, and may be retried. A broken disk causes the
+same errors, and `expect_full` tells the two apart."""
 NOT_READ: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, 8458)  # SQLITE_IOERR_CORRUPTFS
 SIGNS_OF_DAMAGE: Final = (
     "no such table",
@@ -116,11 +118,11 @@ SIGNS_OF_DAMAGE: Final = (
     "integer overflow",
     "user-defined function raised",
 )
-"""SQLite has one code for all that it can't do, for example beyond a limit. With these texts, the file is the cause."""
+"""SQLite reports many problems with the generic code SQLITE_ERROR. These messages mean that the file is damaged."""
 
 
 def translated(error: sqlite3.Error | ValueError, path: Path) -> Exception:
-    """The error to raise instead of `error`, which the database at `path` raised.
+    """Translate an `error` from the database at `path` into the error that ddb raises.
 
     ReadOnly: the disk is full or another program has locked the file, and that may pass. StartupError: the file can't
     be used as things are. OSError: the disk failed. CorruptStore: the file is damaged.
@@ -129,7 +131,7 @@ def translated(error: sqlite3.Error | ValueError, path: Path) -> Exception:
         return error
     code = getattr(error, "sqlite_errorcode", None)
     if code is None and isinstance(error, sqlite3.DataError):
-        code = sqlite3.SQLITE_TOOBIG  # Python has looked at the limit itself
+        code = sqlite3.SQLITE_TOOBIG  # the sqlite3 module checked the size limit itself, and set no code
     if code is None:  # Python could not make sense of what SQLite has read
         return corrupt(path, str(error))
     kind = code & 0xFF
@@ -159,8 +161,8 @@ def is_full(error: ReadOnly) -> bool:
 
 
 def expect_full(disk: Disk, path: Path) -> None:
-    """A write to the database at `path` failed. SQLite says the same of an exceeded quota and of a broken disk. Raises
-    OSError if the disk is broken."""
+    """Find out why a write to the database at `path` failed, by writing a small test file. SQLite reports the same
+    error for an exceeded quota and for a broken disk. Raises OSError if the disk is broken."""
     try:
         replace_durably(disk, Path(f"{path}.probe"), bytes(4096))
         disk.remove(Path(f"{path}.probe"))
@@ -173,14 +175,14 @@ def not_writable(path: Path, reason: object) -> StartupError:
     """The error that says that the file at `path` can't be opened or made."""
     if len(os.fsencode(os.path.realpath(path))) > PATH_BYTES_MAX:
         advice = f"SQLite needs a path of at most {PATH_BYTES_MAX} bytes"
-    else:  # SQLite does not say which it is
+    else:  # SQLite's error does not tell these two causes apart
         advice = "check its permissions, and how many files the process may open (`ulimit -n`)"
     return StartupError(f"The snapshot {path} can't be opened for writing ({reason}); {advice}.")
 
 
 def corrupt(path: Path, what: str) -> CorruptStore:
     """The error that says `what` is wrong with the file at `path`."""
-    sentence = " ".join(what.split())  # SQLite has its own idea of a line
+    sentence = " ".join(what.split())  # SQLite's messages may contain line breaks
     return CorruptStore(f"The snapshot {path} is damaged: {sentence}.", file=str(path))
 
 
@@ -190,7 +192,7 @@ def errors(path: Path) -> Iterator[None]:
     try:
         yield
     except FAILURES as error:
-        # From Python 3.12 on, the traceback of `error` leads back to it, and that cycle would hold the caller's rows.
+        # Drop the traceback. From Python 3.12 on, it forms a reference cycle that would keep the caller's rows alive.
         raise translated(error, path) from error.with_traceback(None)
 
 
@@ -223,7 +225,7 @@ def make_new(disk: Disk, path: Path) -> Path:
     OSError."""
     new = Path(f"{path}.new")
     remove_database(disk, new)
-    disk.close(disk.open(new))  # SQLite is to open only files that are there
+    disk.close(disk.open(new))  # create the file, because `connect` opens only existing ones
     with errors(path), closing(connect(disk, new)) as connection:
         connection.execute("PRAGMA auto_vacuum=INCREMENTAL")  # so that Store.shrink can do its work
         connection.execute("BEGIN")
@@ -238,7 +240,7 @@ def make_new(disk: Disk, path: Path) -> Path:
 
 
 def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
-    """Make `meta` the state that the database says it is, inside the open transaction."""
+    """Write `meta` to the table `meta`, inside the open transaction."""
     fields = {
         "format": FORMAT,
         "applied": meta.applied,
@@ -246,7 +248,8 @@ def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
         "configuration": None if meta.configuration is None else meta.configuration.to_json(),
         "digest": meta.digest,
         "count": meta.count,
-        "history": list(meta.kept if meta.kept.origin else meta.kept[:3]),  # as older versions know it
+        # An origin of 0 is left out, because older versions expect three numbers.
+        "history": list(meta.kept if meta.kept.origin else meta.kept[:3]),
     }
     texts = {name: encode(value).decode() for name, value in fields.items()}
     texts["crc"] = _meta_checksum(texts)
@@ -254,7 +257,7 @@ def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
 
 
 def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
-    """The state that the database at `path` says it is. Raises CorruptStore, or StartupError for another format."""
+    """Read the table `meta` of the database at `path`. Raises CorruptStore, or StartupError for another format."""
     texts: dict[str, Any] = dict(connection.execute("SELECT name, value FROM meta"))
     if texts.pop("crc", None) != _meta_checksum(texts):
         raise corrupt(path, "the checksum of its table meta is wrong")
@@ -279,7 +282,7 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
     People work on the file with `sqlite3`. What they add, such as an index or a view, does no harm.
     """
     if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone():
-        read_meta(connection, path)  # a file of another format has other tables
+        read_meta(connection, path)  # check the format first, or another format would be reported as damage
     schema = [sql for (sql,) in connection.execute("SELECT sql FROM sqlite_master WHERE sql IS NOT NULL")]
     (encoding,) = connection.execute("PRAGMA encoding").fetchone()
     if not set(TABLES).issubset(schema) or encoding != "UTF-8":
@@ -295,7 +298,7 @@ def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
     try:
         return bool(checksum(key, value, rev, created, version) == crc)
     except (AttributeError, TypeError, ValueError):
-        return False  # not even of the right types
+        return False  # damage has changed the type of a field
 
 
 def select_rows(
@@ -352,7 +355,7 @@ def select_records(connection: sqlite3.Connection, path: Path) -> Iterator[tuple
 def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> Meta:
     """Read the whole database and make sure that each row is right and that none is missing; for a worker thread.
 
-    `pause` is called every few hundred rows, and may raise. Returns which state the database is. Raises CorruptStore,
+    `pause` is called every few hundred rows, and may raise. Returns the database's `Meta`. Raises CorruptStore,
     StartupError or OSError.
     """
     with errors(path), closing(connect(disk, path)) as connection:
@@ -369,7 +372,8 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
         low = meta.kept.first_id(meta.kept.floor + 1)
         high = meta.kept.first_id(meta.applied + 1)
         while found := sqlite_history.read(connection, meta.kept.origin, low, high):
-            low = found[-1][0] + 1
+            last_id, _ = found[-1]
+            low = last_id + 1
             pause()
         changes, total, _ = connection.execute(sqlite_history.TOTALS).fetchone()
         if (changes, total) != (meta.kept.change_count, meta.kept.sum):
@@ -377,7 +381,7 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
         for _, row in select_rows(connection, path):
             if count % PAUSE_EVERY_ROWS == 0:
                 pause()
-            digest += row[4] * row[4]
+            digest += row[CHECKSUM] * row[CHECKSUM]
             count += 1
         if (digest & DIGEST_MASK, count) != (meta.digest, meta.count):
             raise corrupt(path, f"{count} rows are sound, but they are not the {meta.count} that were written")
@@ -388,8 +392,8 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
 
 
 def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
-    """Make `path` a consistent copy of the database `source`, while that one is in use; for a worker thread. Its header
-    gets the `number`.
+    """Make `path` a consistent copy of the database `source`, while that one is in use; for a worker thread. `number`
+    is stored in the copy's header, as SQLite's `user_version`.
 
     The copy has the state that was committed last. It is one file, closed, and not fsynced, because it is made to be
     read and removed again. Raises ReadOnly, CorruptStore or OSError, and then leaves no file.
@@ -400,7 +404,7 @@ def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
         with errors(path), closing(connect(disk, source)) as reader, closing(connect(disk, path)) as writer:
             (pages,) = reader.execute("PRAGMA page_count").fetchone()
             (page_bytes,) = reader.execute("PRAGMA page_size").fetchone()
-            if disk.free_bytes(path.parent) < SPARE_FACTOR * pages * page_bytes:
+            if disk.free_bytes(path.parent) < FREE_SPACE_FACTOR * pages * page_bytes:
                 raise ReadOnly(f"The disk has no space for a copy of the snapshot {source}; free some.")
             writer.execute("PRAGMA synchronous=OFF")
             reader.backup(writer)

@@ -152,7 +152,7 @@ def test_writes_wait_and_another_member_is_to_lead_while_another_program_locks_t
     leader.put(300, "key{:05d}")
     assert leader.store.changed.bytes > 80_000
     for retry in range(3):
-        space.look(10.0 * retry)
+        space.check(10.0 * retry)
         assert hand_over.call_count == retry
         _, done = waiting.pop()
         done(None, ReadOnly("Another program writes to the snapshot."))

@@ -114,7 +114,7 @@ def test_a_leader_that_no_majority_confirms_answers_no_keepalive() -> None:
     assert not asked.done
     cluster.leader(other_than=leader)
     cluster.heal()
-    reply = cluster.answer(asked)  # another leader has confirmed the read, but this node does not count any more
+    reply = cluster.answer(asked)  # another leader has confirmed the read, but this node keeps no deadlines any more
     assert reply["ok"] is False and reply["error"] == "no_leader"
 
 
@@ -194,7 +194,7 @@ def test_leases_with_many_keys_end_in_entries_of_their_own(monkeypatch: pytest.M
 
 def test_many_leases_end_soon_after_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_expiry, "EXPIRED_AT_ONCE_MAX", 10)
-    monkeypatch.setattr(lease_expiry, "LOOK_EVERY_S", 0.1)  # for each lease
+    monkeypatch.setattr(lease_expiry, "CHECK_PAUSE_PER_LEASE_S", 0.1)
     cluster = LeaseCluster()
     leases = [cluster.grant(1.0) for _ in range(50)]
     since = cluster.now

@@ -70,7 +70,7 @@ class Machine:
 
 
 class StoredMachine(Machine):
-    """The same on a store, which can be closed and opened again."""
+    """A state machine with its history on a store, which can be closed and opened again."""
 
     def __init__(self, path: Path, policy: CheckpointPolicy) -> None:
         super().__init__(policy)

@@ -521,7 +521,7 @@ def test_conditions_on_a_key_that_is_there_and_one_that_is_not(
     for value in (1, 2, 3):
         db("put", "third", value=value)
     for key, expected in (("absent", on_absent), ("third", on_third_version)):
-        assert holds(db.table, {"op": "=", **condition, "key": key}, kv._Values()) is expected
+        assert holds(db.table, {"op": "=", **condition, "key": key}, kv._ConditionReader()) is expected
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The log: what is synced is there, what is read is verified, what fails is said."""
+"""The log keeps every synced record, verifies every read, and reports every failure."""
 
 from __future__ import annotations
 
@@ -268,7 +268,7 @@ def test_a_segment_that_cant_be_removed_stays_and_so_do_all_behind_it(operation:
     with pytest.raises(OSError):
         log.drop_below(8)
     assert (log.base, log.read(1)) == ((0, 0), batch(1, 1).data)
-    if operation == "remove":  # the next time it goes
+    if operation == "remove":  # the next call removes the segment
         assert log.drop_below(8)[0] > 0
     else:  # nobody knows whether the name is gone from the medium
         with pytest.raises(FileNotFoundError):

@@ -270,7 +270,7 @@ def test_a_file_that_never_got_its_name_is_litter() -> None:
 
 @dataclass(frozen=True)
 class State:
-    """What a log says: nothing of segments."""
+    """The content of a log, regardless of how it is divided into segments."""
 
     hard_state: HardState = field(default_factory=HardState)
     base: tuple[int, int] = (0, 0)
@@ -282,7 +282,7 @@ class State:
 
 
 class Writer:
-    """Writes to a log what `rng` says, and keeps every state that the log went through, record by record."""
+    """Writes random records to a log, and keeps every state that the log went through, record by record."""
 
     def __init__(self, rng: random.Random, log: Log, state: State) -> None:
         self.rng, self.log = rng, log
@@ -353,7 +353,7 @@ class Writer:
         return batch(first, first + self.rng.randint(0, 2), state.hard_state.term, "x" * self.rng.choice([1, 1, 90]))
 
     def check(self, log: Log) -> State:
-        """The log is in a state that it was in since the last acknowledgement; returns that."""
+        """Assert that the log is in one of the states that it had since the last acknowledgement, and return it."""
         found = contents(log)
         fits = [i for i in range(self.acknowledged, len(self.states)) if self._is(self.states[i], log, found)]
         assert fits, (

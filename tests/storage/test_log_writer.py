@@ -49,7 +49,7 @@ class GatedDisk(Disk):
 
 
 class Loop:
-    """What the writer posts to: the calls, in order."""
+    """Stands in for the event loop, and records the calls that the writer posts, in order."""
 
     def __init__(self) -> None:
         self.calls: SimpleQueue[tuple[str, Any]] = SimpleQueue()

@@ -1,4 +1,4 @@
-"""ddb assumes of SQLite and of the system only what they promise, and calls only damage damage."""
+"""ddb relies only on what SQLite and the operating system promise, and reports only real damage as damage."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PATIENCE_S = 60.0
 
 
 class LimitedDisk(Disk):
-    """Its databases allow so many `variables` in a statement."""
+    """A disk whose databases allow only this many `variables` in a statement."""
 
     def __init__(self, variables: int) -> None:
         self.variables = variables
