@@ -27,8 +27,8 @@ CLUSTER: list[Mutant] = [
         "a digest that forgets what was deleted",
         "two copies that differ by a deletion have the same digest, and equal ones have others",
         KV + "_change",
-        "if old is not None:\n        table.digest -= old[4] * old[4]",
-        "if old is not None and row is not None:\n        table.digest -= old[4] * old[4]",
+        "if old is not None:\n        table.digest -= old[CHECKSUM] * old[CHECKSUM]",
+        "if old is not None and row is not None:\n        table.digest -= old[CHECKSUM] * old[CHECKSUM]",
         claim="state/test_kv.py::test_a_txn_that_fails_halfway_has_changed_nothing",
     ),
     mutant(

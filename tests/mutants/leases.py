@@ -118,8 +118,8 @@ LEASES: list[Mutant] = [
         "if now - self._ticked_at > LATE_S",
         "now = self._wall_ms() / 1000\n    if now - self._ticked_at > LATE_S",
         EXPIRY + "keep_alive",
-        "self._note_granted(now)",
-        "now = self._wall_ms() / 1000\n    self._note_granted(now)",
+        "self._track_new_leases(now)",
+        "now = self._wall_ms() / 1000\n    self._track_new_leases(now)",
         claim="engine/test_lease_expiry.py::test_the_time_of_day_makes_no_difference",
     ),
     mutant(
@@ -134,15 +134,15 @@ LEASES: list[Mutant] = [
         "new leader does not renew leases",
         "a new leader does not know the time left, and gives none",
         EXPIRY + "_begin",
-        "self._deadlines = {}\n    self._newest = 0",
+        "self._deadlines = {}\n    self._newest_lease = 0",
         "leases = self._replica.machine.leases.ttl_ms\n"
-        "    self._deadlines, self._newest = dict.fromkeys(leases, now), max(leases, default=0)",
+        "    self._deadlines, self._newest_lease = dict.fromkeys(leases, now), max(leases, default=0)",
         claim="engine/test_lease_expiry.py::test_a_new_leader_gives_every_lease_its_full_ttl_again",
     ),
     mutant(
         "lease deadline from the grant's proposal",
         "a grant that took long to commit has no time left when it is answered",
-        EXPIRY + "_note_granted",
+        EXPIRY + "_track_new_leases",
         "now + ttl_ms[lease] / 1000",
         "now + ttl_ms[lease] / 1000 - (self._wall_ms() - __import__('ddb.protocol.codec').codec.decode_batch("
         "self._replica.raft.log.bytes_of(lease)).at_ms) / 1000",
@@ -183,7 +183,7 @@ LEASES: list[Mutant] = [
     mutant(
         "each leader starts an overdue lease anew",
         "a lease lives as long as the leader keeps changing",
-        EXPIRY + "_note_granted",
+        EXPIRY + "_track_new_leases",
         "if lease in leases.overdue:",
         "if False:",
         claim="state/test_overdue_leases.py::test_a_lease_of_15_s_ends_while_the_leader_changes_every_8_s",
@@ -192,7 +192,7 @@ LEASES: list[Mutant] = [
         "the keepalive of an overdue lease is not logged",
         "the next leader goes on with the time from before the keepalive",
         EXPIRY + "answer_keepalive",
-        "if lease in machine.leases.overdue or lease in self._noting:",
+        "if lease in machine.leases.overdue or lease in self._proposed_ends:",
         "if False:",
         claim="state/test_overdue_leases.py::test_a_late_keepalive_is_in_the_log_when_it_is_answered",
     ),
