@@ -115,8 +115,8 @@ class Registry:
     def tick(self) -> None:
         """Forget the nodes that have been silent for the ttl."""
         now = self._now()
-        self._silent = {n.id: n for n in self._silent.values() if now - n.at_s < GONE_AFTER_TTLS * self._ttl_s}
-        for node in [node for node in self.nodes.values() if now - node.at_s >= self._ttl_s]:
+        self._silent = {n.id: n for n in self._silent.values() if now - n.given_at < GONE_AFTER_TTLS * self._ttl_s}
+        for node in [node for node in self.nodes.values() if now - node.given_at >= self._ttl_s]:
             self._silent[node.id] = self.nodes.pop(node.id)
             log.info("Forgot node %s (%s) at %s: silent for %g s", node.id, node.name, node.address, self._ttl_s)
 
@@ -214,7 +214,7 @@ class Registry:
     def _describe(self, nodes: Iterable[RegisteredNode]) -> list[Request]:
         now = self._now()
         return [
-            {"id": n.id, "name": n.name, "address": n.address, "age": round(max(0.0, now - n.at_s), 3)}
+            {"id": n.id, "name": n.name, "address": n.address, "age": round(max(0.0, now - n.given_at), 3)}
             for n in sorted(nodes, key=lambda n: n.id)
         ]
 

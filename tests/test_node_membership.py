@@ -293,7 +293,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
     moved = next(sim.node(name) for name in sim.cluster.nodes if name != leader)
     sim.cluster.network.block([(moved.identity.name, "registry")])
     nodes = sim.registry.service.nodes
-    nodes[moved.identity.id] = replace(nodes[moved.identity.id], address="elsewhere:1", at_s=0.0)
+    nodes[moved.identity.id] = replace(nodes[moved.identity.id], address="elsewhere:1", given_at=0.0)
     discovery = sim.node(leader).cluster.contacts.discovery
     assert discovery is not None
     discovery.register()

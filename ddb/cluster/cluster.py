@@ -272,7 +272,7 @@ class Cluster:
         if not state.raft.config.members:  # this node has not joined yet
             yield from dict.fromkeys(str(reply.get("message")) for reply in refusals.values())
         for id, contact in self.peers.introduced().items():
-            if state.reaches(id) or self._now() - contact.at_s <= self.autopilot.timeouts.dead_after_s:
+            if state.reaches(id) or self._now() - contact.given_at <= self.autopilot.timeouts.dead_after_s:
                 continue
             if id in refusals:
                 why = refusals[id].get("message")

@@ -173,7 +173,9 @@ class Contacts:
 
     def expire_newcomers(self, now: float) -> None:
         """Forget the newcomers that no follower has reported lately."""
-        self._newcomers = {id: contact for id, contact in self._newcomers.items() if now - contact.at_s < NEWCOMER_S}
+        self._newcomers = {
+            id: contact for id, contact in self._newcomers.items() if now - contact.given_at < NEWCOMER_S
+        }
 
     # --- nodes of version 4.0.0 ---------------------------------------------------------------------------------
 

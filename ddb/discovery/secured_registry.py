@@ -118,7 +118,7 @@ class SecuredRegistry:
                 "CODE."
             )
         if isinstance(connection.sock, TlsSocket):
-            self._issuer.has_shown(id, connection.sock.key)
+            self._issuer.record_key(id, connection.sock.key)
         if self._is_removed(id) and op != "unregister" and not self.wants_cluster_of(id):
             raise Forbidden(
                 "This machine was removed from the cluster. To let it join again, start it with an empty data "

@@ -123,7 +123,7 @@ class Peers:
     def heard_of(self, contact: Contact) -> None:
         """Record a node's address, unless a newer one is known. A working connection to its old address is kept."""
         known = self.contacts.get(contact.id)
-        if known is None or known.at_s <= contact.at_s:
+        if known is None or known.given_at <= contact.given_at:
             self.contacts[contact.id] = contact
             if (outbound := self._outbound.get(contact.id)) and not outbound.finds_member:
                 outbound.move(contact.address)

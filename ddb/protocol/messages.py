@@ -366,4 +366,4 @@ class Contact:
     id: str
     name: str
     address: str
-    at_s: float = float("-inf")
+    given_at: float = float("-inf")

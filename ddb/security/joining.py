@@ -184,7 +184,7 @@ class Issuer:
         machine = machine_of(id)
         return {use["key"] for use in self._codes.values() if "key" in use and machine_of(use["id"]) == machine}
 
-    def has_shown(self, id: str, public: bytes) -> None:
+    def record_key(self, id: str, public: bytes) -> None:
         """Record that the machine of the node `id` has connected with a certificate for the key `public`.
 
         This matters if codes.json was lost, or restored from an old copy. Without a key on record, anybody with a join

@@ -631,7 +631,7 @@ class Checker(Invariants):
 
     def allow_campaign(self) -> None:
         """The test makes the peer stand without support."""
-        self._told_to_campaign = True
+        self._got_timeout_now = True
 
     def fail(self, invariant: str, evidence: str) -> None:
         if invariant not in self._peer.net.waived:

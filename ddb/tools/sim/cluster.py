@@ -45,7 +45,7 @@ TICK_S_MAX: Final = 0.2  # must stay below lease_expiry.LATE_S, or the leader wo
 REGISTRY_TICK_S: Final = 0.3  # production uses 0.1, which would only slow the simulation down
 RESTART_S: Final = 1.0  # how soon the operator starts a program again, unless a fault says otherwise
 LEADER_SHARE: Final = 0.6  # this fraction of the single-node faults is aimed at the leader
-NO_FALSE_ALARM: Final = "no node says that writes are lost while all disks keep their promises (raft.py)"
+NO_FALSE_ALARM: Final = "no node says that writes are lost while all disks keep their promises (raft_losses.py)"
 UNDAMAGED: Final = "a node never refuses an undamaged disk (docs/architecture.md)"
 
 

@@ -46,7 +46,7 @@ ASKED_FIRST: Final = "only a candidate that a majority supports raises the term 
 APPEND_ONLY: Final = "a leader only appends to its log (Leader Append-Only, Raft §5.3)"
 LOG_MATCHING: Final = "one index and term mean one entry and one past (Log Matching, Raft §5.3)"
 COMPLETENESS: Final = "a leader has all committed entries (Leader Completeness, Raft §5.4)"
-MACHINE_SAFETY: Final = "all members apply the same entry at an index (State StateMachine Safety, Raft §5.4.3)"
+MACHINE_SAFETY: Final = "all members apply the same entry at an index (State Machine Safety, Raft §5.4.3)"
 ACK_ON_DISK: Final = "an entry is on disk before it is acknowledged (Raft figure 2)"
 ACK_CHECKED: Final = "a follower acknowledges and commits only what it has compared with the leader's log (Raft §5.3)"
 DURABLE: Final = "an entry that counts as durable is on this disk (Raft figure 2)"
@@ -126,7 +126,7 @@ class Invariants(Observer):
         """For each unanswered ElectionRequest, by (member, ask): whether this node heard a leader when it arrived. It
         is a list because the network may duplicate a request."""
         self._received_term = 0  # the highest term in any message that this node has received
-        self._told_to_campaign = False
+        self._got_timeout_now = False
         # This node's log is known to match that of the leader of `_compared_term` up to `_compared_index`.
         self._compared_term = self._compared_index = 0
         self._round = 0  # the highest round of read confirmation that this leader has sent
@@ -219,7 +219,7 @@ class Invariants(Observer):
         elif kind is VoteReply and m.granted:
             self._votes.add((m.term, m.src))
         elif kind is TimeoutNow:
-            self._told_to_campaign = True
+            self._got_timeout_now = True
         elif kind is ReadRequest:
             # If the request is duplicated, the first arrival counts.
             self._reads_asked.setdefault((m.src, m.ticket), self._round)
@@ -340,10 +340,10 @@ class Invariants(Observer):
         if raft.term < self._term:
             self.fail(TERM_BACK, f"it was {self._term} before: {raft}")
         is_supported = raft.vote == raft.id and _is_majority(self._supporters | {raft.id}, raft.config)
-        if raft.term > max(self._received_term, 1) and not self._told_to_campaign and not is_supported:
+        if raft.term > max(self._received_term, 1) and not self._got_timeout_now and not is_supported:
             self.fail(ASKED_FIRST, f"{raft} of {raft.config.voters}, supported by {sorted(self._supporters)}")
         self._term = raft.term
-        self._told_to_campaign = False
+        self._got_timeout_now = False
 
     def _check_commit(self) -> None:
         raft = self.raft
