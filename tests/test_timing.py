@@ -65,7 +65,7 @@ def test_a_follower_stops_waiting_for_a_frozen_leader_within_two_seconds(electio
     sim, replies = three(election, seed), list[object]()
     follower = sim.followers[0]
     sim.cluster.hosts[sim.leader].pause()
-    with mock.patch("ddb.client.transport.failover.READ_ATTEMPT_S", 60.0):
+    with mock.patch("ddb.client.transport.timeouts.READ_ATTEMPT_S", 60.0):
         sim.cluster.ask({"op": "members"}, at=follower, timeout_s=60.0, done=replies.append)
     assert sim.wait(lambda: replies) < 2.0 and isinstance(replies[0], dict)
 

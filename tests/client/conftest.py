@@ -12,7 +12,7 @@ import ddb
 from ddb import aio
 from ddb.client.aio import watch as aio_watch
 from ddb.client.generated import watch
-from ddb.client.transport import failover
+from ddb.client.transport import timeouts
 from tests.support.either_client import Program
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster
@@ -36,7 +36,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """No attempt of a call runs out of time before the call does. So on a slow machine, too, the client repeats a
     request only if the test wants that."""
     for name in ("READ_ATTEMPT_S", "UNVERIFIED_TIMEOUT_S", "PROBE_TIMEOUT_S"):
-        monkeypatch.setattr(failover, name, HOUR_S)
+        monkeypatch.setattr(timeouts, name, HOUR_S)
     for module, name in itertools.product((watch, aio_watch), ("FIRST_REPLY_S", "PROBE_TIMEOUT_S")):
         monkeypatch.setattr(module, name, HANG_S)
 

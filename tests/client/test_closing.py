@@ -231,7 +231,7 @@ def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
     leases = [db.lease(HOUR_S).keep() for _ in range(20)]
     server.silent = True
     for name in ("READ_ATTEMPT_S", "PROBE_TIMEOUT_S"):
-        monkeypatch.setattr(f"ddb.client.transport.failover.{name}", 0.05)
+        monkeypatch.setattr(f"ddb.client.transport.timeouts.{name}", 0.05)
     db.close()
     assert all(lease.lost for lease in leases) and not {name for name in threads() if "lease" in name}
 
@@ -290,7 +290,7 @@ def test_closing_the_client_ends_the_thread_even_while_it_waits_for_an_answer(
     db = client_of(server, timeout_s=HOUR_S)
     lease = db.lease(HOUR_S)
     for name in ("READ_ATTEMPT_S", "PROBE_TIMEOUT_S"):
-        monkeypatch.setattr(f"ddb.client.transport.failover.{name}", 0.05)
+        monkeypatch.setattr(f"ddb.client.transport.timeouts.{name}", 0.05)
     server.silent = True
     lease._due_at = 0
     lease.keep()

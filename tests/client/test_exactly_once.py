@@ -254,7 +254,7 @@ def test_writes_wait_in_order_if_the_cluster_gives_no_more_sessions(do: Program,
 def test_a_long_pipeline_keeps_its_order_in_few_rounds(
     do: Program, alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.transport.failover.READ_ATTEMPT_S", HOUR_S)
+    monkeypatch.setattr("ddb.client.transport.timeouts.READ_ATTEMPT_S", HOUR_S)
     db = do.connect(alone.addresses)
     rounds = []
     call_many = db._connections.call_many

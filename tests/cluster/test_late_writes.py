@@ -12,7 +12,8 @@ import pytest
 
 import ddb
 from ddb import aio, errors
-from ddb.client.transport.failover import Call, together
+from ddb.client.transport.attempts import next_attempt
+from ddb.client.transport.failover import Call
 from ddb.service.deadlines import AHEAD_MS_MAX
 from tests.support.either_client import Program
 from tests.support.proving import few
@@ -89,7 +90,7 @@ def test_a_write_that_was_held_across_a_restart_is_refused(alone, client):
         db._cluster.pace.write_s = HANG_S / 4  # so the deadline has not passed after the restart
         proxy.hold()
         call = Call(db._cluster, {"op": "put", "key": KEY, "value": "old"}, None, HANG_S, time.monotonic, None)
-        db._connections._exchange(together(proxy.address, [call]))  # the whole call would wait for the deadline
+        db._connections._exchange(next_attempt(proxy.address, [call]))  # the whole call would wait for the deadline
         alone.nodes[0].restart()
         alone.client(timeout_s=HANG_S).put(KEY, "new")
         assert_refused(proxy.deliver()[-1])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from ddb.client.transport import connections, failover
+from ddb.client.transport import connections, failover, timeouts
 from ddb.client.transport.steps import Answer, Exchange, Steps
 from tests.support.fake_server import FakeServer
 
@@ -33,8 +33,8 @@ def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.M
             answered = len(server.requests)
 
     monkeypatch.setattr(failover.Call, "exchange", counting)
-    monkeypatch.setattr(failover, "READ_ATTEMPT_S", HOUR_S)
-    monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", HOUR_S)
+    monkeypatch.setattr(timeouts, "READ_ATTEMPT_S", HOUR_S)
+    monkeypatch.setattr(timeouts, "PROBE_TIMEOUT_S", HOUR_S)
     monkeypatch.setattr(time, "monotonic", lambda: began_at + seconds * answered)
 
 

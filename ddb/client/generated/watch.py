@@ -30,9 +30,9 @@ from ddb.client import results
 from ddb.client.results import Event
 from ddb.client.runtime.threads import INTERRUPTS, Background, Closing, Monitor, close_with, run_callback
 from ddb.client.transport.connections import Connections, Stream
-from ddb.client.transport.failover import BACKOFF_FIRST_S, BACKOFF_MAX_S, PROBE_TIMEOUT_S, unverified_timeout_s
+from ddb.client.transport.routing import unverified_timeout_s
 from ddb.client.transport.steps import CLOSED, Failed, decoded, error_of
-from ddb.client.transport.timeouts import SECONDS_MAX, seconds
+from ddb.client.transport.timeouts import BACKOFF_FIRST_S, BACKOFF_MAX_S, PROBE_TIMEOUT_S, SECONDS_MAX, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")

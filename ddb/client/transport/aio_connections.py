@@ -1,16 +1,17 @@
 """The asyncio client's connections. connections.py has the same names for threads.
 
-failover.py decides what a call does next. Many calls share a few connections: a call takes an idle one, or opens
-another, up to LINKS_MAX for each server, or waits behind the fewest others.
+failover.py decides what a call does next. Many calls share a few connections. A call takes an idle connection, or opens
+a new one. If a server already has LINKS_MAX, the call queues on the one with the fewest calls.
 
 Invariants:
 - The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
 - A request counts as sent, unless the server surely did not receive the whole of it.
 - A connection on which a reply did not come in time takes no new requests.
-- At most UNDER_WAY_MAX calls are under way, and the urgent ones (protocol/operations.py). The others wait for their
-  turn.
+- At most UNDER_WAY_MAX calls are under way, and the others wait for a free slot. Urgent calls, such as keep-alives,
+  don't count and never wait (protocol/operations.py).
 - Connections belong to one event loop. When that has ended, the client opens new ones in another loop.
-- A forked process does not touch its parent's connections. Even closing one would take it from the parent's loop.
+- A forked process does not touch its parent's connections. The two share one selector, so even closing a connection
+  would unregister it from the parent's event loop.
 """
 
 from __future__ import annotations
@@ -28,12 +29,14 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from ddb import wire
+from ddb.client.transport.abandoned_writes import outwait_interrupted
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
 from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.transport.failover import Call, outwait_interrupted, run_together
+from ddb.client.transport.failover import Call
 from ddb.client.transport.handshake import Handshake
+from ddb.client.transport.pipelines import run_together
 from ddb.client.transport.servers import ClusterView, is_local
 from ddb.client.transport.steps import LATE, Answer, Exchange, Failed, Outcome, Steps, is_success, unconnected
 from ddb.client.transport.timeouts import seconds
@@ -49,16 +52,16 @@ UNDER_WAY_MAX: Final = 512
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request that was sent. `end` is its end in the stream of sent bytes."""
+    """A request that waits for its reply. `end` is the offset of its end in the bytes written to the connection."""
 
     answer: asyncio.Future[Answer]
     end: int
     timeout_s: float
     end_at: float
     silence_s: float | None
-    unsent: int  # bytes of the connection, when this was last looked at
-    moved_at: float  # when bytes had last come or gone by then
-    expiry: Expiry | None  # of a write that travels alone
+    unsent: int  # the size of the connection's write buffer at the last poll
+    moved_at: float  # when bytes last came or went, as of the last poll
+    expiry: Expiry | None  # the write's deadline, unless it is part of a pipeline
     alarm: asyncio.TimerHandle | None = None
 
 
@@ -101,7 +104,7 @@ async def _dial(
 
 
 async def _look_up(address: str, deadline_at: float) -> list[Target]:
-    """The targets of a name. Raises Failed, OSError and UnicodeError."""
+    """Resolve the host name in `address`. Raises Failed, OSError and UnicodeError."""
     with looking_up(address) as future:
         try:
             async with asyncio.timeout(deadline_at - time.monotonic()):
@@ -124,21 +127,22 @@ async def _connected(target: Target, timeout_s: float) -> socket.socket:
 
 
 class Link(asyncio.Protocol):
-    """A connection in the frames dialect, with any number of requests under way."""
+    """One connection to a server, with any number of requests under way. It speaks the binary framing of
+    docs/protocol.md."""
 
-    opening: asyncio.Task[None]  # connects it, if calls share it
-    end_at: float  # by which that ends
+    opening: asyncio.Task[None]  # the task that connects a pooled link; several calls may wait for it
+    end_at: float  # when that task gives up
 
     def __init__(self, cluster: ClusterView, address: str) -> None:
         self.handshake = Handshake(cluster, address)
-        self.calls = 0  # that use it, or wait for it
+        self.calls = 0  # the number of calls that use this link, or wait for it to connect
         self.waiting: deque[Request] = deque()
         self.retired = False  # takes no new requests
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
-        self._transport: Any = None  # once it is connected: an asyncio.Transport, or uvloop's, which has its methods
+        self._transport: Any = None  # once connected, an asyncio.Transport or uvloop's equivalent
         self._loop = asyncio.get_running_loop()
         self._process = os.getpid()
-        self._chosen: ChosenServer | None = None  # once it is connected
+        self._chosen: ChosenServer | None = None  # set when the connection is open
         self._offered = 0  # bytes given to the transport so far
         self._received_at = 0.0
         self._reason = "it closed the connection"
@@ -155,13 +159,14 @@ class Link(asyncio.Protocol):
     async def shake_hands(
         self, questions: Sequence[bytes], piggybacked: Sequence[bytes], patience_s: float, end_at: float
     ) -> list[Answer]:
-        """Ask the `questions` of the handshake, and the requests `piggybacked` behind them. Returns the answers to
-        those. Else retires, and raises Failed or the server's refusal."""
+        """Send the handshake's `questions`, followed by the `piggybacked` requests, and return the answers to the
+        latter. If the handshake fails, retire the connection, and raise Failed or the server's refusal."""
         asked_at = time.monotonic()
         answers = [self.request(payload, patience_s, end_at) for payload in (*questions, *piggybacked)]
         try:
             first = [await answer for answer in answers[: len(questions)]]
-            if not (piggybacked and isinstance(first[0], Failed)):  # else they have failed in the same way
+            # If the connection has failed, return the piggybacked requests' own failures. They tell what was sent.
+            if not (piggybacked and isinstance(first[0], Failed)):
                 self.handshake.learn(questions, first, asked_at, time.monotonic())
         except BaseException:
             for answer in answers:
@@ -172,8 +177,8 @@ class Link(asyncio.Protocol):
 
     @property
     def usable(self) -> bool:
-        """Whether it takes another request. If it is idle, the server must not have closed it, which the event loop may
-        not have noticed yet."""
+        """Whether the connection can take another request. An idle one is checked at the socket, because the event loop
+        may not have noticed yet that the server has closed it."""
         idle = self._transport is not None and not self.waiting and not self.retired
         if idle and ready(self._transport.get_extra_info("socket"), False, 0)[0]:
             self.close()
@@ -218,11 +223,13 @@ class Link(asyncio.Protocol):
         request.alarm = self._loop.call_later(min(wait_s, request.end_at - now), self._poll, request, is_last)
 
     def _poll(self, request: Request, is_last: bool) -> None:
-        """Fail a request if its time is over, or if this `is_last` and no byte has come or gone since the last look."""
+        """Check on a request that has no reply yet, and set the next timer. The request fails at its `end_at`, or if no
+        byte has come or gone during both parts of its timeout. `is_last` marks the second part."""
         now = time.monotonic()
         before = request.unsent
         request.unsent = self._transport.get_write_buffer_size()
-        # The kernel takes bytes for a frozen node, too. A node with heartbeats says itself that they arrive.
+        # A shrinking write buffer is weak evidence, because the kernel also accepts bytes for a frozen node. So it
+        # counts as progress only if the node sends no heartbeats.
         has_sent = request.unsent < before and not self.handshake.has_heartbeats
         moved_at = now if has_sent else max(self._received_at, request.moved_at)
         has_moved = moved_at > request.moved_at
@@ -233,7 +240,9 @@ class Link(asyncio.Protocol):
         elif not is_last and now < request.end_at:
             self._poll_later(request, now, (1 - FIRST_POLL_SHARE) * patience_s, True)
         else:
-            secured = self._transport.get_extra_info("sslcontext") is not None  # then `unsent` counts encrypted bytes
+            # With TLS, `unsent` counts encrypted bytes, which don't match the offsets. So assume that the request was
+            # sent.
+            secured = self._transport.get_extra_info("sslcontext") is not None
             sent = secured or request.end <= self._offered - request.unsent
             self._settle(request, Failed(LATE, sent=sent))
             self.retire()
@@ -252,10 +261,10 @@ class Link(asyncio.Protocol):
         if self._transport is not None and not self._loop.is_closed() and self._process == os.getpid():
             self._transport.abort()
 
-    # what asyncio calls
+    # --- callbacks of asyncio.Protocol ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Connected."""
+        """Keep the transport of the new connection."""
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
@@ -275,7 +284,7 @@ class Link(asyncio.Protocol):
             self.retire()
 
     def on_unrequested(self, payload: bytes) -> None:
-        """A message came that answers no request."""
+        """Handle a message that answers no request. Only a `Stream` expects such messages, so close the connection."""
         self._reason = "it answered what nobody asked"
         self.close()
 
@@ -293,11 +302,13 @@ class Link(asyncio.Protocol):
         if not request.answer.done():
             request.answer.set_result(answer)
         elif request.expiry is not None and is_success(answer):
-            request.expiry.at = -math.inf  # its task was cancelled, but the write is done, so no other must wait for it
+            # The caller was cancelled, but the write has now succeeded. So later writes need not wait for its deadline.
+            request.expiry.at = -math.inf
 
 
 class Stream(Link):
-    """A connection that tells the changes of a watch. It reads no more before the program has taken what came."""
+    """A connection on which the server streams the changes of a watch. After each read from the socket it pauses, until
+    `receive` has taken the messages (backpressure)."""
 
     def __init__(self, cluster: ClusterView, address: str) -> None:
         super().__init__(cluster, address)
@@ -339,17 +350,17 @@ class Stream(Link):
         self._transport.pause_reading()
 
     def data_received(self, data: bytes) -> None:
-        """Let `receive` look, or wait for more."""
+        """Parse `data`, and wake `receive`. Even a part of a message shows that the node is alive."""
         super().data_received(data)
         self._changed.set()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Let `receive` fail."""
+        """Wake `receive`, which then raises Failed."""
         super().connection_lost(error)
         self._changed.set()
 
     def interrupt(self) -> None:
-        """Let the task that receives fail."""
+        """Close the connection, so that the task that waits in `receive` raises Failed."""
         self.close()
 
 
@@ -389,17 +400,19 @@ class Connections:
             slots.release()
 
     async def close(self) -> None:
-        """Close all connections, once no interrupted write can begin any more. Calls under way fail. Safe to call more
-        than once."""
+        """Wait until no interrupted write can begin any more, and then close all connections. Calls that are under way
+        fail. Safe to call more than once."""
         self.cluster.closed = True
         try:
-            await self._drive(outwait_interrupted(self.cluster, time.monotonic))  # its reply may end that wait early
+            # The connections stay open during this wait, because a write's reply ends the wait early.
+            await self._drive(outwait_interrupted(self.cluster, time.monotonic))
         finally:
             self._close_all()
-        await asyncio.sleep(0)  # for the connections to notice
+        await asyncio.sleep(0)  # let the event loop finish closing the sockets
 
     def _notice_fork(self) -> None:
-        """After a fork, leave all connections and their loop to the parent, and pause for other times than it does."""
+        """In a forked child, forget the parent's connections and event loop. Also reseed, so that the two don't retry
+        in lockstep."""
         if self._process != os.getpid():
             self._process = os.getpid()
             self._loop = None
@@ -418,11 +431,11 @@ class Connections:
     async def _wait_for_slot(
         self, requests: Sequence[Mapping[str, Any]], timeout_s: float | None
     ) -> tuple[asyncio.Semaphore, float]:
-        """Wait until few enough calls are under way. Returns what to release after this one, and for how long it may
-        take.
+        """Wait until fewer than UNDER_WAY_MAX calls are under way. Returns the semaphore that the caller must release
+        afterwards, and the timeout for the call.
 
-        A `timeout_s` of the call's own includes the wait. Else the wait ends only if no other call was served for the
-        client's time-out.
+        If the call has its own `timeout_s`, the wait counts against it. Otherwise the call waits as long as the queue
+        moves, and raises Overloaded only if no call completes within the client's timeout.
         """
         loop = asyncio.get_running_loop()
         self._notice_fork()
@@ -476,7 +489,7 @@ class Connections:
         try:
             if not link.opening.done():
                 left_s = step.end_at - time.monotonic() if step.end_at < link.end_at else None
-                await asyncio.wait([link.opening], timeout=left_s)  # it goes on for others if this call ends
+                await asyncio.wait([link.opening], timeout=left_s)  # unlike a plain await, this never cancels it
                 if not link.opening.done():
                     raise unconnected(LATE)
                 if link.opening.cancelled():
@@ -505,13 +518,14 @@ class Connections:
             if best.usable:
                 return best
             links.remove(best)
-            self.cluster.learn_due = self.cluster.discover  # the node may be back from a restore
+            self.cluster.learn_due = self.cluster.discover  # the node may have restarted in a restored cluster
         for unknown in [other for other in self.links if other != address and not self.cluster.is_known(other)]:
             for link in self.links.pop(unknown):
                 link.retire()
         link = Link(self.cluster, address)
         link.end_at = end_at
         link.opening = asyncio.create_task(link.connect(self.cluster, address, patience_s, end_at))
-        link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())  # perhaps nobody waits then
+        # Retrieve the task's exception. If all calls have given up by then, asyncio would log it as never retrieved.
+        link.opening.add_done_callback(lambda task: task.cancelled() or task.exception())
         links.append(link)
         return link

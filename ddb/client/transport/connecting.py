@@ -1,6 +1,5 @@
-"""What both clients decide while they open a connection: which of a name's addresses to try, and when a new connection
-is the better choice. They do the I/O themselves.
-"""
+"""The decisions about opening a connection that the blocking and the asyncio client share: which IP address of a host
+name to try, and when to replace an open connection. Each client does the I/O itself."""
 
 from __future__ import annotations
 
@@ -14,12 +13,12 @@ from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import LATE, Failed, unconnected
 
 FIRST_POLL_SHARE: Final = 0.75
-"""A client looks for input after this share of its patience, and then waits for the rest. If it was paused itself, for
-however long, the node still gets that rest."""
+"""A client waits for input in two parts: this share of the timeout, and then the rest. If the client's own process is
+paused, one long wait would expire unnoticed and blame the node. With two, the node still gets the second part."""
 
 
 class ConnectAttempt:
-    """One attempt to connect to `address` before `deadline_at`, at one of its `targets` after the other."""
+    """One attempt to connect to `address` before `deadline_at`. It tries the IP addresses in `targets` one by one."""
 
     def __init__(self, cluster: ClusterView, address: str, targets: Sequence[Target], deadline_at: float) -> None:
         self._cluster = cluster
@@ -29,8 +28,8 @@ class ConnectAttempt:
         self._reasons: dict[Target, str] = {}
 
     def __iter__(self) -> Iterator[tuple[Target, float]]:
-        """Each target, and how long it may take to accept: half of the time that is left, or all of it if it is the
-        last. Those that failed lately come last."""
+        """Yield each target with its timeout: half of the time that is left, or all of it for the last target. Targets
+        that failed recently come last."""
         for target in self._targets:
             left_s = self._deadline_at - time.monotonic()
             if left_s <= 0 and self._reasons:
@@ -45,14 +44,15 @@ class ConnectAttempt:
         self._cluster.failed_at[str(target)] = time.monotonic()
 
     def failure(self) -> Failed:
-        """Why there is no connection to any target."""
+        """Return the failure to raise when no target has accepted the connection."""
         reasons = set(self._reasons.values())
         each = ", ".join(f"at {target.address[0]} {reason}" for target, reason in self._reasons.items())
         return unconnected(reasons.pop() if len(reasons) == 1 else each)
 
 
 class ChosenServer:
-    """The server that a connection has got. A name or a balancer may lead to several."""
+    """The server at the other end of one connection. A host name or a load balancer may lead to several servers, so a
+    new connection to the same address may reach a healthier one."""
 
     def __init__(self, cluster: ClusterView, address: str) -> None:
         self._cluster = cluster
@@ -62,7 +62,8 @@ class ChosenServer:
 
     @property
     def has_failed(self) -> bool:
-        """Whether that server may have failed since, so that a new connection is the better choice."""
+        """Whether a request to this address has timed out, or its IP address has failed, since the connection was
+        opened. The client then prefers a new connection."""
         if self._cluster.timed_out_at.get(self._address, 0.0) > self._connected_at:
             return True
         return self._target is not None and self._cluster.failed_at.get(self._target, 0.0) > self._connected_at
@@ -78,7 +79,7 @@ def reason_of(error: OSError | UnicodeError) -> str:
         return reason_of_tls(error)  # type: ignore[arg-type]
     if isinstance(error, OSError):
         text = error.strerror or str(error) or type(error).__name__
-        if text.startswith("Connect call failed") and error.errno:  # asyncio's words for every cause
+        if text.startswith("Connect call failed") and error.errno:  # asyncio uses this text whatever the cause
             text = os.strerror(error.errno)
         return text[0].lower() + text[1:]
     return "no host has such a name"

@@ -6,9 +6,9 @@ borrows a connection of its own, so any number of threads may call at the same t
 Invariants:
 - A request counts as sent, unless the server can't have received the whole of it.
 - A connection on which a reply is missing is never used again, for example after Ctrl-C.
-- No step takes longer than its deadline, which moves on while bytes come and go.
-- A forked process shares no connection with its parent, because each would read the other's replies. That holds
-  for green threads, too, which go on after a fork.
+- No step takes longer than its deadline. The deadline is extended as long as bytes come or go.
+- A forked process shares no connection with its parent, because each would read the other's replies. That also holds
+  for the green threads of gevent and eventlet, which keep running in the child.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ddb import wire
 from ddb.client.runtime.threads import renewed_after_fork
+from ddb.client.transport.abandoned_writes import outwait_interrupted
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
-from ddb.client.transport.failover import Call, outwait_interrupted, run_together
+from ddb.client.transport.failover import Call
 from ddb.client.transport.handshake import Handshake
+from ddb.client.transport.pipelines import run_together
 from ddb.client.transport.servers import ClusterView, is_local
 from ddb.client.transport.steps import Answer, Exchange, Failed, Outcome, Steps, unconnected
 from ddb.client.transport.timeouts import seconds
@@ -48,7 +50,7 @@ RECEIVE_BYTES: Final = 1 << 16
 
 
 class Link:
-    """A connection in the frames dialect."""
+    """One connection to a server. It speaks the binary framing of docs/protocol.md."""
 
     def __init__(self, cluster: ClusterView, address: str, patience_s: float, end_at: float) -> None:
         """Connect. TCP and TLS may each take `patience_s`, until `end_at`. Raises Failed."""
@@ -69,13 +71,14 @@ class Link:
     def shake_hands(
         self, questions: Sequence[bytes], piggybacked: Sequence[bytes], patience_s: float, end_at: float
     ) -> list[Answer]:
-        """Ask the `questions` of the handshake, and the requests `piggybacked` behind them. Returns the answers to
-        those. Else closes, and raises Failed or the server's refusal."""
+        """Send the handshake's `questions`, followed by the `piggybacked` requests, and return the answers to the
+        latter. If the handshake fails, close the connection, and raise Failed or the server's refusal."""
         asked_at = time.monotonic()
         answers = self.exchange([*questions, *piggybacked], patience_s, end_at)
         try:
             first = list(itertools.islice(answers, len(questions)))
-            if not (piggybacked and isinstance(first[0], Failed)):  # else they have failed in the same way
+            # If the connection has failed, return the piggybacked requests' own failures. They tell what was sent.
+            if not (piggybacked and isinstance(first[0], Failed)):
                 self.handshake.learn(questions, first, asked_at, time.monotonic())
             return list(answers)
         except BaseException:
@@ -115,7 +118,7 @@ class Link:
         missing = len(frames)
         self.idle = False
         try:
-            unsent = unsent[self._send(unsent) :]  # nearly always all
+            unsent = unsent[self._send(unsent) :]  # usually this sends everything
             while missing > 0:
                 patience_s = silence_s if silence_s is not None and self.handshake.has_heartbeats else timeout_s
                 readable, writable = self._wait(bool(unsent), patience_s, end_at)
@@ -131,7 +134,8 @@ class Link:
             ends = list(itertools.accumulate(map(len, frames)))
             yield from [Failed(reason_of(error), sent=end <= sent_bytes) for end in ends[-missing:]]
         else:
-            self.idle = not missing and not unsent and not self._parser  # nobody asked for more
+            # The connection can be reused only if all was sent, and the server has sent exactly the expected replies.
+            self.idle = not missing and not unsent and not self._parser
 
     def _framed(self, payload: bytes) -> bytes:
         """The bytes to send for `payload`."""
@@ -170,7 +174,7 @@ class Link:
 
 
 class Stream(Link):
-    """A connection that tells the changes of a watch."""
+    """A connection on which the server streams the changes of a watch."""
 
     @classmethod
     def open(cls, cluster: ClusterView, address: str, payload: bytes, patience_s: float) -> Stream:
@@ -200,8 +204,9 @@ class Stream(Link):
         return payloads
 
     def interrupt(self) -> None:
-        """Let the thread that receives fail. A forked process leaves the connection to its parent."""
-        with contextlib.suppress(OSError):  # it was over by itself
+        """Wake the thread that is blocked in `receive`, which then raises Failed. Does nothing in a forked child,
+        because that would break the parent's connection, too."""
+        with contextlib.suppress(OSError):  # the connection has already ended, or is the parent's
             self._check_process()
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -236,14 +241,14 @@ def _dial(
 
 @functools.cache
 def _encryption_class() -> type[Encryption]:
-    """Cached, because nothing can be imported at the end of the program."""
-    from ddb.client.transport.tls import Encryption  # others need no ssl, which takes long to import
+    """Import `Encryption` on first use. The result is cached, because imports fail while the interpreter shuts down."""
+    from ddb.client.transport.tls import Encryption  # ssl is slow to import, and plain clients don't need it
 
     return Encryption
 
 
 def _look_up(address: str, deadline_at: float) -> list[Target]:
-    """The targets of a name. Raises Failed, OSError and UnicodeError."""
+    """Resolve the host name in `address`. Raises Failed, OSError and UnicodeError."""
     with looking_up(address) as future:
         try:
             return future.result(deadline_at - time.monotonic())
@@ -264,7 +269,7 @@ def _connected(family: int, address: Any, timeout_s: float) -> socket.socket:
 
 
 def ready(sock: socket.socket, writing: bool, timeout_s: float) -> tuple[bool, bool]:
-    """Wait until there is something to read, or buffer space to write if `writing`. Returns which."""
+    """Wait until the socket is readable or, if `writing`, writable. Returns the pair (readable, writable)."""
     timeout_s = max(timeout_s, 0)
     if not hasattr(select, "poll"):
         readable, writable, _ = select.select([sock], [sock] if writing else [], [], timeout_s)
@@ -309,7 +314,7 @@ class Connections:
         self._drive(outwait_interrupted(self.cluster, time.monotonic))
 
     def _renew(self) -> None:
-        """After a fork, leave all connections to the parent, and pause for other times than it does."""
+        """In a forked child, drop the parent's connections. Also reseed, so that the two don't retry in lockstep."""
         self._forget(list(self.idle))
         self._rng.seed()
 
@@ -361,7 +366,7 @@ class Connections:
             if link.usable():
                 return link
             link.close()
-            self.cluster.learn_due = self.cluster.discover  # the node may be back from a restore
+            self.cluster.learn_due = self.cluster.discover  # the node may have restarted in a restored cluster
         self._forget([other for other in list(self.idle) if not self.cluster.is_known(other)])
         return Link(self.cluster, address, patience_s, end_at)
 

@@ -1,8 +1,8 @@
-"""The addresses that a host's name stands for.
+"""Resolves host names to IP addresses.
 
-The system's look-up has no time limit and can't be interrupted. So it runs in a thread that nobody has to wait for, not
-even the end of the program. It goes on when an attempt to connect gives up, and the next attempt takes its result. So a
-slow name server only slows calls down, and a silent one costs one thread for each name.
+`getaddrinfo` has no timeout and can't be interrupted. So it runs in a daemon thread, which delays neither a call nor
+the end of the program. If an attempt to connect gives up, the look-up continues, and the next attempt uses its result.
+So a slow name server only slows calls down, and a silent one costs one thread for each name.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from ddb import wire
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-KEPT_S: Final = 30.0  # a result that nobody has taken for so long is out of date
+KEPT_S: Final = 30.0  # a result that has not been used for this long is discarded as out of date
 LOOK_UP_LATE: Final = "the system did not look up its name in time"
 
 
 class Target(NamedTuple):
-    """One of the addresses of a name, as a socket takes it."""
+    """One IP address and port of a host, in the form that `socket.connect` takes."""
 
     family: int
     address: tuple[Any, ...]
@@ -38,18 +38,18 @@ class Target(NamedTuple):
 
 @functools.cache
 def _future_class() -> type[Future[Any]]:
-    """Cached, because nothing can be imported at the end of the program."""
+    """Import `Future` on first use. The result is cached, because imports fail while the interpreter shuts down."""
     from concurrent.futures import Future  # slow to load, and many clients have only IP addresses
 
     return Future
 
 
 class LookUp:
-    """One question to the system. `future` gets the targets, or an OSError or a UnicodeError."""
+    """One call of `getaddrinfo`. `future` receives the targets, or an OSError or a UnicodeError."""
 
     def __init__(self, host: str, port: int) -> None:
         self.future: Future[list[Target]] = _future_class()()
-        self.future.set_running_or_notify_cancel()  # so that one who gives up does not cancel it for the others
+        self.future.set_running_or_notify_cancel()  # a caller that gives up can't cancel a running future
         self.expires_at = float("inf")
         if sys.is_finalizing():  # Python 3.11 would wait for ever for a new thread
             self._ask(host, port)
@@ -68,11 +68,12 @@ class LookUp:
         self.expires_at = time.monotonic() + KEPT_S
 
 
-_look_ups: Final[dict[tuple[int, str], LookUp]] = {}  # by process and address: a fork takes no thread along
+# The look-ups by process id and address. A forked child must not wait for its parent's, whose threads it lacks.
+_look_ups: Final[dict[tuple[int, str], LookUp]] = {}
 
 
 def numeric(address: str) -> list[Target]:
-    """The target of `address` if its host is an IP address, which needs no look-up. Else nothing."""
+    """Return the one target of `address` if its host is an IP address, which needs no look-up. Otherwise return []."""
     host, port = wire.parse_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -84,7 +85,8 @@ def numeric(address: str) -> list[Target]:
 
 @contextlib.contextmanager
 def looking_up(address: str) -> Iterator[Future[list[Target]]]:
-    """A block that waits for the targets of `address`. If they have not come by its end, the look-up goes on."""
+    """Give the `with` block a future for the targets of `address`. If the block ends before the look-up does, the
+    look-up continues, and the next block gets the same future."""
     key = os.getpid(), address
     look_up = _look_ups.get(key)
     if look_up is None or look_up.expires_at < time.monotonic():

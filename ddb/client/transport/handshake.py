@@ -1,12 +1,12 @@
-"""The handshake: what a client asks on a connection before it trusts that with a request. It takes one round trip.
+"""The handshake: the requests that a client sends on a new connection before the real ones. It takes one round trip.
 
 - `auth` says who the client is, if it has a token.
 - `ping` asks for heartbeats, which tell a busy node from a silent one (docs/protocol.md, "Heartbeats"). Its reply shows
   the node's clock, for the deadlines of writes (deadlines.py), and how long a round trip takes.
-- `status` tells the node's cluster, if the user did not give its address (servers.py).
+- `status` shows which cluster the node belongs to. It is sent only if the user did not give the address (servers.py).
 
-Each connection has its own, because one address may lead to several nodes. A node of 5.1.0 shows no clock. A node of
-5.0.0 also sends no heartbeats, so its silence proves nothing.
+Each connection has its own handshake, because one address may lead to several nodes. A node of 5.1.0 does not report
+its clock. A node of 5.0.0 also sends no heartbeats, so its silence does not show that it has failed.
 
 Nothing here does I/O or reads a clock.
 """
@@ -25,8 +25,8 @@ from ddb.errors import Overloaded, Unauthorized
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
 UNKNOWN: Final = object()
-READING_FRESH_S: Final = 30.0  # then the node's clock is read again, because two clocks drift apart
-SLOWEST_MS_PER_S: Final = 999  # a node's clock is taken to advance at least so much in a second of the client's
+READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
+SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
 
 
 class Handshake:
@@ -38,15 +38,19 @@ class Handshake:
         self._address = address
         self._cluster_id: object = UNKNOWN
         self._clock_ms: int | None = None
-        self._read_at = 0.0  # by then, the node's clock had shown `_clock_ms`
+        self._read_at = 0.0  # when the reading `_clock_ms` arrived, on the client's clock
         self._unanswered = [PING]
         credentials = cluster.credentials_for(address)
-        if credentials is not None:  # only users may ping
+        if credentials is not None:  # a secured node answers a ping only after `auth`, which needs a token
             self._unanswered = [credentials.introduction, PING] if credentials.token else []
 
     def questions(self, check_cluster: bool, writes: bool, now: float) -> list[bytes]:
-        """The requests whose answers `learn` must have first. Nearly always there are none. With `check_cluster`, the
-        node must be of the client's cluster. `writes` need its clock."""
+        """Return the handshake requests that are still needed before the next real request. Pass their answers to
+        `learn`. The list is usually empty.
+
+        With `check_cluster`, the node's cluster must be verified. For `writes`, the reading of its clock must be
+        recent.
+        """
         questions = self._unanswered
         has_clock = writes and self._clock_ms is not None
         if has_clock and (self._read_at < now - READING_FRESH_S or self._read_at < self._cluster.refused_late_at):
@@ -61,7 +65,7 @@ class Handshake:
             try:
                 reply = decoded(answer)
             except Failed as failure:
-                raise Failed(failure.reason, sent=False) from None  # as far as the caller's own request is concerned
+                raise Failed(failure.reason, sent=False) from None  # the real request has not been sent yet
             is_ok = isinstance(reply, dict) and reply.get("ok") is True
             if question is PING:
                 self._read_pong(reply if isinstance(reply, dict) else {}, now)
@@ -69,7 +73,7 @@ class Handshake:
                 self._cluster_id = self._read_status(reply, is_ok)
             elif not is_ok:
                 raise error_of(self._address, reply)
-        if self._unanswered:  # on a new connection, the questions have waited behind no other request
+        if self._unanswered:  # measure only on a new connection, where no other request was ahead in the queue
             self._cluster.round_trips_s[self._address] = now - asked_at
             self._unanswered = []
 
@@ -84,8 +88,8 @@ class Handshake:
             self._read_at = now
 
     def _read_status(self, reply: Any, is_ok: bool) -> object:
-        """Returns the id of the cluster, or that of a node which waits to join one. Raises Failed unless the client
-        knows that id, or the error of a server that can't serve now."""
+        """Check the reply to `status`. Returns the cluster's id, or the node's own id if it has not joined a cluster
+        yet. Raises Failed if the client does not know that id, or the server's error if it can't serve now."""
         if not is_ok:
             error = error_of(self._address, reply)
             if error.retry:
@@ -98,10 +102,10 @@ class Handshake:
         return id
 
     def with_deadline(self, payloads: Sequence[bytes], expiry: Expiry | None, now: float) -> Sequence[bytes]:
-        """`payloads`, which are sent `now`, with their deadline.
+        """Return `payloads` with a `deadline` on the node's clock, and record that they are sent `now`.
 
-        The node's clock had shown its reading before that arrived here. So the deadline passes there a little earlier
-        than at `expiry.at`, and never later.
+        The node read its clock some time before the reading arrived here. So the deadline passes at the node a little
+        before `expiry.at`, and never after it. A client that waits until `expiry.at` is therefore safe.
         """
         if expiry is None or self._clock_ms is None:
             return payloads

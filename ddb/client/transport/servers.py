@@ -3,10 +3,13 @@
 An address is HOST:PORT, registry=HOST:PORT, or the path of a node's Unix socket. The user has *given* some, and the
 client has *learnt* the others from members, from the leader that a reply names, or from the registry.
 
-A learnt address is what a node calls itself. Seen from the client it may lead nowhere, or to another cluster. So:
-- The given addresses say which cluster is the client's. After a restore, they name a new one.
-- A connection to a learnt address carries no request before the node there has said that it is of this cluster.
-- While another address works, one that has not answered gets little time. If it fails, it is not followed for a while.
+A learnt address is the one under which a node knows itself. From the client's network it may lead nowhere, or to
+another cluster. So:
+- The given addresses decide which cluster is the client's. If a restore creates a new cluster there, the client follows
+  it.
+- The client sends no request to a learnt address before the node there has said that it belongs to this cluster.
+- An address that has not answered yet is *unverified*, and gets a short timeout as long as another address works. If it
+  stays silent, the client backs off from it, even if replies name it as the leader.
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ _log = logging.getLogger("ddb.client")
 VARIABLE: Final = "DDB_CREDENTIALS"
 """The environment variable with the path of the credentials file."""
 OF_REGISTRY: Final = "registry="
-FIRST_CONTACT: Final = 1.2
+FIRST_CONTACT: Final = 1.2  # the client's first connection gets this many times the usual timeout
 SILENT_BACK_OFF_FIRST_S: Final = 5.0
 SILENT_BACK_OFF_MAX_S: Final = 120.0
 NO_HEARTBEAT_S: Final = 1.6
-"""A node counts as silent after so long, or after twice its election timeout if that is more. The cluster has replaced
-a silent leader by then, and bears with a shorter pause."""
+"""A node counts as silent after this long without a heartbeat, or after twice its election timeout if that is more. By
+then the cluster has replaced a silent leader. The cluster tolerates a shorter pause, so the client does, too."""
 
 
 State = Literal["connected", "suspended", "lost"]
@@ -43,10 +46,11 @@ State = Literal["connected", "suspended", "lost"]
 
 @dataclass(slots=True)
 class ClusterView:
-    """The cluster's addresses and its leader, as far as a client knows them. Calls share and change this.
+    """The cluster's addresses and its leader, as far as a client knows them. All calls of the client share and update
+    this.
 
-    `given` are the first addresses. With `discover`, the others are learnt from the members, or from the `registry`. If
-    no server can be reached at all, a call gives up after `unreachable_s`.
+    `given` are the addresses that the user has passed. With `discover`, the others are learnt from the members, or from
+    the `registry`. If no server can be reached at all, a call gives up after `unreachable_s`.
     """
 
     given: Sequence[str]
@@ -55,23 +59,30 @@ class ClusterView:
     unreachable_s: float = 5.0
     credentials: Credentials | None = field(default=None, repr=False)
     learnt: Sequence[str] = ()
-    ids: Sequence[Any] = field(default=(), repr=False)  # of the cluster and its nodes
+    ids: Sequence[Any] = field(default=(), repr=False)  # the cluster's id, followed by the ids of its nodes
     leader: str | None = None  # where writes and linearizable reads go
-    sticky_node: str | None = None  # where requests about "the node that is asked" go
+    # The node for requests that need no leader, such as `status` and stale reads. It stays the same until it fails.
+    sticky_node: str | None = None
     answering: set[str] = field(default_factory=set, repr=False)  # servers that answered when they were last asked
-    failed_at: dict[str, float] = field(default_factory=dict, repr=False)  # when each server last didn't serve
-    fell_silent_at: dict[str, float] = field(default_factory=dict, repr=False)  # since when a server has not answered
-    dialed: dict[str, str] = field(default_factory=dict, repr=False)  # for a name of several addresses, the last one
-    timed_out_at: dict[str, float] = field(default_factory=dict, repr=False)  # when a server last let the time run out
-    own_addresses: dict[str, str] = field(default_factory=dict, repr=False)  # what the node at an address calls itself
-    round_trips_s: dict[str, float] = field(default_factory=dict, repr=False)  # to each server, as measured
+    failed_at: dict[str, float] = field(default_factory=dict, repr=False)  # when each server last failed a request
+    # When each silent server stopped answering.
+    fell_silent_at: dict[str, float] = field(default_factory=dict, repr=False)
+    # For each host name with several IP addresses, the address that the client dialed last.
+    dialed: dict[str, str] = field(default_factory=dict, repr=False)
+    # When a request to each server last timed out.
+    timed_out_at: dict[str, float] = field(default_factory=dict, repr=False)
+    # For each address, the address that the node there reports as its own. It reveals two names of the same node.
+    own_addresses: dict[str, str] = field(default_factory=dict, repr=False)
+    round_trips_s: dict[str, float] = field(default_factory=dict, repr=False)  # the measured round trip to each server
     pace: Pace = field(default_factory=Pace, repr=False)
-    refused_late_at: float = field(default=-math.inf, repr=False)  # a node's clock may have been misread before that
-    interrupted: set[Expiry] = field(default_factory=set, repr=False)  # of writes that the program has given up
-    members: int = field(default=0, repr=False)  # of the cluster, as a node said last
-    silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)  # after which a node with heartbeats is silent
+    # When a node last refused a write as too late. Readings of a node's clock from before then may be wrong.
+    refused_late_at: float = field(default=-math.inf, repr=False)
+    # The deadlines of writes that were interrupted, and may still reach a node (abandoned_writes.py).
+    interrupted: set[Expiry] = field(default_factory=set, repr=False)
+    members: int = field(default=0, repr=False)  # the number of members, as a node last reported it
+    silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)  # how long heartbeats may be missing
     closed: bool = False  # the client was closed: nothing more is sent
-    learn_due: bool = field(init=False)  # whether the next server that serves is asked who the others are
+    learn_due: bool = field(init=False)  # whether to ask the next server that answers for the members
     registry_due: bool = False  # whether the next call first asks the registry, because the last one found no server
     state: State = "suspended"
     on_state: list[Callable[[State], object]] = field(default_factory=list, repr=False)
@@ -96,12 +107,12 @@ class ClusterView:
         return tuple(dict.fromkeys([*self.given, *self.learnt]))
 
     def is_known(self, address: str) -> bool:
-        """Whether an open connection to `address` is still useful."""
+        """Whether `address` is still one of the cluster's, so that a connection to it is worth keeping."""
         return address in (self.leader, self.sticky_node) or address in self.servers
 
     @property
     def cluster_id(self) -> object:
-        """The id of the cluster, or the given addresses if no node has told it."""
+        """The id of the cluster. Until a node has reported it, the given addresses identify the cluster instead."""
         return self.ids[0] if self.ids else tuple(self.given)
 
     def is_learnt(self, address: str) -> bool:
@@ -109,11 +120,14 @@ class ClusterView:
         return address not in self.given and address != self.registry
 
     def learn(self, cluster_id: Any, nodes: Any) -> None:
-        """Take the `cluster_id` and its `nodes` from a reply of a member or the registry. Ignores what is malformed."""
+        """Record the cluster's id and its `nodes`, as a member or the registry has listed them. Ignores malformed
+        entries."""
         listed = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
         addresses = _addresses(node.get("address") for node in listed)
         if addresses:
-            if cluster_id not in self.ids:  # it is a new one, and its nodes may have been taken for non-members
+            # This is a new cluster, as after a restore. Its nodes may have been marked as silent only because they
+            # failed the check for the old cluster's id, so give them another chance.
+            if cluster_id not in self.ids:
                 self.fell_silent_at = {
                     address: s for address, s in list(self.fell_silent_at.items()) if address in self.given
                 }
@@ -121,7 +135,8 @@ class ClusterView:
             self.learnt = addresses
 
     def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
-        """Learn from the reply with which the node at `address` has promised heartbeats."""
+        """Record what the node at `address` has said in the handshake: its own address, the number of members, and its
+        election timeout."""
         self.own_addresses[address] = next(iter(_addresses([pong.get("address")])), address)
         if isinstance(pong.get("members"), int):
             self.members = pong["members"]
@@ -135,18 +150,24 @@ class ClusterView:
         return min(list(self.round_trips_s.values()), default=0.0) if measured is None else measured
 
     def connecting_s(self, patience_s: float) -> float:
-        """How long each step of a new connection may take. The client's first gets a little more than `patience_s`: a
-        tunnel accepts at once and connects afterwards, so its first answer takes two round trips of unknown length."""
+        """Return how long each stage of opening a connection may take.
+
+        The client's first connection gets a little more than `patience_s`. It may lead through a tunnel, which accepts
+        at once and connects onward afterwards. The first answer then takes two round trips, and none has been measured
+        yet.
+        """
         return patience_s if self.round_trips_s else FIRST_CONTACT * patience_s
 
     def answered(self, address: str, took_s: float) -> None:
-        """A whole call to `address` took `took_s`. A pause may have made its round trip look longer than that."""
+        """Lower the estimate of the round trip to `address` if a whole call took less than that. The first measurement
+        may have been too high because the client or the node was paused."""
         if took_s < self.round_trips_s.get(address, 0.0):
             self.round_trips_s[address] = took_s
 
     @property
     def has_choice(self) -> bool:
-        """Whether another node may serve if one is silent. A single address may be that of a balancer."""
+        """Whether another node could serve if one is silent. The number of members counts, too, because a single
+        address may be that of a load balancer."""
         return max(self.members, len(self.given), len(self.learnt)) > 1
 
     def is_unverified(self, address: str) -> bool:
@@ -157,15 +178,17 @@ class ClusterView:
         return address in self.answering or (address in self.given and address not in self.fell_silent_at)
 
     def follow(self, named: Any, otherwise: str | None, now: float) -> None:
-        """Ask the leader that a server `named` from now on, or the server `otherwise`, which passes requests on.
-        Without `discover`, only the known addresses are used, because others may not be reachable from here."""
-        if self.leader is not None and named == self.leader:  # as nearly always
+        """Send future requests to the leader that a reply has `named`. If that address is not usable, send them to the
+        server `otherwise`, which forwards them. Without `discover`, only known addresses are usable, because others may
+        not be reachable from the client's network."""
+        if self.leader is not None and named == self.leader:  # the usual case
             return
         leaders = [address for address in _addresses([named]) if self.discover or address in self.servers]
         self.leader = leaders[0] if leaders and not self.should_back_off(leaders[0], now) else otherwise
 
     def should_back_off(self, address: str, now: float) -> bool:
-        """Whether `address` is silent, and was tried lately. The longer it has been silent, the longer the pause."""
+        """Whether to leave `address` alone for now, because it is silent and was tried recently. The longer it has been
+        silent, the longer the client waits between two tries."""
         fell_silent_at = self.fell_silent_at.get(address)
         tried_at = self.failed_at.get(address, 0.0)
         return fell_silent_at is not None and now < tried_at + min(
@@ -173,12 +196,13 @@ class ClusterView:
         )
 
     def heard(self, address: str) -> None:
-        """The server at `address` has answered."""
+        """Record that the server at `address` has answered."""
         self.answering.add(address)
         self.fell_silent_at.pop(address, None)
 
     def missed(self, address: str, now: float, late: bool) -> None:
-        """No answer came from `address`. One broken connection does not make it silent, but being `late` does."""
+        """Record that no answer came from `address`. A timeout (`late`) marks the node as silent at once, under all its
+        addresses. A broken connection does so only if the server was not answering before either."""
         for one in self._aliases(address) if late else [address]:
             if late:
                 self.timed_out_at[one] = now
@@ -190,12 +214,12 @@ class ClusterView:
     def _aliases(self, address: str) -> set[str]:
         """All addresses that are known to lead to the node at `address`, such as localhost:8051 and 127.0.0.1:8051."""
         own = self.own_addresses.get(address)
-        if own is None:  # it has never answered there, so the address may lead nowhere while the node is well
+        if own is None:  # no node has ever answered there, so the fault may lie with this address alone
             return {address}
         return {own, *(other for other, its in list(self.own_addresses.items()) if its == own)}
 
     def avoid(self, address: str, now: float) -> None:
-        """Ask others before the server at `address`, which didn't serve."""
+        """Record that the server at `address` has failed a request, so that calls try other servers first."""
         self.failed_at[address] = now
         self.failed_at[self.dialed.get(address, address)] = now
         if self.sticky_node == address:
@@ -227,8 +251,8 @@ def _addresses(texts: Iterable[Any]) -> list[str]:
 
 @contextlib.contextmanager
 def using(credentials: str | None) -> Iterator[None]:
-    """Within it, all clients of this process, and the programs that it runs, have these `credentials`. An empty text
-    means none."""
+    """Set DDB_CREDENTIALS within the `with` block, so that all clients of this process and of its child processes use
+    these `credentials`. An empty string means no credentials, and None changes nothing."""
     before = os.environ.get(VARIABLE)
     try:
         if credentials is not None:
@@ -248,7 +272,7 @@ def new_cluster_view(
     discover: bool,
     unreachable_s: float,
 ) -> ClusterView:
-    """Make the knowledge of a new client from the arguments of `connect`. Raises BadRequest."""
+    """Build the `ClusterView` of a new client from the arguments of `connect`. Raises BadRequest."""
     if servers is None and registry is None and credentials is None:
         servers = os.environ.get("DDB_SERVER") or None
     credentials = os.environ.get(VARIABLE) if credentials is None else credentials
@@ -265,7 +289,7 @@ def new_cluster_view(
             if not hasattr(socket, "AF_UNIX"):
                 raise BadRequest(f"{text} is a path, but this system has no Unix sockets; give HOST:PORT of a node.")
             addresses.append(os.path.abspath(text))
-            discover = False  # others need credentials
+            discover = False  # only the local socket works without credentials, so don't use other nodes
         elif text != "":
             addresses.append(wire.format_address(*wire.parse_address(text)))
     if registry is not None:

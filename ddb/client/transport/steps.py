@@ -1,4 +1,7 @@
-"""The steps that a call yields, and the answers that it gets back."""
+"""The steps that a call yields, and the answers that it gets back.
+
+They are the interface between the failover, which only decides, and the connections, which do the I/O.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +20,18 @@ LATE: Final = "no answer in time"
 
 
 class Exchange(NamedTuple):
-    """Send `payloads` to `address`, one behind the other on one connection. Give back a list with an `Answer` to each.
+    """A step: send `payloads` to `address` on one connection, and give the call a list with an `Answer` to each.
 
-    If a reply has not come by `deadline_at`, close the connection, so that a late reply is never taken for another
-    request's. While bytes come or go, the deadline moves on, at most until `end_at`. An open connection may be
-    used again if no reply is missing on it. Each step of opening a new one (TCP, TLS, handshake) may take `connect_s`.
+    If a reply has not come by `deadline_at`, stop using the connection, so that a late reply is never mistaken for that
+    of another request. As long as bytes come or go, the deadline is extended, but not beyond `end_at`. If the node
+    sends heartbeats, `silence_s` replaces the deadline: give up when nothing has come for that long.
 
-    If the node sends heartbeats, `silence_s` replaces `deadline_at`: give up when nothing has come for so long.
+    An open connection may be reused if no reply is missing on it. Each stage of opening a new one (TCP, TLS, handshake)
+    may take `connect_s`.
 
-    With `check_cluster`, the node must say in the handshake that it is of the client's cluster. Send the payloads only
-    after the handshake, unless they may `piggyback` along with it. If there are writes among them, they have an
-    `expiry`.
+    With `check_cluster`, the handshake must show that the node belongs to the client's cluster. The payloads wait for
+    the end of the handshake, unless `piggyback` allows them to be sent with it. If there are writes among them,
+    `expiry` is their deadline.
     """
 
     address: str
@@ -42,16 +46,16 @@ class Exchange(NamedTuple):
 
 
 class Sleep(NamedTuple):
-    """Pause for `seconds`."""
+    """A step: sleep for `seconds`."""
 
     seconds: float
 
 
 class Failed(Exception):
-    """There is no reply. `reason` says why in a few words, as in "connection refused".
+    """A request got no reply. `reason` says why in a few words, such as "connection refused".
 
-    `sent` is False only if the server surely did not receive the whole request. `connected` tells whether there was a
-    connection at all.
+    `sent` is False only if the server certainly did not receive the whole request. `connected` tells whether there was
+    a connection at all.
     """
 
     def __init__(self, reason: str, *, sent: bool, connected: bool = True) -> None:
@@ -62,32 +66,32 @@ class Failed(Exception):
 
     @property
     def late(self) -> bool:
-        """Whether only the time ran out."""
+        """Whether the failure is a timeout, and not a refused or broken connection."""
         return self.reason == LATE
 
 
 def unconnected(reason: str) -> Failed:
-    """The failure of a request that had no connection."""
+    """Return the failure of a request for which no connection could be opened."""
     return Failed(reason, sent=False, connected=False)
 
 
 Answer = bytes | Failed | DdbError
-"""The payload of a reply, why there is none, or how the server refused the connection."""
+"""The answer to one request: the reply's bytes, a `Failed` if none came, or the error of a refused handshake."""
 
 Steps = Generator[Exchange | Sleep, Any, T]
-"""The steps to a result of type T."""
+"""A generator that yields steps, is sent their answers, and returns a result of type T."""
 
 Outcome = dict[str, Any] | DdbError
 """The outcome of one request among several: its reply, or the error."""
 
 
 def is_success(answer: Answer) -> bool:
-    """Whether `answer` is a reply that says "ok". It need not be decoded for that."""
+    """Whether `answer` is a successful reply. This checks only the first bytes, which is faster than decoding."""
     return isinstance(answer, bytes) and answer.startswith(b'{"ok":true')
 
 
 def decoded(answer: Answer) -> Any:
-    """Decode a reply. Raises Failed if it is not JSON, and the error if there is none."""
+    """Decode a reply. Raises Failed if it is not JSON. If `answer` is an exception, raises that."""
     if not isinstance(answer, bytes):
         raise answer
     try:
@@ -97,7 +101,7 @@ def decoded(answer: Answer) -> Any:
 
 
 def error_of(address: str, reply: Any) -> DdbError:
-    """The error that the reply of the server at `address` stands for."""
+    """Convert the error `reply` of the server at `address` into an exception."""
     if not isinstance(reply, dict):
         return Internal(f"{address} answered something that is no reply; is it a ddb server?")
     message = str(reply.get("message") or f"{address} answered {reply.get('error')!r} without a reason.")

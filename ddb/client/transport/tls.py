@@ -1,7 +1,7 @@
 """TLS for the blocking client, done in memory.
 
 The socket stays a plain one. eventlet and gevent replace Python's TLS sockets with classes that behave differently, but
-they leave this way alone.
+they don't touch `ssl.MemoryBIO`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import ssl
 import time
 from typing import Final
 
-RECORD_BYTES: Final = 1 << 14  # the largest (RFC 8446 §5.1)
+RECORD_BYTES: Final = 1 << 14  # the largest TLS record (RFC 8446 §5.1)
 
 
 class Encryption:
@@ -33,7 +33,7 @@ class Encryption:
                 sock.sendall(self._outgoing.read())
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
-                    sock.sendall(self._outgoing.read())  # tells the server why
+                    sock.sendall(self._outgoing.read())  # send the TLS alert, which tells the server the reason
                 raise
             else:
                 sock.sendall(self._outgoing.read())
@@ -45,14 +45,15 @@ class Encryption:
             self._incoming.write(data)
 
     def encrypt(self, data: bytes) -> bytes:
-        """The bytes to send for `data`."""
+        """Encrypt `data`, and return the bytes to send."""
         view = memoryview(data)
         for start in range(0, len(view), RECORD_BYTES):
             self._tls.write(view[start : start + RECORD_BYTES])
         return self._outgoing.read()
 
     def decrypt(self, received: bytes) -> bytes:
-        """The data of all records that are complete with `received`. Raises OSError."""
+        """Add the `received` bytes, and return the plaintext of all TLS records that are now complete. Raises
+        OSError."""
         self._incoming.write(received)
         records = []
         with contextlib.suppress(ssl.SSLWantReadError):

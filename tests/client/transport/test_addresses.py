@@ -13,8 +13,8 @@ import pytest
 
 import ddb
 from ddb import errors
-from ddb.client.transport.failover import READ_ATTEMPT_S
 from ddb.client.transport.servers import FIRST_CONTACT
+from ddb.client.transport.timeouts import READ_ATTEMPT_S
 from ddb.wire import parse_address
 from tests.support import releases
 from tests.support.either_client import Program
@@ -178,7 +178,7 @@ def test_a_name_that_nobody_has_is_called_so(do: Program, names: Any) -> None:
 def test_a_name_works_if_any_of_its_addresses_does(
     do: Program, names: Any, trouble: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.transport.failover.READ_ATTEMPT_S", 0.05)
+    monkeypatch.setattr("ddb.client.transport.timeouts.READ_ATTEMPT_S", 0.05)
     with FakeServer(lambda request: failure("no_leader")) as bad, FakeServer(node_of("ours")) as good:
         bad.silent = trouble == "is silent"
         first = f"127.0.0.1:{hold_port(bad, '127.0.0.1')}" if trouble == "refuses" else bad.address

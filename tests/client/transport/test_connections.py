@@ -313,7 +313,7 @@ async def test_a_call_that_is_cancelled_together_with_its_new_connection_ends(si
 def test_a_name_whose_first_address_is_dead_is_reached_at_its_second(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.transport.failover.READ_ATTEMPT_S", 0.1)
+    monkeypatch.setattr("ddb.client.transport.timeouts.READ_ATTEMPT_S", 0.1)
     addresses = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)) for port in (1, server.port)]
     connect = asyncio.SelectorEventLoop.sock_connect
 

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from ddb import errors, wire
-from ddb.client.transport import failover
+from ddb.client.transport import abandoned_writes, failover, pipelines, timeouts
 from ddb.client.transport.deadlines import WINDOW_MIN_S, Expiry
 from ddb.client.transport.handshake import PING, READING_FRESH_S, Handshake
 from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
@@ -40,7 +40,7 @@ class Dated(World):
 
     def pipeline(self, cluster, *requests):
         calls = [failover.Call(cluster, request, None, 5.0, lambda: self.now, self.rng) for request in requests]
-        return self.drive(failover.run_together(calls))
+        return self.drive(pipelines.run_together(calls))
 
 
 def numbered(seq):
@@ -79,7 +79,7 @@ def test_a_request_that_does_no_harm_later_does_not_wait(request_):
 def test_a_silent_node_costs_no_more_time_than_its_silence():
     world = Dated(a=[LOST], b=[ok()])
     world.call(knowing(A, B), DELETE_RANGE)
-    assert world.pauses == [] and world.exchanges[0].silence_s == failover.READ_ATTEMPT_S
+    assert world.pauses == [] and world.exchanges[0].silence_s == timeouts.READ_ATTEMPT_S
 
 
 def test_a_write_that_came_too_late_goes_to_the_same_node_with_twice_the_time():
@@ -133,7 +133,7 @@ def test_closing_waits_for_an_interrupted_write():
     steps = world.begin(cluster, PUT)
     world.perform(next(steps))
     steps.close()
-    world.drive(failover.outwait_interrupted(cluster, lambda: world.now))
+    world.drive(abandoned_writes.outwait_interrupted(cluster, lambda: world.now))
     assert world.now >= world.deadline_at(0)
 
 
@@ -192,7 +192,7 @@ def test_the_limits_of_an_attempt_follow_the_round_trip(round_trip_s):
     world.call(knowing(A, B, round_trips_s={A: round_trip_s}), PUT)
     (exchange,) = world.exchanges
     assert exchange.silence_s == NO_HEARTBEAT_S + round_trip_s
-    assert exchange.connect_s == failover.READ_ATTEMPT_S + round_trip_s
+    assert exchange.connect_s == timeouts.READ_ATTEMPT_S + round_trip_s
     assert world.deadline_at(0) == pytest.approx(100 + WINDOW_MIN_S + 4 * round_trip_s, abs=0.01)
 
 

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from ddb import errors, wire
-from ddb.client.transport import aio_connections, connections, failover
+from ddb.client.transport import aio_connections, attempts, connections, failover, timeouts
 from ddb.client.transport.connecting import ChosenServer
 from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
 from ddb.client.transport.steps import Answer, Exchange, Failed
@@ -95,7 +95,7 @@ def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
 
 
 def write(now: float) -> Exchange:
-    return failover.together(A, [failover.Call(knowing(A, B), PUT, None, 5.0, lambda: now, mock.Mock())])
+    return attempts.next_attempt(A, [failover.Call(knowing(A, B), PUT, None, 5.0, lambda: now, mock.Mock())])
 
 
 def beats(first_s: float, last_s: float) -> Script:
@@ -170,7 +170,7 @@ def test_a_write_bears_a_pause_that_the_cluster_bears(election_timeout_s: float,
 
 def test_many_reads_leave_a_silent_node_as_soon_as_one() -> None:
     calls = [failover.Call(knowing(A, B), GET, None, 5.0, lambda: 0.0, mock.Mock()) for _ in range(2000)]
-    assert failover.together(A, calls).silence_s == failover.READ_ATTEMPT_S
+    assert attempts.next_attempt(A, calls).silence_s == timeouts.READ_ATTEMPT_S
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb import errors
-from ddb.client.transport import failover
+from ddb.client.transport import failover, pipelines, timeouts
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Exchange, Failed
 from ddb.service.handlers import TIMEOUT_MAX_S
@@ -163,7 +163,7 @@ def test_a_server_that_does_not_answer_gets_longer_from_round_to_round() -> None
     began_at = world.now
     world.call(knowing(A, unreachable_s=60), GET, timeout_s=60)
     spans = [e.deadline_at for e in world.exchanges]
-    assert spans[0] == began_at + failover.READ_ATTEMPT_S
+    assert spans[0] == began_at + timeouts.READ_ATTEMPT_S
     given_s = [1, 2, 4, 8]
     assert [json.loads(e.payloads[0])["timeout"] for e in world.exchanges] == [0.9 * s for s in given_s]
 
@@ -216,8 +216,8 @@ def test_the_pauses_double_up_to_a_limit_and_the_last_one_ends_before_the_deadli
     with pytest.raises(errors.NoLeader):
         world.call(knowing(A), PUT, timeout_s=3.0)
     doubling = [0.01, 0.02, 0.04, 0.08, 0.16, 0.32]
-    assert world.pauses[:6] == doubling and set(world.pauses[6:]) == {failover.BACKOFF_MAX_S}
-    assert began_at + 3.0 - failover.BACKOFF_MAX_S - MOMENT_S < world.now < began_at + 3.0
+    assert world.pauses[:6] == doubling and set(world.pauses[6:]) == {timeouts.BACKOFF_MAX_S}
+    assert began_at + 3.0 - timeouts.BACKOFF_MAX_S - MOMENT_S < world.now < began_at + 3.0
 
 
 def test_each_pause_is_drawn_from_all_that_is_below_its_bound() -> None:
@@ -258,7 +258,7 @@ def test_an_attempt_gets_time_for_a_large_request_to_travel() -> None:
     began_at = world.now
     world.call(knowing(A), {**PUT, "value": "x" * 8_000_000, "client": 7, "seq": 1}, timeout_s=30.0)
     (exchange,) = world.exchanges
-    assert exchange.deadline_at == began_at + failover.READ_ATTEMPT_S + 8 and exchange.end_at == began_at + 30
+    assert exchange.deadline_at == began_at + timeouts.READ_ATTEMPT_S + 8 and exchange.end_at == began_at + 30
     assert b'"timeout":0.9' in exchange.payloads[0][-40:], "which begins when the server has read it"
 
 
@@ -357,7 +357,7 @@ def test_a_server_that_is_silent_until_the_program_gives_up_is_asked_last(reques
     asked = []
     for _ in range(4):
         call = failover.Call(cluster, request_, None, 5.0, lambda: world.now, world.rng)
-        steps = failover.run_together([call]) if len(asked) % 2 else call.run()
+        steps = pipelines.run_together([call]) if len(asked) % 2 else call.run()
         step = next(steps)
         assert isinstance(step, Exchange)
         asked.append(step.address)
@@ -481,7 +481,7 @@ def test_what_can_not_be_learnt_spoils_no_reply_and_no_knowledge(status: Answer)
     began_at = world.now
     assert world.call(cluster, GET, timeout_s=9) == ok(rev=1)
     assert cluster.servers == (A, B)
-    assert world.now <= began_at + failover.PROBE_TIMEOUT_S + MOMENT_S
+    assert world.now <= began_at + timeouts.PROBE_TIMEOUT_S + MOMENT_S
 
 
 def test_one_of_the_calls_that_overlap_asks_who_the_others_are() -> None:
@@ -565,7 +565,7 @@ def test_only_learnt_addresses_must_show_their_cluster() -> None:
     world = World(a=[no("not_leader", leader=B)], b=[ok()], c=[ok()], registry=[ok(nodes=[{"address": C}])])
     cluster = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
     world.call(cluster, PUT)
-    world.drive(failover.run_together([failover.Call(cluster, PUT, None, 5, lambda: world.now, world.rng)]))
+    world.drive(pipelines.run_together([failover.Call(cluster, PUT, None, 5, lambda: world.now, world.rng)]))
     world.call(cluster, GET, at=C)  # the caller has it from `servers`
     assert {(e.address, e.check_cluster) for e in world.exchanges} == {
         (REGISTRY, False),
@@ -660,7 +660,7 @@ def test_before_its_first_write_to_a_server_it_asks_something_harmless() -> None
         assert world.call(cluster, PUT) == ok()
     assert (
         world.asked == [(A, "ping"), (B, "ping"), (B, "put"), (B, "put")]
-        and world.now < 100 + failover.PROBE_TIMEOUT_S + 1
+        and world.now < 100 + timeouts.PROBE_TIMEOUT_S + 1
     )
 
 
@@ -673,7 +673,7 @@ def test_nothing_is_written_to_a_server_that_refuses_the_connection(discover: bo
         world.call(knowing(B, A, answering=set(), discover=discover), PUT)
     cluster = knowing(A, answering=set(), discover=discover)
     calls = [failover.Call(cluster, PUT, None, 5, lambda: 0.0, world.rng) for _ in range(2)]
-    assert [type(outcome) for outcome in world.drive(failover.run_together(calls))] == [errors.Unauthorized] * 2
+    assert [type(outcome) for outcome in world.drive(pipelines.run_together(calls))] == [errors.Unauthorized] * 2
     assert world.asked == [(B, harmless), (A, harmless), (A, harmless)]
 
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb import errors
-from ddb.client.transport import failover
+from ddb.client.transport import failover, pipelines
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Exchange, Failed, Outcome
 from tests.support.proving import examples
@@ -143,7 +143,7 @@ class Together(World):
     def fire(self, requests: list[dict[str, Any]], timeout_s: float = 2.0) -> list[Outcome]:
         known = knowing(A, B, leader=A)
         calls = [failover.Call(known, request, None, timeout_s, lambda: self.now, self.rng) for request in requests]
-        return list(self.drive(failover.run_together(calls)))
+        return list(self.drive(pipelines.run_together(calls)))
 
 
 def kinds(outcomes: list[Outcome]) -> list[str]:

@@ -14,7 +14,7 @@ from tests.mutants.planting import Mutant, mutant
 from tests.tools.sim.programs import keys, program, recipes
 
 SEEDS = 1000
-RETRY = "ddb.client.transport.failover:"
+TRANSPORT = "ddb.client.transport."
 CORE = "ddb.client.aio.core:Core."
 RECIPES = "ddb.client.aio.locks:"
 
@@ -39,12 +39,12 @@ MENDED = dict(
         _mended(
             "ends-early", 240, keys.IN_ORDER,
             "a call ends while its unanswered attempt can still begin",
-            RETRY + "_outwait", "if call.now() < at <= unless_after:", "if False:",
+            TRANSPORT + "abandoned_writes:outwait", "if call.now() < at <= unless_after:", "if False:",
         ),
         _mended(
             "write-after-cancel", 390, keys.IN_ORDER,
             "the next write does not wait for a cancelled one",
-            RETRY + "_leaving_nothing_behind", "if first.cluster.interrupted:", "if False:",
+            TRANSPORT + "abandoned_writes:leaving_nothing_behind", "if first.cluster.interrupted:", "if False:",
         ),
         _mended(
             "close-after-cancel", 250, keys.IN_ORDER,
@@ -55,17 +55,18 @@ MENDED = dict(
         _mended(
             "pipeline-order", 411, keys.SEEN,
             "the writes of a pipeline don't name the one before, so a repeated one overtakes",
-            RETRY + "_encoded", "if before is not None:", "if False:",
+            TRANSPORT + "attempts:_encoded", "if before is not None:", "if False:",
         ),
         _mended(
             "pipeline-read", 281, program.SUCCEEDS,
             "writes that a node has refused are not sent again if a read behind them was answered",
-            RETRY + "_settle", "if to_resend and call.is_query and call.is_harmless:", "if False:",
+            TRANSPORT + "pipelines:_settle", "if to_resend and call.is_query and call.is_harmless:", "if False:",
         ),
         _mended(
             "overloaded-after-pause", 411, program.SUCCEEDS,
             "a write that a paused node refuses as too old raises Overloaded",
-            RETRY + "Call.fail", "elif not error.retry:", 'elif not error.retry or "resend" in error.fields:',
+            TRANSPORT + "failover:Call.note_failure",
+            "elif not error.retry:", 'elif not error.retry or "resend" in error.fields:',
         ),
         _mended(
             "sessions-one-by-one", 301, program.SUCCEEDS,
@@ -75,7 +76,8 @@ MENDED = dict(
         _mended(
             "fixed-limits", 220, program.SUCCEEDS,
             "the first question to a node has one second, however far that is, so a far client never writes",
-            RETRY + "Call._ask", "silence_s, self.deadline_at,", "silence_s, min(self.now() + 1.0, self.deadline_at),",
+            TRANSPORT + "probes:_ask",
+            "silence_s, call.deadline_at,", "silence_s, min(call.now() + 1.0, call.deadline_at),",
         ),
         _mended(
             "shared-line", 0, keys.SENT_ONCE,
@@ -85,7 +87,7 @@ MENDED = dict(
         _mended(
             "hidden-cause", 720, program.CAUSE,
             "the refusal of a last attempt that came too late hides that there is no leader",
-            RETRY + "Call._clearer", 'if earlier is not None and "resend" in latest.fields:', "if False:",
+            TRANSPORT + "final_error:clearer", 'if earlier is not None and "resend" in latest.fields:', "if False:",
         ),
         _mended(
             "wait-limits-requests", 94, program.SUCCEEDS,
@@ -101,7 +103,7 @@ MENDED = dict(
             "short-close", 264, recipes.RELEASED,
             "`close` gives up on a slow cluster after two seconds, and leaves its locks to expire",
             "ddb.client.aio.leases:end_all",
-            "send_last(db._connections, requests, len(along))", "db._connections.call_many(requests, 2.0, len(along))",
+            "send_last(db._connections, requests, len(extra))", "db._connections.call_many(requests, 2.0, len(extra))",
         ),
         _mended(
             "barrier-stays", 127, recipes.NOTHING_LEFT,

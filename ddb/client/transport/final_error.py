@@ -1,0 +1,79 @@
+"""Chooses the error that a call raises when no server has served it in time.
+
+The last failure is usually the least helpful, because the last attempt has almost no time. So a call keeps the most
+telling error of each server, and builds its message from all of them. These keys in an error's `fields` guide that:
+
+    reached   the server answered, but only to report its own timeout
+    silent    the request was sent, and no reply came
+    late      the client's time for the attempt ran out
+    resend    the server refused a write that arrived after its deadline
+"""
+
+from __future__ import annotations
+
+from ddb.client.transport import timeouts
+from ddb.client.transport.call_state import CallState
+from ddb.client.transport.steps import (
+    Failed,
+)
+from ddb.errors import (
+    DdbError,
+    NoLeader,
+    Unreachable,
+)
+
+
+def final_error(call: CallState) -> DdbError:
+    """Return the error that best explains why no server has served `call`. An error that a server has sent is preferred
+    to a failure to connect."""
+    candidates = call.tried.union(call.cluster.servers)
+    failures = [error for address, error in call.failures.items() if address in candidates]
+    reached = [error for error in failures if is_answer(error) or "silent" in error.fields]
+    reached.sort(key=lambda error: "resend" in error.fields)  # a late write says least about the cause
+    reasons = "; ".join(error.message for error in failures if error not in reached)
+    # Half of the nodes or more are unreachable. That is the cause, and a node's "no leader" is only the symptom.
+    if reached and isinstance(reached[0], NoLeader | Unreachable) and 2 * len(reached) <= len(failures):
+        return NoLeader(
+            f"Only {len(reached)} of {len(failures)} nodes can be reached, and without a majority ddb neither "
+            f"reads nor writes: {reasons}."
+        )
+    for error in reached:
+        if not isinstance(error, Unreachable):
+            return error
+    if failures:
+        failures += [call.registry_failure] if call.registry_failure else []
+        return Unreachable(f"No server answered: {'; '.join(error.message for error in failures)}.")
+    if call.registry_failure is not None:
+        return Unreachable(f"No node is known: {call.registry_failure.message}.")
+    if call.at is None and not call.cluster.servers:
+        return Unreachable(f"The registry at {call.cluster.registry} names no node; are the nodes running?")
+    return Unreachable("Time ran out before any server was asked; allow more of it.")
+
+
+def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbError:
+    """Return the more telling of two errors from the same server.
+
+    For example, a node answers "no leader" for five seconds, and the last attempt times out because it has only 10 ms
+    left. The program should see "no leader".
+    """
+    if earlier is not None and "resend" in latest.fields:
+        return earlier
+    cut_short = "late" in latest.fields and call.deadline_at - call.now() < timeouts.PROBE_TIMEOUT_S
+    if not cut_short or earlier is None or "resend" in earlier.fields:
+        return latest
+    is_outdated = (
+        is_answer(earlier) and call.now() > call.refused_at + 2 * timeouts.PROBE_TIMEOUT_S
+    )  # If the last answer is old, the server has stopped answering since then, and the timeout is the real news.
+    return latest if is_outdated else earlier
+
+
+def unreachable(address: str, failure: Failed) -> Unreachable:
+    """Return the error for a request to `address` that got no reply, and is safe to retry."""
+    what = "did not answer" if failure.connected else "can't be reached"
+    marks = {name: True for name, holds in (("silent", failure.sent), ("late", failure.late)) if holds}
+    return Unreachable(f"{address} {what} ({failure.reason})", **marks)
+
+
+def is_answer(error: DdbError) -> bool:
+    """Whether a server has sent `error`, as opposed to not answering at all."""
+    return not isinstance(error, Unreachable) or "reached" in error.fields

@@ -1,0 +1,107 @@
+"""The requests that a call sends for the client's own needs: `ping`, `status`, and the registry's `nodes`.
+
+They test whether a server answers, and discover the other nodes. Without discovery, a client that was given one address
+would be lost when that node fails.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ddb import wire
+from ddb.client.transport import timeouts
+from ddb.client.transport.call_state import CallState
+from ddb.client.transport.final_error import clearer, unreachable
+from ddb.client.transport.steps import (
+    Answer,
+    Exchange,
+    Failed,
+    Steps,
+    decoded,
+    error_of,
+)
+from ddb.errors import (
+    BadRequest,
+    Overloaded,
+    Unauthorized,
+    Unreachable,
+)
+
+
+def greet(call: CallState, address: str, timeout_s: float) -> Steps[None]:
+    """Test whether the server at `address` answers at all. Raises Unreachable if not.
+
+    Also raises the error of a server that refuses the connection. Such a server closes it, so a write that followed
+    would get no answer, and its outcome would be unknown.
+    """
+    try:
+        if call.cluster.learn_due and call.at is None:
+            reply = yield from learn_members(call, address, timeout_s)
+        else:
+            reply = decoded((yield from _ask(call, address, "ping", timeout_s)))
+    except Failed as failure:
+        raise unreachable(address, failure) from None
+    if isinstance(reply, dict) and reply.get("error") in (Unauthorized.code, Overloaded.code):
+        raise error_of(address, reply)
+    call.cluster.heard(address)
+
+
+def learn_members(call: CallState, address: str, timeout_s: float) -> Steps[Any]:
+    """Ask the node at `address` for the other members. Returns its reply. Raises Failed or a DdbError."""
+    cluster = call.cluster
+    cluster.learn_due = False  # cleared first, so that concurrent calls don't all ask
+    try:
+        answer = yield from _ask(call, address, "status", timeout_s)
+    except BaseException:  # the call was interrupted, so another one must ask
+        cluster.learn_due = True
+        raise
+    status = decoded(answer)
+    if isinstance(status, dict):
+        cluster.learn(status.get("cluster"), status.get("members"))
+        leader = status.get("leader")
+        if isinstance(leader, dict):
+            cluster.follow(leader.get("address"), address, call.now())
+    return status
+
+
+def ask_registry(call: CallState) -> Steps[None]:
+    """Ask the registry for the addresses of the nodes, if the client has a registry.
+
+    Most failures are only recorded, because the known nodes may still serve. Raises BadRequest if the address is not a
+    registry's, and Unauthorized if the registry refuses a client that knows no node.
+    """
+    cluster = call.cluster
+    if cluster.registry is None or call.at is not None:
+        return
+    cluster.registry_due = False
+    name = f"the registry at {cluster.registry}"
+    try:
+        reply = decoded(
+            (yield from _ask(call, cluster.registry, "nodes", max(timeouts.PROBE_TIMEOUT_S, call.attempt_s)))
+        )
+    except Failed as failure:
+        call.registry_failure = clearer(call, call.registry_failure, unreachable(name, failure))
+        return
+    if isinstance(reply, dict) and reply.get("ok") is True:
+        call.registry_failure = None
+        cluster.learn(reply.get("cluster"), reply.get("nodes"))
+        return
+    error = error_of(cluster.registry, reply)
+    if isinstance(error, BadRequest):
+        raise BadRequest(f"{cluster.registry} is no registry. If it is a node, give it as a server.")
+    if isinstance(error, Unauthorized) and not cluster.servers:
+        raise error
+    call.registry_failure = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
+
+
+def _ask(call: CallState, address: str, op: str, timeout_s: float) -> Steps[Answer]:
+    """Send the probe `op` to `address`, and return the answer. Give up if the server is silent for `timeout_s`, or for
+    half of the call's remaining time, so that the real request still gets a chance."""
+    silence_s = min((call.deadline_at - call.now()) / 2, timeout_s + 2 * call.cluster.round_trip_s(address))
+    # A probe reveals nothing to a foreign cluster, so it is sent with the handshake, before the cluster is checked.
+    payloads = [wire.encode({"op": op})]
+    step = Exchange(
+        address, payloads, call.now() + silence_s, call.deadline_at, call.must_check_cluster(address), piggyback=True
+    )
+    (answer,) = yield from call.exchange(step)
+    return answer

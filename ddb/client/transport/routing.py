@@ -1,0 +1,56 @@
+"""Which server a call or a watch tries next. The choice rests on what the client knows of the cluster (servers.py)."""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from ddb.client.transport import timeouts
+from ddb.client.transport.call_state import CallState
+from ddb.client.transport.final_error import is_answer
+from ddb.client.transport.servers import ClusterView
+
+SWITCH_ROUND_TRIPS: Final = 6  # the cost of switching servers: TCP, TLS, the handshake, and a commit
+
+
+def next_server(call: CallState) -> str | None:
+    """Return the server that `call` should try next, or None if the round or the call's time is over.
+
+    The first choice is the address that the program has given, or else the leader. A request that needs no leader goes
+    to the sticky node instead. The other servers follow, and the one that failed most recently comes last.
+    """
+    left_s = (call.last_attempt_at() if call.failures else call.deadline_at) - call.now()
+    if left_s <= 0:
+        return None
+    cluster = call.cluster
+    preferred = call.at or (cluster.sticky_node if call.is_node_local else cluster.leader)
+    may_stay = preferred not in cluster.answering and call.at is None and cluster.sticky_node in cluster.answering
+    if may_stay and left_s < SWITCH_ROUND_TRIPS * cluster.round_trip_s():
+        # There is no time left to connect to the leader. The sticky node has answered before, and forwards the request.
+        preferred = cluster.sticky_node
+    if preferred is not None and preferred not in call.tried:
+        return preferred
+    others = () if call.at is not None else (cluster.sticky_node, *cluster.servers)
+    left = [address for address in others if address is not None and address not in call.tried]
+    if call.now() < call.began_at + timeouts.PROBE_TIMEOUT_S and any(map(is_answer, call.failures.values())):
+        # A server has answered with an error such as "no leader", which usually passes within moments. So for the first
+        # second, skip the learnt addresses that have been silent. Waiting for one would only delay the retry.
+        left = [one for one in left if not (cluster.is_learnt(one) and cluster.should_back_off(one, call.now()))]
+    return min(left, key=lambda address: cluster.failed_at.get(address, 0.0), default=None)
+
+
+def servers_for_watch(cluster: ClusterView, last: str | None) -> list[str]:
+    """Return all servers in the order in which a watch tries them.
+
+    Any node can serve a watch, so a random order spreads the watches over the cluster. Unverified addresses come after
+    the others. The server that the watch used `last` comes at the very end, because it has just failed.
+    """
+    servers = list(cluster.servers)
+    random.shuffle(servers)
+    return sorted(servers, key=lambda address: (address == last, cluster.is_unverified(address)))
+
+
+def unverified_timeout_s(waited_s: float) -> float:
+    """Return the timeout for an unverified address, if the caller has already waited for `waited_s`. The timeout starts
+    short, because the address may lead nowhere. It grows, because the node may only be far away."""
+    return min(max(waited_s / 3, timeouts.UNVERIFIED_TIMEOUT_S), timeouts.PROBE_TIMEOUT_S)
