@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView
 from ddb.client.undo import Request, Undo, pending
@@ -57,12 +58,12 @@ def close_at_exit(pool: Pool) -> None:
 
 def close_later(cluster: ClusterView, timeout_s: float, requests: Iterable[Request]) -> None:
     """Send the `requests` that close a client's sessions when this process ends."""
-    _forgotten.append((os.getpid(), cluster, timeout_s, list(requests)))
+    _forgotten.append((Owner(), cluster, timeout_s, list(requests)))
 
 
 _cleanup: Cleanup
 _pools: Final[weakref.WeakSet[Pool]] = weakref.WeakSet()
-_forgotten: Final[deque[tuple[int, ClusterView, float, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
+_forgotten: Final[deque[tuple[Owner, ClusterView, float, list[Request]]]] = deque(maxlen=FORGOTTEN_MAX)
 _registered: Final[set[int]] = set()  # the processes in which `multiprocessing` knows of `_at_exit`
 
 
@@ -97,10 +98,11 @@ def _close_forgotten() -> None:
     """Close the sessions of each user of each cluster together. Stop at the first cluster that does not serve."""
     groups: dict[object, tuple[ClusterView, float, list[Request]]] = {}
     while _forgotten:
-        process, cluster, timeout_s, requests = _forgotten.pop()
-        if process == os.getpid():
+        owner, cluster, timeout_s, requests = _forgotten.pop()
+        if not owner.is_inherited:
             user = (cluster.cluster_id, tuple(cluster.given), cluster.credentials and cluster.credentials.token)
-            groups.setdefault(user, (cluster, timeout_s, []))[2].extend(requests)
+            _, _, of_user = groups.setdefault(user, (cluster, timeout_s, []))
+            of_user.extend(requests)
     for cluster, timeout_s, requests in groups.values():
         with _connect(cluster, timeout_s) as connections:
             _cleanup.send_last(connections, requests)

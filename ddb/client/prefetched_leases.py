@@ -11,11 +11,11 @@ Invariants:
 from __future__ import annotations
 
 import math
-import os
 import weakref
 from dataclasses import dataclass
 from typing import Final
 
+from ddb.client.runtime.owner import Owner
 from ddb.client.runtime.threads import Monitor
 
 SERIES_MIN: Final = 3  # locks in quick succession, from which on another is expected
@@ -32,7 +32,7 @@ class PrefetchedLease:
     cluster_id: object
     ttl_s: float
     asked_at: float
-    process: int
+    owner: Owner
 
 
 _of_program: Final[weakref.WeakSet[PrefetchedLease]] = weakref.WeakSet()
@@ -72,7 +72,7 @@ class PrefetchedLeases:
 
     def add(self, lease: int, cluster_id: object, ttl_s: float, asked_at: float) -> None:
         """Keep a lease that was granted."""
-        prefetched = PrefetchedLease(lease, cluster_id, ttl_s, asked_at, os.getpid())
+        prefetched = PrefetchedLease(lease, cluster_id, ttl_s, asked_at, Owner())
         self._leases.append(prefetched)
         with _of_program_lock.lock:
             _of_program.add(prefetched)
@@ -85,7 +85,7 @@ class PrefetchedLeases:
 
     def _own(self) -> list[PrefetchedLease]:
         """A forked process leaves the others to its parent."""
-        return [prefetched for prefetched in self._leases if prefetched.process == os.getpid()]
+        return [prefetched for prefetched in self._leases if not prefetched.owner.is_inherited]
 
 
 def _is_young(ttl_s: float, age_s: float) -> bool:

@@ -9,10 +9,10 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.servers import ClusterView
 from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
 
@@ -34,14 +34,14 @@ class Undo:
         self.timeout_s = timeout_s  # of the client
         self._requests = requests
         self._risk = risk
-        self._process = os.getpid()
+        self._owner = Owner()
         self._key = id(requests[-1])
         _undos[self._key] = self
 
     @property
     def is_pending(self) -> bool:
         """Whether this process still has to finish it."""
-        return self._key in _undos and self._process == os.getpid()
+        return self._key in _undos and not self._owner.is_inherited
 
     def requests(self) -> Iterator[Request]:
         """The requests to send. Pass each reply to `answered`. Stop at an error, and pass it to `failed`."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
@@ -30,6 +29,7 @@ from ddb.client.runtime.aio import (
     opening,
     run_callback,
 )
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import brief_s, countdown
@@ -154,7 +154,7 @@ class Lease:
         self.ttl_s = ttl_s
         self.until_s = asked_at + ttl_s
         self._db = db
-        self._process = os.getpid()
+        self._owner = Owner()
         self._due_at = asked_at + ttl_s / KEEPALIVES_PER_TTL
         self._on_lost = on_lost
         self._background: Background | None = None
@@ -163,21 +163,16 @@ class Lease:
         self._state = Monitor()
 
     @property
-    def _is_inherited(self) -> bool:
-        """Whether this process was forked from the one that made it."""
-        return self._process != os.getpid()
-
-    @property
     def lost(self) -> bool:
         """Whether the lease may have expired. A lost lease stays lost."""
-        if now() >= self.until_s or self._is_inherited:  # a forked process can't know how long it lives
+        if now() >= self.until_s or self._owner.is_inherited:  # a forked process can't know how long it lives
             self.until_s = 0.0
         return not self.until_s
 
     @property
     def remaining_s(self) -> float:
         """How many more seconds the lease is guaranteed to last."""
-        return 0.0 if self._is_inherited else max(self.until_s - now(), 0.0)
+        return 0.0 if self._owner.is_inherited else max(self.until_s - now(), 0.0)
 
     async def keepalive(self, *, timeout_s: float | None = None) -> float:
         """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
@@ -220,7 +215,7 @@ class Lease:
     def keep(self) -> Lease:
         """Keep the lease alive, until `close`, `revoke` or the end of an `async with` block. Raises BadRequest if
         called again after that."""
-        if self._is_inherited:
+        if self._owner.is_inherited:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
             if self._background is None:
@@ -264,7 +259,7 @@ class Lease:
             self._background.end()
 
     async def __aenter__(self) -> Lease:
-        if self.lost and not self._is_inherited:  # `keep` has a better message for that
+        if self.lost and not self._owner.is_inherited:  # `keep` has a better message for that
             raise BadRequest(ENDED)
         return self.keep()
 
@@ -288,7 +283,7 @@ class Lease:
                 pause_s = await self._renew(background)
         except INTERRUPTS:
             if self in self._db._kept and not (
-                self._has_stopped_renewing or self._is_inherited
+                self._has_stopped_renewing or self._owner.is_inherited
             ):  # as when an event loop ends
                 _log.warning(
                     "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
@@ -333,7 +328,9 @@ async def end_all(
 
     `is_last` says that the client is closing. It then waits for the tasks of the leases itself.
     """
-    own = [lease for lease in leases if not (lease._is_inherited or (lease._background and lease._background.gone))]
+    own = [
+        lease for lease in leases if not (lease._owner.is_inherited or (lease._background and lease._background.gone))
+    ]
     if not own or db._cluster.closed:  # `close` has ended them
         return []
     kept = [lease for lease in own if not lease.lost]  # the task of a lost one ends by itself, and may wait for this

@@ -21,7 +21,6 @@ import contextlib
 import hashlib
 import itertools
 import math
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
@@ -54,6 +53,7 @@ from ddb.client.runtime.aio import (
     sleep,
     this_task,
 )
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.timeouts import SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime, Timeout
 from ddb.util.clock import now
@@ -200,17 +200,12 @@ class Hold:
     key: str
     token: int
     lease: Lease | None
-    process: int = field(default_factory=lambda: os.getpid())  # looked up late: each simulated host has its own
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this process was forked from the one that holds it."""
-        return self.process != os.getpid()
+    owner: Owner = field(default_factory=Owner)
 
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold it now."""
-        return self.is_inherited or (self.lease is not None and self.lease.lost)
+        return self.owner.is_inherited or (self.lease is not None and self.lease.lost)
 
 
 class Holdable(Recipe):
@@ -328,7 +323,7 @@ class Holdable(Recipe):
             raise
         if hold is not None and lease is None:
             try:
-                if not hold.is_inherited:
+                if not hold.owner.is_inherited:
                     self._db._begin_risk(hold)
                     await self._db.delete(hold.key, repeat=True)
             except BaseException:

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
@@ -35,6 +34,7 @@ from ddb.client.replicated.local_copy import STATE_BYTES_PER_CALL, Copy, Snapsho
 from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
 from ddb.client.requests import listed
 from ddb.client.runtime.aio import Monitor
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, ResultLost
 from ddb.util.clock import now
@@ -71,7 +71,7 @@ class Replicated(Generic[S]):
         self._tried: set[str] = set()  # the commands that have passed a trial
         self._calls = 0  # of this program
         self._monitor = Monitor()
-        self._user: tuple[int, object] | None = None  # the process and the task that use the follower now
+        self._user: Owner | None = None  # the process and the task that use the follower now
 
     async def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Apply `command` to the object, exactly once. Returns a copy of its result, or raises its exception. A command
@@ -217,7 +217,7 @@ class Replicated(Generic[S]):
 
     async def _exclusively(self, work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Do `work` while no other task uses the follower. Raises Overloaded if one keeps it for too long."""
-        mine = (os.getpid(), object())
+        mine = Owner()
         try:
             with self._monitor.lock:
                 if not await self._monitor.wait_for(self._is_free, self._log.timeout_s):
@@ -234,7 +234,7 @@ class Replicated(Generic[S]):
                 self._monitor.notify(1)
 
     def _is_free(self) -> bool:
-        return self._user is None or self._user[0] != os.getpid()  # a fork leaves the other tasks behind
+        return self._user is None or self._user.is_inherited  # a fork leaves the other tasks behind
 
 
 def _copied(result: T) -> T:

@@ -6,11 +6,11 @@ from __future__ import annotations
 
 import contextvars
 import logging
-import os
 from collections.abc import Sequence
 
 from ddb.client.aio.numbering import Numbering, Request, Window, end, take
 from ddb.client.aio.operations import Operations
+from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
@@ -38,7 +38,7 @@ class Session(Numbering):
     @property
     def is_open(self) -> bool:
         """Whether it is open, in this process."""
-        return self._window is not None and self._process == os.getpid()
+        return self._window is not None and not self._owner.is_inherited
 
     async def open(self) -> Session:
         """Open the session in the cluster."""
@@ -46,7 +46,7 @@ class Session(Numbering):
             client = int((await self.db.call({"op": "session_open"}, timeout_s=self._timeout_s))["client"])
             with self._state.lock:
                 if not self.is_open:  # else another task was faster
-                    self._process = os.getpid()
+                    self._owner = Owner()
                     self._window = Window(client, self._state)
         return self
 

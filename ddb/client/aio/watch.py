@@ -27,7 +27,7 @@ from ddb.client import results
 from ddb.client.results import Event
 from ddb.client.runtime.aio import INTERRUPTS, Background, Closing, Monitor, close_with, run_callback
 from ddb.client.transport.aio_connections import Connections, Stream
-from ddb.client.transport.routing import unverified_timeout_s
+from ddb.client.transport.routing import servers_for_watch, unverified_timeout_s
 from ddb.client.transport.steps import CLOSED, Failed, decoded, error_of
 from ddb.client.transport.timeouts import BACKOFF_FIRST_S, BACKOFF_MAX_S, PROBE_TIMEOUT_S, SECONDS_MAX, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
@@ -69,7 +69,10 @@ class Watch:
         """The revision up to which you have received every change."""
         with self._feed.state.lock:
             waiting = self._feed.events
-            return (waiting[0][0].rev if waiting else self._feed.next_rev or 1) - 1
+            if not waiting:
+                return (self._feed.next_rev or 1) - 1
+            event, _size = waiting[0]
+            return event.rev - 1
 
     @property
     def closed(self) -> bool:
@@ -159,9 +162,7 @@ class DirectWatch(Watch):
     def __init__(self, feed: Feed) -> None:
         super().__init__(feed)
         self._address = ""
-        self._stream: Stream | None = None
-        self._heard_at = 0.0
-        self._incomplete: list[tuple[Event, int]] = []
+        self._reader: Reader | None = None
 
     async def start(self, timeout_s: float) -> Watch:
         """Wait until a node serves the watch. Raises a DdbError if none does."""
@@ -176,10 +177,9 @@ class DirectWatch(Watch):
         try:
             with self._trying():
                 stream = await Stream.open(feed.cluster, leader, feed._payload(FIRST_REPLY_S), step_s)
-                self._stream = feed._stream = stream
-                first_reply, *payloads = await stream.receive(step_s)
-                feed._begin(leader, decoded(first_reply))
-                self._tell_feed(payloads)
+                self._reader = Reader(feed, leader, stream)
+                feed._stream = stream
+                await self._reader.read(step_s)
         except BaseException:
             self._hang_up()
             raise
@@ -189,20 +189,16 @@ class DirectWatch(Watch):
         """Return the next change, or None if there is none within `timeout_s` or the watch is closed."""
         feed = self._feed
         end_at = time.monotonic() + timeout_s
-        while self._stream is not None and not (feed.events or feed.closed):
-            silent_at = self._heard_at + feed._silence_s(self._stream)
+        while (reader := self._reader) is not None and not (feed.events or feed.closed):
+            silent_at = reader.heard_at + reader.silence_s
             with self._trying():
                 try:
-                    self._tell_feed(await self._stream.receive(min(end_at, silent_at) - time.monotonic()))
+                    await reader.read(min(end_at, silent_at) - time.monotonic())
                 except Failed as failure:
                     if failure.late and end_at < silent_at:
                         return None
                     raise
         return await super().wait(max(end_at - time.monotonic(), 0.0))
-
-    def _tell_feed(self, payloads: list[bytes]) -> None:
-        self._heard_at = time.monotonic()
-        self._feed._buffer(self._address, payloads, self._incomplete)
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:
@@ -215,11 +211,11 @@ class DirectWatch(Watch):
             self._hang_up()
 
     def _hang_up(self) -> None:
-        stream = self._stream
-        if stream is not None:
+        reader = self._reader
+        if reader is not None:
             with self._feed.state.lock:
-                self._stream = self._feed._stream = None
-            stream.close()
+                self._reader = self._feed._stream = None
+            reader.stream.close()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._hang_up()
@@ -304,7 +300,7 @@ class Feed:
         lost_at = time.monotonic()
         while not self.closed:
             await self._learn(first_reply_s, is_retry=last is not None)
-            for address in self._order(last):
+            for address in servers_for_watch(self.cluster, last):
                 if self.closed or self.cluster.closed or background.gone:  # the client closes one watch after another
                     return
                 last = address
@@ -327,20 +323,13 @@ class Feed:
             if not self.closed:  # a node has failed
                 self.cluster.learn_due = self.cluster.discover
 
-    def _order(self, last: str | None) -> list[str]:
-        """All servers in random order, but the doubtful ones after the others, and the last one used at the end."""
-        servers = list(self.cluster.servers)
-        random.shuffle(servers)
-        return sorted(servers, key=lambda address: (address == last, self.cluster.is_unverified(address)))
-
     async def _learn(self, first_reply_s: float, is_retry: bool) -> None:
         """Ask any node, or the registry, for the addresses of the others, if that seems useful."""
         cluster = self.cluster
         if cluster.learn_due or (cluster.registry is not None and (is_retry or not cluster.servers)):
             round_trip_s = cluster.round_trip_s() if cluster.round_trips_s else FAR_S
-            timeout_s = (
-                PROBE_TIMEOUT_S if cluster.servers else first_reply_s
-            ) + 4 * round_trip_s  # TCP, TLS, handshake, question
+            # Allow one round trip each for TCP, TLS, the handshake and the request.
+            timeout_s = (PROBE_TIMEOUT_S if cluster.servers else first_reply_s) + 4 * round_trip_s
             if not self.begun:  # leave time to tell the cause
                 timeout_s = min(timeout_s, self._timeout_s / 2)
             try:
@@ -353,8 +342,7 @@ class Feed:
 
     async def _follow(self, address: str, first_reply_s: float, waited_s: float) -> bool:
         """Follow at one node until it fails. Returns whether it served the watch at all."""
-        served = False
-        incomplete: list[tuple[Event, int]] = []  # changes of a revision that has more of them
+        reader = None
         travel_s = 2 * self.cluster.round_trip_s(address)
         connect_s = travel_s + (
             unverified_timeout_s(waited_s) if self.cluster.is_unverified(address) else first_reply_s
@@ -365,25 +353,21 @@ class Feed:
                 self.cluster, address, self._payload(first_reply_s), self.cluster.connecting_s(connect_s)
             )
             try:
+                reader = Reader(self, address, stream)
                 with self.state.lock:
                     self._stream = None if self.closed else stream
-                payloads = [] if self.closed else await stream.receive(first_reply_s + travel_s)
-                if payloads:
-                    self._begin(address, decoded(payloads.pop(0)))
-                    served = True
                 while not self.closed:
-                    self._buffer(address, payloads, incomplete)
+                    await reader.read(reader.silence_s if reader.is_served else first_reply_s + travel_s)
                     with self.state.lock:
                         await self.state.wait_for(
                             lambda: self._waiting_bytes < BUFFER_BYTES_MAX or self.closed, SECONDS_MAX
                         )
-                    payloads = await stream.receive(self._silence_s(stream))
             finally:
                 if self._stream is stream:  # after a fork, it may be a new one
                     self._stream = None
                 stream.close()
         except Failed as failure:
-            if not self.closed and (failure.late or not served):
+            if not self.closed and (failure.late or reader is None or not reader.is_served):
                 self.cluster.missed(address, time.monotonic(), failure.late)
             self._failures[address] = Unreachable(f"{address} does not serve a watch ({failure.reason}).")
         except (KeyError, TypeError, ValueError):
@@ -392,7 +376,7 @@ class Feed:
             if not (error.retry or isinstance(error, Compacted)):
                 raise
             self._failures[address] = error
-        return served
+        return reader is not None and reader.is_served
 
     def _payload(self, first_reply_s: float) -> bytes:
         """The request for the changes that are missing, to a node that has `first_reply_s` to answer."""
@@ -400,10 +384,6 @@ class Feed:
         if self.next_rev is not None:
             request["from"] = self.next_rev
         return wire.encode(request)
-
-    def _silence_s(self, stream: Stream) -> float:
-        """How long the node at `stream` may be silent."""
-        return self.cluster.silence_s if stream.handshake.has_heartbeats and self.cluster.has_choice else SILENCE_S
 
     def _begin(self, address: str, first_reply: dict[str, Any]) -> None:
         """Read the first message. The revision in it counts only if the watch had none yet."""
@@ -437,3 +417,32 @@ class Feed:
                 self.next_rev = rev + 1
                 incomplete.clear()
             self.state.notify()
+
+
+class Reader:
+    """Reads the messages of a watch from the node at `address`, and passes them to `feed`."""
+
+    def __init__(self, feed: Feed, address: str, stream: Stream) -> None:
+        self.stream = stream
+        self.is_served = False  # True once the node has accepted the watch
+        self.heard_at = 0.0  # when the last message arrived
+        self._feed = feed
+        self._address = address
+        self._incomplete: list[tuple[Event, int]] = []  # changes of a revision whose last change has not arrived yet
+
+    @property
+    def silence_s(self) -> float:
+        """How long the node may be silent before the watch leaves it."""
+        cluster = self._feed.cluster
+        return cluster.silence_s if self.stream.handshake.has_heartbeats and cluster.has_choice else SILENCE_S
+
+    async def read(self, timeout_s: float) -> None:
+        """Wait for the next messages. Raises Failed if no byte comes for `timeout_s`, or the error that the node sends.
+        A malformed message raises KeyError, TypeError or ValueError."""
+        payloads = await self.stream.receive(timeout_s)
+        if not self.is_served:
+            self._feed._begin(self._address, decoded(payloads.pop(0)))
+            self.is_served = True
+        self.heard_at = time.monotonic()
+        if not self._feed.closed:
+            self._feed._buffer(self._address, payloads, self._incomplete)

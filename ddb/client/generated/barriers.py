@@ -165,7 +165,7 @@ class DoubleBarrier(Semaphore):
             line, rev = self._line()
         finally:
             self._release(holder)
-        if mine.is_inherited:
+        if mine.owner.is_inherited:
             raise LockLost(f"The barrier {self.name!r} was entered by the process from which this one was forked.")
         if mine.key not in {item.key for item in line}:
             raise LockLost("The lease of a barrier's participant ran out within: the others took it for dead.")

@@ -125,7 +125,7 @@ class Core(LeaseOwner):
             return session
         if not once:
             return None
-        if self._pool.is_inherited:
+        if self._pool._owner.is_inherited:
             self._pool = SessionPool(self._connections)
         return self._pool
 

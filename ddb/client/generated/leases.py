@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
@@ -32,6 +31,7 @@ from ddb.client.runtime.threads import (
     interrupt_safe_exit,
     run_callback,
 )
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import brief_s, countdown
@@ -155,7 +155,7 @@ class Lease:
         self.ttl_s = ttl_s
         self.until_s = asked_at + ttl_s
         self._db = db
-        self._process = os.getpid()
+        self._owner = Owner()
         self._due_at = asked_at + ttl_s / KEEPALIVES_PER_TTL
         self._on_lost = on_lost
         self._background: Background | None = None
@@ -164,21 +164,16 @@ class Lease:
         self._state = Monitor()
 
     @property
-    def _is_inherited(self) -> bool:
-        """Whether this process was forked from the one that made it."""
-        return self._process != os.getpid()
-
-    @property
     def lost(self) -> bool:
         """Whether the lease may have expired. A lost lease stays lost."""
-        if now() >= self.until_s or self._is_inherited:  # a forked process can't know how long it lives
+        if now() >= self.until_s or self._owner.is_inherited:  # a forked process can't know how long it lives
             self.until_s = 0.0
         return not self.until_s
 
     @property
     def remaining_s(self) -> float:
         """How many more seconds the lease is guaranteed to last."""
-        return 0.0 if self._is_inherited else max(self.until_s - now(), 0.0)
+        return 0.0 if self._owner.is_inherited else max(self.until_s - now(), 0.0)
 
     def keepalive(self, *, timeout_s: float | None = None) -> float:
         """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
@@ -221,7 +216,7 @@ class Lease:
     def keep(self) -> Lease:
         """Keep the lease alive, until `close`, `revoke` or the end of a `with` block. Raises BadRequest if
         called again after that."""
-        if self._is_inherited:
+        if self._owner.is_inherited:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
             if self._background is None:
@@ -265,7 +260,7 @@ class Lease:
             self._background.end()
 
     def __enter__(self) -> Lease:
-        if self.lost and not self._is_inherited:  # `keep` has a better message for that
+        if self.lost and not self._owner.is_inherited:  # `keep` has a better message for that
             raise BadRequest(ENDED)
         return self.keep()
 
@@ -289,7 +284,7 @@ class Lease:
                 pause_s = self._renew(background)
         except INTERRUPTS:
             if self in self._db._kept and not (
-                self._has_stopped_renewing or self._is_inherited
+                self._has_stopped_renewing or self._owner.is_inherited
             ):  # as when an event loop ends
                 _log.warning(
                     "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
@@ -334,7 +329,9 @@ def end_all(
 
     `is_last` says that the client is closing. It then waits for the threads of the leases itself.
     """
-    own = [lease for lease in leases if not (lease._is_inherited or (lease._background and lease._background.gone))]
+    own = [
+        lease for lease in leases if not (lease._owner.is_inherited or (lease._background and lease._background.gone))
+    ]
     if not own or db._cluster.closed:  # `close` has ended them
         return []
     kept = [lease for lease in own if not lease.lost]  # the thread of a lost one ends by itself, and may wait for this

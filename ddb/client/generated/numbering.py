@@ -12,13 +12,13 @@ Invariants (docs/protocol.md, "Exactly once"):
 
 from __future__ import annotations
 
-import os
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from ddb.client.runtime.threads import Monitor
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
@@ -75,7 +75,7 @@ class Numbering(ABC):
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._process = os.getpid()
+        self._owner = Owner()
         self._state = Monitor()
         self._served_at = 0.0  # when the cluster last served one of the writes
         self._opened_at = 0.0  # when a session was last opened
@@ -112,7 +112,7 @@ class Numbering(ABC):
         """Wait in line until `ready()` is true. Call it with the lock."""
 
         def is_ready() -> object:
-            if self._process != os.getpid():  # asked each time, because a green thread goes on waiting after a fork
+            if self._owner.is_inherited:  # asked each time, because a green thread goes on waiting after a fork
                 raise BadRequest(
                     "This session is that of another process, from which this one was forked; open one here."
                 )

@@ -17,7 +17,7 @@ import logging
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
@@ -238,6 +238,14 @@ def _in_order_to_try(items: Sequence[Item]) -> Iterator[Item]:
         spread *= 3
 
 
+class _Claim(NamedTuple):
+    """A consumer's claim on an `item`. It lasts as long as `lease`, and was made at the revision `token`."""
+
+    item: Item
+    lease: Lease
+    token: int
+
+
 class Task:
     """An item of a queue on which this program works. Made by `Queue.take`."""
 
@@ -246,11 +254,11 @@ class Task:
         self._db = queue._db
         self._wait_s = wait_s
         self._ttl_s = ttl_s
-        self._claimed: tuple[Item, Lease, int] | None = None
+        self._claimed: _Claim | None = None
         self._writes: list[Mapping[str, Any]] = []
 
     @property
-    def _claim(self) -> tuple[Item, Lease, int]:
+    def _claim(self) -> _Claim:
         if self._claimed is None:
             raise BadRequest("Take an item in a `with` statement, and use it within.")
         return self._claimed
@@ -258,17 +266,17 @@ class Task:
     @property
     def value(self) -> Any:
         """The value of the item. Raises BadRequest outside of the block."""
-        return self._claim[0].value
+        return self._claim.item.value
 
     @property
     def token(self) -> int:
         """The fencing token: a revision, higher than that of any earlier claim on this item."""
-        return self._claim[2]
+        return self._claim.token
 
     @property
     def lost(self) -> bool:
         """Whether another consumer may have claimed the item by now."""
-        return self._claim[1].lost
+        return self._claim.lease.lost
 
     @property
     def guard(self) -> Condition:
@@ -309,7 +317,7 @@ class Task:
             self._db.call(unclaim, repeat=True, timeout_s=self._db.timeout_s)
             return False
         self._check(lease)
-        self._claimed = (claimed, lease, done.rev)
+        self._claimed = _Claim(claimed, lease, done.rev)
         return True
 
     def _check(self, lease: Lease) -> None:
@@ -319,8 +327,8 @@ class Task:
     def _lost(self, lease: Lease) -> None:
         """Log the loss of a claim. A lease that is lost while it waits for an item is just replaced."""
         claimed = self._claimed
-        if claimed is not None and claimed[1] is lease:
-            _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed[0].key)
+        if claimed is not None and claimed.lease is lease:
+            _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed.item.key)
 
     def _taken(self) -> object:
         return self._claimed
@@ -330,7 +338,7 @@ class Task:
         item, lease, _token = self._claim
         try:
             if kind is None:
-                if lease._is_inherited:
+                if lease._owner.is_inherited:
                     raise LockLost("This item was taken by the process from which this one was forked.")
                 self._queue.finish(item, lease.id, self._writes)
         finally:

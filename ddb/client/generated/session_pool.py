@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 from collections.abc import Sequence
 from typing import Final
 
@@ -45,11 +44,6 @@ class SessionPool(Numbering):
         self._opener: object = None  # stands for the call that opens a session now
         self._may_grow_at = 0.0
         self._closed = False
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this process was forked from the one that made it."""
-        return self._process != os.getpid()
 
     def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
         """See `Numbering.begin`. It opens a session if need be, and raises the error if that fails."""
@@ -114,7 +108,7 @@ class SessionPool(Numbering):
             with self._state.lock:
                 self._windows += opened
                 self._opened_at = now()
-                if not self.is_inherited:
+                if not self._owner.is_inherited:
                     take(requests, opened, begun)
         except DdbError:
             if not usable:
@@ -152,7 +146,9 @@ class SessionPool(Numbering):
         forgets them by itself."""
         windows = self._windows
         self._windows = []
-        return _closing(windows) if self._connections.cluster.state == "connected" and not self.is_inherited else []
+        return (
+            _closing(windows) if self._connections.cluster.state == "connected" and not self._owner.is_inherited else []
+        )
 
     def _forget(self) -> None:
         """Leave the sessions for the end of the program. The garbage collector may call this anywhere, so it must not

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextvars
 import logging
-import os
 from collections.abc import Sequence
 
 from ddb.client.generated.numbering import Numbering, Request, Window, end, take
 from ddb.client.generated.operations import Operations
+from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
@@ -41,7 +41,7 @@ class Session(Numbering):
     @property
     def is_open(self) -> bool:
         """Whether it is open, in this process."""
-        return self._window is not None and self._process == os.getpid()
+        return self._window is not None and not self._owner.is_inherited
 
     def open(self) -> Session:
         """Open the session in the cluster."""
@@ -49,7 +49,7 @@ class Session(Numbering):
             client = int(self.db.call({"op": "session_open"}, timeout_s=self._timeout_s)["client"])
             with self._state.lock:
                 if not self.is_open:  # else another thread was faster
-                    self._process = os.getpid()
+                    self._owner = Owner()
                     self._window = Window(client, self._state)
         return self
 

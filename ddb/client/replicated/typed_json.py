@@ -54,11 +54,6 @@ def is_typed(text: str) -> bool:
     return text.startswith(_TYPED)
 
 
-def as_plain_json(value: Any) -> Any:
-    """What 5.1.0 made of an argument: a list of a tuple, and a string of a StrEnum. Raises if it refused it."""
-    return from_wire(json.loads(_dumps(to_wire(value))))
-
-
 class Attributes(dict[str, Any]):
     """The attributes of an object. They are written as a dictionary, but errors name them with a dot."""
 

@@ -10,8 +10,7 @@ import copy
 import dataclasses
 import functools
 import inspect
-import logging
-from collections import Counter, OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
@@ -19,19 +18,18 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 from ddb.client.replicated.attributes import attributes_of, by_name, set_attributes
 from ddb.client.replicated.declared_classes import Shape, has_own_form
 from ddb.client.replicated.isolation import InputSpy, raise_if_from_signal, without_signals
+from ddb.client.replicated.legacy_arguments import LegacyArguments
 from ddb.client.replicated.sorted_sets import SetSorter
 from ddb.client.replicated.typed_json import (
     DEFINED_AGAIN,
     Attributes,
     NotStorable,
     Types,
-    as_plain_json,
     cached_properties,
     is_typed,
 )
 from ddb.errors import BadRequest, TooLarge
 
-_log = logging.getLogger("ddb.client")
 S = TypeVar("S")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -104,7 +102,7 @@ class ReplicatedClass(Generic[S]):
         self._cached = cached_properties(cast(Any, cls))
         self._types = Types(self._shape.classes, may_be_renamed=stored is not None)
         self.runs_on_5_1 = not is_typed(self.encode(initial))
-        self._warned: set[tuple[str, str]] = set()  # the commands and parameters whose arguments were converted
+        self._legacy = LegacyArguments(self.name, self._shape, self._types)
         self.attributes = sorted(attributes_of(initial))
         self._stored = self.attributes if stored is None else stored
         self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
@@ -219,7 +217,7 @@ class ReplicatedClass(Generic[S]):
             if bound.signature.parameters[parameter].kind is inspect.Parameter.VAR_POSITIONAL:
                 value = [*value]
             if self.runs_on_5_1:
-                value = bound.arguments[parameter] = self._as_sent(name, parameter, value, keeps_tuples)
+                value = bound.arguments[parameter] = self._legacy.convert(name, parameter, value, keeps_tuples)
             self._text_of(value, subject, f"In the call of {self.name}.{name}, {parameter}", may_share=True)
         return self._text_of([name, [*bound.args[1:]], bound.kwargs], subject, "", may_share=True)
 
@@ -229,31 +227,6 @@ class ReplicatedClass(Generic[S]):
             return text
         name, args, kwargs = self._types.loads(text)
         return self.encode_call(name, args, kwargs, keeps_tuples=False)
-
-    def _as_sent(self, name: str, parameter: str, value: Any, keeps_tuples: bool) -> Any:
-        """The argument that the command gets for `value`.
-
-        5.1.0 turned a tuple into a list, and a StrEnum into a string. A class that ran there may rely on that. So that
-        goes on, with a warning, unless an annotation asks for the type.
-        """
-        try:
-            plain = as_plain_json(value)
-            tags = self._types.tags_of(value)
-        except (TypeError, ValueError, RecursionError, BadRequest) as error:
-            raise_if_from_signal(error)
-            return value
-        named = self._shape.parameters[name].get(parameter, ())
-        is_asked_for = keeps_tuples and any(issubclass(cls, tuple | Counter | OrderedDict) for cls in named)
-        if tags is not None and (is_asked_for or tags <= {"$enum"}):
-            return value
-        if (name, parameter) not in self._warned:
-            self._warned.add((name, parameter))
-            cure = "name them in the annotation of this parameter"
-            if not keeps_tuples:
-                cure = "migrate this object of ddb 5.1.0 with a function `convert`, which gives the state those types"
-            message = "%s.%s gets %s as plain JSON, %.60r, and not as %.60r. To keep its types, %s."
-            _log.warning(message, self.name, name, parameter, plain, value, cure)
-        return plain
 
     def run(self, state: S, text: str) -> Outcome:
         """Apply the call `text` to `state`. If that raises an exception, the state is of no use any more."""

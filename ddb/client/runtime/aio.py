@@ -11,10 +11,11 @@ import functools
 import inspect
 import itertools
 import logging
-import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
+
+from ddb.client.runtime.owner import Owner
 
 _log = logging.getLogger("ddb.client")
 E = TypeVar("E")
@@ -102,14 +103,14 @@ class Background:
     ) -> None:
         """`cleans_up` matters only for threads, because nothing interrupts the start of a task."""
         self._loop = asyncio.get_running_loop()
-        self._process = os.getpid()
+        self._owner = Owner()
         self._task = self._loop.create_task(work(self), name=name)
 
     @property
     def gone(self) -> bool:
         """Whether its event loop has ended, and the work with it, or this process was forked from the one that does
         the work."""
-        return self._loop.is_closed() or self._process != os.getpid()
+        return self._loop.is_closed() or self._owner.is_inherited
 
     async def sleep(self, seconds: float) -> None:
         """Pause the work. `stop` ends it here."""

@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
+from ddb.client.runtime.owner import Owner
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -186,7 +187,7 @@ class Background:
         end of the program, the caller does such work itself, up to its first pause."""
         self._work = work
         self._name = name
-        self._pid = os.getpid()
+        self._owner = Owner()
         self._ended = threading.Event()
         self._thread: threading.Thread | None = None
         try:
@@ -221,7 +222,7 @@ class Background:
     @property
     def gone(self) -> bool:
         """Whether this process was forked from the one that does the work."""
-        return self._pid != os.getpid()
+        return self._owner.is_inherited
 
     def sleep(self, seconds: float) -> None:
         """Pause the work. `stop` ends it here."""

@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import random
 import socket
 import time
@@ -29,6 +28,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from ddb import wire
+from ddb.client.runtime.owner import Owner
 from ddb.client.transport.abandoned_writes import outwait_interrupted
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
@@ -141,7 +141,7 @@ class Link(asyncio.Protocol):
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._transport: Any = None  # once connected, an asyncio.Transport or uvloop's equivalent
         self._loop = asyncio.get_running_loop()
-        self._process = os.getpid()
+        self._owner = Owner()
         self._chosen: ChosenServer | None = None  # set when the connection is open
         self._offered = 0  # bytes given to the transport so far
         self._received_at = 0.0
@@ -258,7 +258,7 @@ class Link(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection, even if replies are awaited. Safe to call more than once."""
         self.retired = True
-        if self._transport is not None and not self._loop.is_closed() and self._process == os.getpid():
+        if self._transport is not None and not self._loop.is_closed() and not self._owner.is_inherited:
             self._transport.abort()
 
     # --- callbacks of asyncio.Protocol ---
@@ -373,7 +373,7 @@ class Connections:
         self.links: dict[str, list[Link]] = {}
         self._rng = random.Random()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._process = os.getpid()
+        self._owner = Owner()
         self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
         self._served = 0
 
@@ -413,8 +413,8 @@ class Connections:
     def _notice_fork(self) -> None:
         """In a forked child, forget the parent's connections and event loop. Also reseed, so that the two don't retry
         in lockstep."""
-        if self._process != os.getpid():
-            self._process = os.getpid()
+        if self._owner.is_inherited:
+            self._owner = Owner()
             self._loop = None
             self.links = {}
             self._rng.seed()

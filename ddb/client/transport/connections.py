@@ -17,7 +17,6 @@ import contextlib
 import functools
 import itertools
 import math
-import os
 import random
 import select
 import socket
@@ -26,6 +25,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ddb import wire
+from ddb.client.runtime.owner import Owner
 from ddb.client.runtime.threads import renewed_after_fork
 from ddb.client.transport.abandoned_writes import outwait_interrupted
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
@@ -57,7 +57,7 @@ class Link:
         self.idle = True  # no reply is missing
         self.handshake = Handshake(cluster, address)
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
-        self._process = os.getpid()
+        self._owner = Owner()
         try:
             self._socket, self._encryption = _dial(cluster, address, patience_s, end_at)
         except (OSError, UnicodeError) as error:
@@ -88,7 +88,7 @@ class Link:
     def usable(self) -> bool:
         """Whether a new request may be sent: no reply is missing, and the server has neither sent anything nor closed
         the connection."""
-        return self.idle and self._process == os.getpid() and not self._chosen.has_failed and not self._readable(0)
+        return self.idle and not self._owner.is_inherited and not self._chosen.has_failed and not self._readable(0)
 
     def _readable(self, timeout_s: float) -> bool:
         """Wait until there is something to read. Returns whether there is. Faster than `ready`."""
@@ -143,7 +143,7 @@ class Link:
 
     def _check_process(self) -> None:
         """Raise OSError if the process was forked while this green thread waited."""
-        if self._process != os.getpid():
+        if self._owner.is_inherited:
             raise ConnectionAbortedError("the connection is that of the parent process")
 
     def _send(self, data: bytes | memoryview) -> int:

@@ -1,0 +1,60 @@
+"""Converts the arguments of a command as ddb 5.1.0 did, for classes that were written for that release.
+
+5.1.0 sent arguments as plain JSON, so a command got a list for a tuple, and a string for a StrEnum. A class may rely on
+that. For example, `if pair in self.pairs` never finds the tuple `(1, 2)` in a state that has stored the list `[1, 2]`.
+
+So a class whose initial state 5.1.0 could store still gets plain JSON, with one warning for each parameter. An argument
+keeps its types in these cases:
+
+- 5.1.0 would have refused it, as it did a set or a date.
+- Its only special types are enums that the class's annotations name.
+- The parameter's annotation names a tuple, a Counter or an OrderedDict, and the object was not created by 5.1.0.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import Counter, OrderedDict
+from typing import Any, Final
+
+from ddb.client.replicated.declared_classes import Shape
+from ddb.client.replicated.isolation import raise_if_from_signal
+from ddb.client.replicated.typed_json import Types
+from ddb.client.results import from_wire, to_wire
+from ddb.errors import BadRequest
+
+_log = logging.getLogger("ddb.client")
+_dumps: Final = json.JSONEncoder(allow_nan=False).encode
+
+
+class LegacyArguments:
+    """Converts the arguments for the commands of the class called `class_name`."""
+
+    def __init__(self, class_name: str, shape: Shape, types: Types) -> None:
+        self._class_name = class_name
+        self._shape = shape
+        self._types = types
+        self._warned: set[tuple[str, str]] = set()  # the (command, parameter) pairs that have had their warning
+
+    def convert(self, command: str, parameter: str, value: Any, keeps_tuples: bool) -> Any:
+        """Return the argument that `command` gets if the program passes `value` for `parameter`. `keeps_tuples` is
+        False for an object that 5.1.0 has created."""
+        try:
+            plain = from_wire(json.loads(_dumps(to_wire(value))))
+            tags = self._types.tags_of(value)
+        except (TypeError, ValueError, RecursionError, BadRequest) as error:
+            raise_if_from_signal(error)
+            return value  # 5.1.0 refused such a value, so no class can rely on its conversion
+        named = self._shape.parameters[command].get(parameter, ())
+        is_asked_for = keeps_tuples and any(issubclass(cls, tuple | Counter | OrderedDict) for cls in named)
+        if tags is not None and (is_asked_for or tags <= {"$enum"}):
+            return value
+        if (command, parameter) not in self._warned:
+            self._warned.add((command, parameter))
+            cure = "name them in the annotation of this parameter"
+            if not keeps_tuples:
+                cure = "migrate this object of ddb 5.1.0 with a function `convert`, which gives the state those types"
+            message = "%s.%s gets %s as plain JSON, %.60r, and not as %.60r. To keep its types, %s."
+            _log.warning(message, self._class_name, command, parameter, plain, value, cure)
+        return plain
