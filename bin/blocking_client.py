@@ -64,7 +64,8 @@ def closing(text: str, opening: int) -> int:
 
 
 def unwrapped(text: str, start: str) -> str:
-    """Replace each `start…)` or `start…]`, where `start` ends with the opening bracket, by what is inside."""
+    """Remove each wrapper that begins with `start`, and keep what it encloses. For example, with "Awaitable[" as
+    `start`, `Awaitable[int]` becomes `int`."""
     while (found := text.find(start)) >= 0:
         end = closing(text, found + len(start) - 1)
         text = text[:found] + text[found + len(start) : end] + text[end + 1 :]

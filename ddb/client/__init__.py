@@ -10,7 +10,7 @@ Both clients share the files in this folder. For example, `db.lock("printer").ac
 
 - aio/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the first one.
 - aio/core.py: `Core.call` sends each request, with a sequence number if it is a write in a session.
-- transport/failover.py: `Call.run` chooses the node, and asks another one if needed.
+- transport/failover.py: `Call.run` chooses the node, and asks another one if that fails.
 - transport/aio_connections.py: `Connections._exchange` sends the bytes.
 
 Programs may import from this package what `ddb` offers, and the names in `__all__`. Each is loaded on first use, so
@@ -60,7 +60,7 @@ else:
         "next_page": "requests",
         "State": "transport.servers",
     }
-    """The modules of the names that generated/api.py lacks."""
+    """Where to find the exported names that generated/api.py does not define."""
 
     _ALIASES = {
         f"ddb.client.{name}": f"ddb.client.generated.{name}"
@@ -76,7 +76,8 @@ else:
             "watch",
         )
     }
-    """Programs import these modules without `generated`, because earlier releases had them in this folder."""
+    """Old module names, such as `ddb.client.watch`, and the modules that they stand for. Programs written for earlier
+    releases still import them."""
     _ALIASES["ddb.client.recipes"] = "ddb.client.generated.locks"
 
     class _AliasImporter:
@@ -91,14 +92,17 @@ else:
             return module
 
         def exec_module(self, module: ModuleType) -> None:
-            module.__spec__ = module.__spec__.loader_state  # Python has replaced it with that of the alias
+            # The import system has overwritten the module's `__spec__` with the alias's. Restore the original.
+            module.__spec__ = module.__spec__.loader_state
 
     sys.meta_path.append(_AliasImporter())
 
     def __getattr__(name: str) -> Any:
         if f"ddb.client.{name}" in _ALIASES:
             return importlib.import_module(f"ddb.client.{name}")
-        if name in __all__ or name[0].isupper():  # any other one is a module that is being imported
+        # Load constants and classes on demand. Any other name is a submodule, which Python imports by itself after the
+        # AttributeError.
+        if name in __all__ or name[0].isupper():
             return getattr(importlib.import_module(f"ddb.client.{_MODULES.get(name, 'generated.api')}"), name)
         raise AttributeError(f"module 'ddb.client' has no attribute {name!r}")
 

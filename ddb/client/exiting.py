@@ -1,10 +1,10 @@
-"""The end of a process cleans up for the clients that the program has not closed.
+"""Cleans up at the end of the process, for the clients that the program has not closed.
 
-It finishes their undos, and closes their sessions, because short programs could use up those of the cluster. It leaves
-their leases to expire, because a daemon thread may still work under a lock.
+It finishes their undos (undo.py). It also closes their sessions, because many short programs could otherwise use up the
+cluster's limit of sessions. It does not revoke their leases, because a daemon thread may still be working under a lock.
 
-It uses blocking connections of its own, because no thread can start and the event loop may be gone. A forked process
-leaves to its parent what that has begun.
+It uses blocking connections of its own, because no thread can start at that point, and the event loop may be gone. A
+forked child does not clean up what its parent has begun.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView
 from ddb.client.undo import Request, Undo, pending
 
-FORGOTTEN_MAX: Final = 100  # clients that a program did not close; the sessions of earlier ones expire
+FORGOTTEN_MAX: Final = 100  # the most unclosed clients to remember; the sessions of older ones are left to expire
 
 
 class Pool(Protocol):
@@ -35,7 +35,7 @@ class Pool(Protocol):
 
 
 class Cleanup(Protocol):
-    """The module generated/cleanup.py, which sends the requests."""
+    """The interface of the module generated/cleanup.py, which sends the requests."""
 
     def finish_undos(self, connections: Connections, undos: Sequence[Undo]) -> None:
         """Give the `undos` a last try."""
@@ -45,7 +45,7 @@ class Cleanup(Protocol):
 
 
 def clean_up_with(cleanup: Cleanup) -> None:
-    """Name the module that sends the requests. This file can't import it, because the clients import this file."""
+    """Register the module that sends the requests. This file can't import it, because the clients import this file."""
     global _cleanup
     _cleanup = cleanup
 
@@ -79,7 +79,8 @@ def register() -> None:
             util.Finalize(None, function, exitpriority=-sys.maxsize)  # last, because other finalizers may write
 
     finalize(_at_exit)
-    # A child may get here while it imports the program. It drops all finalizers after that.
+    # A child of `multiprocessing` may reach this point while it imports the main module. It clears all finalizers after
+    # that, so ask it to register this one again.
     util.register_after_fork(_at_exit, finalize)
 
 
@@ -95,7 +96,8 @@ def _at_exit() -> None:
 
 
 def _close_forgotten() -> None:
-    """Close the sessions of each user of each cluster together. Stop at the first cluster that does not serve."""
+    """Close the sessions of all unclosed clients, with one batch of requests for each cluster and user. Stop at the
+    first cluster that does not answer, so that the exit is not delayed again and again."""
     groups: dict[object, tuple[ClusterView, float, list[Request]]] = {}
     while _forgotten:
         owner, cluster, timeout_s, requests = _forgotten.pop()
@@ -111,5 +113,6 @@ def _close_forgotten() -> None:
 
 
 def _connect(cluster: ClusterView, timeout_s: float) -> contextlib.closing[Connections]:
-    """Connections with a copy of `cluster`, so that the client stays usable for the rest of the program."""
+    """Return new connections that use a copy of `cluster`. Closing them marks only the copy as closed, so other exit
+    handlers can still use the client."""
     return contextlib.closing(Connections(dataclasses.replace(cluster, closed=False, on_state=[]), timeout_s))

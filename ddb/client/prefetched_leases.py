@@ -1,11 +1,12 @@
-"""Spare leases: a client that takes one lock after another gets each lease together with the release before it.
+"""Prefetched leases: a client that takes one lock after another asks for the next lease while it releases a lock.
 
 That saves a round trip, and each hold still has a lease of its own. Nothing here does I/O or reads a clock.
 
 Invariants:
-- A spare is used once, and only by the process that asked for it.
-- Nobody renews a spare. It is used only long before its first keep-alive is due.
-- A program does not find its spares in `leases()`, with any of its clients, because it has not asked for them.
+- A prefetched lease is used once, and only by the process that asked for it.
+- A prefetched lease is not renewed while it waits. So it is used only while it is *young*, long before its first
+  keep-alive is due.
+- `leases()` hides the prefetched leases of all clients of the program, because the program has not asked for them.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from typing import Final
 from ddb.client.runtime.owner import Owner
 from ddb.client.runtime.threads import Monitor
 
-SERIES_MIN: Final = 3  # locks in quick succession, from which on another is expected
+SERIES_MIN: Final = 3  # after this many locks in quick succession, the client expects another
 PREFETCHED_MAX: Final = 16
-YOUNG_SHARE: Final = 0.1  # of its ttl, for which a spare may be used
+YOUNG_SHARE: Final = 0.1  # a prefetched lease may be used during this share of its time to live
 YOUNG_MAX_S: Final = 1.0
 
 
 @dataclass(eq=False)
 class PrefetchedLease:
-    """The lease `id` in the `cluster_id`, which has no keys. The `process` asked for it just after `asked_at`."""
+    """A lease that no lock has used yet. The client sent the request for it just after `asked_at`."""
 
     id: int
     cluster_id: object
@@ -40,22 +41,22 @@ _of_program_lock: Final = Monitor()
 
 
 def prefetched_in(cluster_id: object) -> set[int]:
-    """The ids of the spares that the clients of this program keep in `cluster_id`."""
+    """Return the ids of the prefetched leases that any client of this program keeps in the cluster `cluster_id`."""
     with _of_program_lock.lock:
         return {prefetched.id for prefetched in _of_program if prefetched.cluster_id == cluster_id}
 
 
 class PrefetchedLeases:
-    """The spares of one client. Only one task at a time may call it."""
+    """The prefetched leases of one client. The caller must hold a lock, because this class has none."""
 
     def __init__(self) -> None:
         self._leases: list[PrefetchedLease] = []
-        self._ttl_s: float | None = None  # of the last lock that was released
+        self._ttl_s: float | None = None  # the `ttl_s` of the last lock that was released
         self._released_at = -math.inf
-        self._series = 0  # how many locks were asked for, each soon after a release
+        self._series = 0  # how many locks in a row were requested soon after a release
 
     def take(self, ttl_s: float, now: float) -> PrefetchedLease | None:
-        """Note that a lock needs a lease. Returns a spare for it, if there is one."""
+        """Record that a lock needs a lease, and return a suitable prefetched one if there is any."""
         follows = ttl_s == self._ttl_s and _is_young(ttl_s, now - self._released_at)
         self._series = self._series + 1 if follows else 1
         for prefetched in self._own():
@@ -65,7 +66,7 @@ class PrefetchedLeases:
         return None
 
     def release(self, ttl_s: float, now: float) -> bool:
-        """Note that a lock is released. Returns whether to ask for a spare."""
+        """Record that a lock is released. Returns whether to prefetch a lease for the next one."""
         self._ttl_s = ttl_s
         self._released_at = now
         return self._series >= SERIES_MIN and len(self._leases) < PREFETCHED_MAX
@@ -78,13 +79,14 @@ class PrefetchedLeases:
             _of_program.add(prefetched)
 
     def remove(self, now: float, young_too: bool = False) -> list[PrefetchedLease]:
-        """Forget the spares that are too old to be used. Returns those that have not expired, to be revoked."""
+        """Forget the leases that are too old to be used, or all with `young_too`. Returns those among them that have
+        not expired yet, which the caller should revoke."""
         removed = [one for one in self._own() if young_too or not _is_young(one.ttl_s, now - one.asked_at)]
         self._leases = [one for one in self._own() if one not in removed]
         return [one for one in removed if now < one.asked_at + one.ttl_s]
 
     def _own(self) -> list[PrefetchedLease]:
-        """A forked process leaves the others to its parent."""
+        """Return the leases that this process has prefetched. Those inherited through a fork belong to the parent."""
         return [prefetched for prefetched in self._leases if not prefetched.owner.is_inherited]
 
 

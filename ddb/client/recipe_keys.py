@@ -4,8 +4,8 @@ To get a lock, a program puts a key below `ddb/lock/NAME/` with a lease. The key
 revision that created it is its place in the line and its fencing token.
 
 Clients of all releases must see each other's keys, or two would hold one lock. So the names of keys never change:
-- A client of 4.0.0 sees only keys whose whole name is the lease's id. So a semaphore's key has that name, and its limit
-  is the value of a second key, `limit/` and the id.
+- A client of 4.0.0 sees only keys whose last part is just the lease's id. So a semaphore's key is named that way, and
+  the limit is stored in a second key, `limit/ID`.
 - A client of 5.0.0 writes the limit before the id instead, as in `2-0000000000000007`. It sees both names.
 """
 
@@ -24,7 +24,7 @@ from ddb.state.commands import KEY_BYTES_MAX
 from ddb.util.plural import plural
 
 ROOT: Final = "ddb/"
-PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # the longest that stands behind one
+PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # leaves room for the longest suffix
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 _HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
@@ -41,7 +41,8 @@ class Leader:
 
 
 def prefix_of(kind: str, name: str) -> str:
-    """The prefix of the keys of the lock, queue, … called `name`. Raises BadRequest or TooLarge if that is no name."""
+    """Return the key prefix of the recipe of this `kind`, such as "lock", called `name`. Raises BadRequest or TooLarge
+    if the name is invalid."""
     whose = {"double": "double barrier", "rwlock": "lock"}.get(kind, kind)
     if not isinstance(name, str):
         raise BadRequest(f"The {whose}'s name must be a string, not of type {type(name).__name__}.")
@@ -58,24 +59,25 @@ def prefix_of(kind: str, name: str) -> str:
 
 
 def is_numbered(key: str, prefix: str) -> bool:
-    """Whether a recipe made this key behind `prefix`. Others are ignored."""
+    """Whether the part of `key` after `prefix` has the form that recipes use, 16 hex digits with an optional mark.
+    Recipes ignore any other key."""
     return _NUMBERED.fullmatch(key, len(prefix)) is not None
 
 
 def line_of(items: Iterable[Item], prefix: str) -> list[Item]:
-    """Those of `items` that stand in the line at `prefix`, in order."""
+    """Return the holders and waiters among `items`, in the order in which they joined the line at `prefix`."""
     return sorted((item for item in items if is_numbered(item.key, prefix)), key=lambda item: item.created)
 
 
 def limit_key(key: str) -> str:
-    """The key that tells the limit of the program with `key` in a semaphore's line."""
+    """Return the key in which the contender with `key` stores the limit that it gave its semaphore."""
     prefix, _, name = key.rpartition("/")
     return f"{prefix}/limit/{name}"
 
 
 def limit_of(key: str, items: Iterable[Item]) -> Any:
-    """The limit that the program with `key` gave its semaphore, or None if it tells none. `items` are all keys of the
-    semaphore."""
+    """Return the limit that the contender with `key` gave its semaphore, or None if it has stored none. `items` are all
+    keys of the semaphore."""
     limit, has_limit, _ = key.rpartition("/")[2].partition("-")
     if has_limit:
         return int(limit)
@@ -84,16 +86,17 @@ def limit_of(key: str, items: Iterable[Item]) -> Any:
 
 
 def is_held(key: str) -> bool:
-    """Whether this is the key of a program that holds or awaits something. Without its lease, it would stay for
-    ever."""
+    """Whether `key` stands for a program that holds or awaits something, such as a lock. Exports and mirrors skip such
+    keys. A copy would have no lease, and so block the lock for ever."""
     return bool(_HELD.fullmatch(key) or _HELD_BY_CONSUL.fullmatch(key))
 
 
 def value_to_copy(item: Mapping[str, Any]) -> Any:
     """The value that an export or a mirror writes for an `item` of a scan or of the history.
 
-    The calls of a replicated object are ordered by their revisions, and a copy gets new ones. So each copy of a call
-    adds the old revision to its value: `[text]` becomes `[text, rev]`. A scanned head is marked for `replaced_log`.
+    The calls of a replicated object are ordered by their revisions, but copied keys get new revisions. So each copy of
+    a call appends the old revision to its value: `[text]` becomes `[text, rev]`. An object's head from a scan gets the
+    mark `log_follows`, which `replaced_log` reads.
     """
     value = item["value"]
     if isinstance(value, list) and _CALL.fullmatch(item["key"]):
@@ -104,31 +107,37 @@ def value_to_copy(item: Mapping[str, Any]) -> Any:
 
 
 def replaced_log(key: str, value: Any) -> str | None:
-    """The prefix that an import must empty before it puts `key`, or None. An object's whole log follows its head in an
-    export, and must not mix with the calls that the object has got since."""
+    """Return the prefix that an import must delete before it puts `key`, or None.
+
+    In an export, the head of a replicated object is followed by the object's whole log. Those calls must not mix with
+    calls that the target cluster already has for the object.
+    """
     head = _HEAD.fullmatch(key) if isinstance(value, dict) and "log_follows" in value else None
     return None if head is None else f"{head[1]}log/"
 
 
 def call_order(item: Item) -> tuple[int, int]:
-    """The place of a call in its log. A call that was copied more often is older. Among the others of its cluster, its
-    first revision decides."""
+    """Return the sort key of a call in a replicated object's log.
+
+    A call's value lists one old revision for each time that it was copied to another cluster (`value_to_copy`). A call
+    that was copied more often is older. Calls that were copied equally often are ordered by their original revisions.
+    """
     revs = [*item.value[1:], item.rev]
     return -len(revs), revs[0]
 
 
 def leader_of(item: Item) -> Leader:
-    """How others see the holder of this key."""
+    """Return the value and the fencing token of the contender whose key is `item`."""
     return Leader(item.value, item.created)
 
 
 def at_least_one(number: int, name: str, meaning: str) -> int:
-    """Check the argument called `name`. Raises BadRequest."""
+    """Return `number`, the argument called `name`. Raises BadRequest unless it is a whole number of at least 1."""
     if not isinstance(number, int) or isinstance(number, bool) or number < 1:
         raise BadRequest(f"`{name}` must be a whole number, at least 1: {meaning}.")
     return number
 
 
 def whoami() -> str:
-    """How others see a holder that gives no `value`: its host and process id."""
+    """Return "HOST:PID", the value that other clients see if a holder gives no `value` of its own."""
     return f"{socket.gethostname()}:{os.getpid()}"

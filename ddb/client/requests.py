@@ -24,8 +24,8 @@ BEFORE_UPGRADE: Final = {
     "The ranges in these conditions have": "the two conditions that `tx.items` puts on a range count its keys once",
     "more than 20 conditions on ranges": "20 ranges may have two conditions each, as `tx.items` needs",
 }
-"""Parts of the errors that only a cluster of 5.0.0 gives, with the rule that an upgrade brings. The nodes can't say it
-themselves, because all versions must word these errors alike."""
+"""Maps fragments of the errors that only a cluster of 5.0.0 gives to the relaxed rule that an upgrade brings. The
+client adds this advice, because nodes of all versions must word these errors identically."""
 
 
 class Condition(TypedDict, total=False):
@@ -55,7 +55,7 @@ without a round trip among the nodes."""
 
 
 class Reading(TypedDict, total=False):
-    """How to read. `Operations.get` explains it."""
+    """The keyword arguments that say how to read. `Operations.get` explains them."""
 
     rev: int | None
     read: Consistency
@@ -63,15 +63,15 @@ class Reading(TypedDict, total=False):
 
 
 class HasId(Protocol):
-    """A lease."""
+    """Any object with a lease's id, such as a `Lease`."""
 
     @property
     def id(self) -> int:
-        """Its id."""
+        """The lease's id."""
 
 
 def put(key: str, value: Any, if_: Conditions | None = None, lease: int | HasId | None = None) -> dict[str, Any]:
-    """Set a key."""
+    """Build the request that sets a key."""
     request = {"op": "put", "key": key, "value": to_wire(value), **leased(lease)}
     if if_ is not None:
         request["if"] = _conditions(if_)
@@ -79,25 +79,25 @@ def put(key: str, value: Any, if_: Conditions | None = None, lease: int | HasId 
 
 
 def leased(lease: int | HasId | None) -> dict[str, Any]:
-    """The field of a put with a lease, if there is one."""
+    """Return `{"lease": id}` to merge into a put, or `{}` if there is no lease."""
     return {} if lease is None else {"lease": lease if isinstance(lease, int) else getattr(lease, "id", lease)}
 
 
 def get(
     key: str, rev: int | None = None, read: Consistency = "linearizable", max_lag_s: float | None = None
 ) -> dict[str, Any]:
-    """Read a key."""
+    """Build the request that reads a key."""
     return given(op="get", key=key, rev=rev, read=None if read == "linearizable" else read, max_lag=max_lag_s)
 
 
 def delete(key: str, if_: Conditions | None = None) -> dict[str, Any]:
-    """Remove a key."""
+    """Build the request that deletes a key."""
     return given(op="delete", key=key, **{"if": None if if_ is None else _conditions(if_)})
 
 
 def incr(key: str, by: int = 1) -> dict[str, Any]:
-    """Add to an integer."""
-    if by is None:  # the server would take that for 1
+    """Build the request that adds `by` to the integer under `key`."""
+    if by is None:  # the server treats null as a missing field, and would add 1
         raise BadRequest("`by` must be a whole number, not None.")
     return {"op": "incr", "key": key, "by": by}
 
@@ -115,7 +115,7 @@ def ranged(
     reverse: bool = False,
     keys_only: bool = False,
 ) -> dict[str, Any]:
-    """Scan or count a range."""
+    """Build the request that scans or counts a range of keys. `op` is "scan" or "count"."""
     how = {"read": None if read == "linearizable" else read, "max_lag": max_lag_s}
     flags = {"limit": limit, "reverse": reverse or None, "keys_only": keys_only or None}
     return given(op=op, prefix=prefix, start=start, end=end, rev=rev, **how, **flags)
@@ -127,12 +127,12 @@ def next_page(request: Mapping[str, Any], last_key: str) -> dict[str, Any]:
 
 
 def batch(ops: Operations) -> dict[str, Any]:
-    """Puts and deletes, all or none."""
+    """Build the request that applies puts and deletes atomically."""
     return {"op": "batch", "ops": _operations(ops)}
 
 
 def txn(if_: Conditions, then: Operations, else_: Operations) -> dict[str, Any]:
-    """Conditions, and what to do if they hold or not."""
+    """Build the transaction that runs `then` if all conditions hold, and `else_` otherwise."""
     return {"op": "txn", "if": _conditions(if_), "then": _operations(then), "else": _operations(else_)}
 
 
@@ -151,7 +151,8 @@ def _conditions(if_: Conditions) -> Any:
 
 
 def listed(given: Iterable[T], wanted: str) -> list[T]:
-    """Make a list of `given`. Raises BadRequest, which says what is `wanted`, if that is a string or can't be one."""
+    """Convert `given` to a list. Raises BadRequest, beginning with the words `wanted`, if it is a string, a mapping, or
+    not iterable."""
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
         raise BadRequest(f"{wanted}, not of type {type(given).__name__}.")
     return list(given)
@@ -166,7 +167,8 @@ def with_advice(message: str) -> str:
 
 
 def explain(error: DdbError) -> None:
-    """Let the server's `error` name things as the client does."""
+    """Reword the server's `error` in place, so that it names Python's arguments (`if_`) and not the protocol's
+    (`if`)."""
     for theirs, ours in IN_PYTHON.items():
         error.message = error.message.replace(theirs, ours)
     error.args = (error.message,)

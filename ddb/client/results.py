@@ -164,8 +164,9 @@ class MemberInfo:
 def to_wire(value: Any) -> Any:
     """Replace all bytes in `value` by the objects that stand for them on the wire, `{"$b64": "…"}`.
 
-    An object of one's own that looks like that gets another `$`, so that it comes back as it was. Raises BadRequest if
-    a dictionary has a key that is no string, or if `value` contains itself or is nested too deeply.
+    If the program's own dictionary looks like that, its key gets another `$`, so that it is not read back as bytes.
+    Raises BadRequest if a dictionary has a key that is not a string, or if `value` contains itself or is nested too
+    deeply.
     """
     if isinstance(value, (str, int, float)) or value is None:
         return value
@@ -211,7 +212,7 @@ def _looks_like_bytes(name: str) -> bool:
     return name.endswith("$b64") and not name[:-4].strip("$")
 
 
-# ---------------------------------------------------------- replies, read
+# ------------------------------------------------------- reading replies
 
 
 def read(request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], reply: dict[str, Any]) -> T:

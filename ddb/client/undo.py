@@ -1,9 +1,11 @@
-"""A call that fails may have done a write that must not stay, such as taking an item from a queue. An `Undo` holds the
-requests that take it back. Nothing here does I/O: aio/cleanup.py sends them.
+"""Takes back the write of a failed call.
+
+For example, `Queue.get` may fail after the cluster has deleted the item. The program never gets the item, so it must be
+put back. An `Undo` holds the requests for that. Nothing here does I/O: aio/cleanup.py sends them.
 
 Invariants:
-- An undo ends with its last reply, or with a logged warning.
-- A forked process leaves it to its parent.
+- An undo ends only when the cluster has answered it, or with a logged warning.
+- A forked child leaves an undo to its parent.
 """
 
 from __future__ import annotations
@@ -19,19 +21,20 @@ from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
 _log = logging.getLogger("ddb.client")
 Request = Mapping[str, Any]
 
-_undos: Final[dict[int, Undo]] = {}  # the unfinished ones, by the identity of their last request
+_undos: Final[dict[int, Undo]] = {}  # the unfinished undos, by the `id()` of their last request
 
 
 class Undo:
     """The `requests` that undo what a failed call may have done. `risk` says what happens if they can't be sent.
 
-    A request is sent only if the one before it `succeeded`. Each may be repeated. So `close` and the end of the process
-    can finish an undo, however far its background task has got. Two objects with the same last request are one undo.
+    A request is sent only if the reply to the one before it says `succeeded`. Each request is safe to repeat. So
+    `close` or the end of the process can finish an undo, however far its background task has got. Two objects with the
+    same last request count as one undo.
     """
 
     def __init__(self, cluster: ClusterView, timeout_s: float, requests: Sequence[Request], risk: str) -> None:
         self.cluster = cluster
-        self.timeout_s = timeout_s  # of the client
+        self.timeout_s = timeout_s  # the client's default timeout
         self._requests = requests
         self._risk = risk
         self._owner = Owner()
@@ -53,16 +56,16 @@ class Undo:
             _undos.pop(self._key, None)
 
     def failed(self, error: DdbError) -> None:
-        """Give up, unless another try may help."""
+        """Give up if `error` is permanent. After any other error the undo stays pending."""
         if isinstance(error, SessionExpired | Forbidden | BadRequest):
             self.give_up(error.message)
 
     def give_up(self, reason: str) -> None:
-        """Log the risk, unless the undo has ended."""
+        """Drop the undo and log its risk as a warning, unless it has already ended."""
         if _undos.pop(self._key, None):
             _log.warning("%s: %s", self._risk, reason)
 
 
 def pending(cluster: ClusterView | None = None) -> list[Undo]:
-    """The pending undos of the client that has the knowledge `cluster`, or of all clients."""
+    """Return the pending undos of the client that `cluster` belongs to, or those of all clients."""
     return [undo for undo in list(_undos.values()) if undo.is_pending and (cluster is None or undo.cluster is cluster)]

@@ -48,11 +48,14 @@ class Barrier(Holdable):
         return self._take(Hold(holder, key, done.rev, lease), lost)
 
     async def _hold_for_ever(self, holder: object, lost: Hold | None) -> None:
-        """Put a key without a lease. If that fails, delete it."""
+        """Hold the barrier with a key that has no lease. If the call fails, delete the key, because the put may have
+        been applied, and nothing else would ever remove it."""
         key = f"{self.prefix}{os.urandom(8).hex()}"
         is_sent = is_held = False
         try:
-            async with self._db.session():  # so that a first attempt that arrives late does not put the key again
+            # In a session, a delayed duplicate of the put is ignored. Otherwise it could recreate the key after the
+            # release.
+            async with self._db.session():
                 self._db._begin_risk(key)
                 is_sent = True
                 done = await self._db.put(key, whoami())
@@ -60,7 +63,7 @@ class Barrier(Holdable):
         finally:
             try:
                 dropping = self._drop(key) if is_sent and not is_held else None
-            finally:  # also after a second Ctrl-C, or `close` would wait for it
+            finally:  # this must run even after a second Ctrl-C, or the client's `close` would wait for the key
                 self._db._end_risk(key)
             if dropping is not None:
                 await dropping.wait(self._db._brief_s)
@@ -81,7 +84,7 @@ class Barrier(Holdable):
             await self._db.delete(item.key, repeat=True)
 
     async def __aenter__(self) -> Barrier:
-        await self._hold_for(self._holder(), is_block=True)  # within a block of the same object, too
+        await self._hold_for(self._holder(), is_block=True)  # each block gets its own hold, so blocks can be nested
         self._begin_block()
         return self
 
@@ -103,7 +106,8 @@ class DoubleBarrier(Semaphore):
 
     def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
         super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)
-        self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()  # who entered together
+        # For each participant's lease, the keys of all who entered together with it.
+        self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()
 
     @property
     def count(self) -> int:
@@ -117,7 +121,8 @@ class DoubleBarrier(Semaphore):
     async def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
         """Put `key`, and wait until `count` keys exist at the same moment.
 
-        It follows the changes since before its own put, so that it does not miss the moment if others have left again.
+        It replays all changes since before its own put. Reading only the current keys could miss that moment, because a
+        fast participant may have entered and left again.
         """
         line, rev = await self._line()
         token = (await self._put_own(key, None, lease)).rev
@@ -134,9 +139,10 @@ class DoubleBarrier(Semaphore):
                     met.update(here)
                 return bool(met)
 
-            if not (complete() or await self._until(complete, rev, deadline, lease)):  # the changes are no longer kept
+            # If the cluster no longer has the changes since `rev`, start again from the current keys.
+            if not (complete() or await self._until(complete, rev, deadline, lease)):
                 line, rev = await self._line()
-        if not met:  # those who came at the last moment count, too
+        if not met:  # the time is up, but the last participant may have arrived just now
             line, _ = await self._line()
             here = {item.key for item in line}
             if key in here and len(here) >= self.limit:

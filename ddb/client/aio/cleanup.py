@@ -1,7 +1,7 @@
 """The requests with which a client cleans up: undos, and the last ones before it is closed or its process ends.
 
-They wait for a slow cluster like any other request. But nobody wants to wait long for a dead one. So before a long
-wait, the client asks whether any node answers at all.
+These requests wait for a slow cluster like any other. But a program should not hang at its end because the cluster is
+down. So before a long wait, the client checks whether any node answers at all.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from ddb.client.undo import Request, Undo
 from ddb.errors import DdbError
 from ddb.util.clock import now
 
-UNDO_MIN_S: Final = 30.0  # for a request of an undo, because the client's `timeout_s` may just have proved too short
+# The least timeout for a request of an undo. The client's own `timeout_s` may be too short: the call that needs the
+# undo has probably just run into it.
+UNDO_MIN_S: Final = 30.0
 
 
 async def send_last(connections: Connections, requests: Sequence[Request], optional: int = 0) -> list[Outcome]:
     """Like `call_many`, but gives up after about two seconds if no node answers. Each request must be repeatable."""
     step_s = brief_s(connections.cluster.round_trip_s())
     end_at = now() + 2 * step_s
-    outcomes = await connections.call_many(requests, None, len(requests))  # one attempt is nearly always enough
+    outcomes = await connections.call_many(requests, None, len(requests))  # first a single attempt, without retries
     left = [index for index in range(optional, len(requests)) if _is_unserved(outcomes[index])]
     if left and await _any_node_answers(connections, max(end_at - now(), step_s)):
         again = await connections.call_many([requests[index] for index in left], None)
@@ -42,7 +44,8 @@ async def try_undo(connections: Connections, undo: Undo) -> None:
 
 
 async def finish_undos(connections: Connections, undos: Sequence[Undo]) -> None:
-    """Give the `undos` of one client a last try. Data is at stake, so the nodes get a whole `timeout_s` to answer."""
+    """Try the `undos` of one client a last time, and log a warning for each that fails. Data is at stake, so this waits
+    a whole `timeout_s` for any node to answer, longer than `send_last` does."""
     timeout_s = max(connections.timeout_s, brief_s(connections.cluster.round_trip_s()))
     is_served = bool(undos) and await _any_node_answers(connections, timeout_s)
     for undo in undos:

@@ -6,12 +6,14 @@ The lease takes a third, unless it came with the previous release (prefetched_le
 
 Invariants:
 - The log alone decides who holds what. Tokens grow from holder to holder.
-- Nobody else ever creates the same key, so its put may be repeated.
+- A contender's key is named after its lease, so nobody else ever creates it. That makes its put safe to retry.
 - A waiter watches only the key before its own. So one program wakes up when a holder leaves, not all.
 - Each task that acquires a lock has its own place in the line, even if tasks share the object.
-- `release` ends the caller's own hold, or else that of another task, but never that of another's running block.
+- `release` ends the caller's own hold. If the caller has none, it ends another task's, unless that task is still inside
+  its `async with` block.
 - An interrupt leaves nothing held: a background task gives back what was taken.
-- A waiter whose lease is lost begins anew with another one. Nobody gets a hold that is known to be lost.
+- A waiter whose lease is lost joins the line again with a new lease. `acquire` never succeeds with a lease that is
+  known to be lost.
 - `wait_s` limits only the wait for other programs. Each request has the client's `timeout_s`.
 """
 
@@ -59,17 +61,20 @@ from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime, Tim
 from ddb.util.clock import now
 
 T = TypeVar("T")
-POLL_S: Final = 15.0
-OUTAGE_S: Final = 15.0  # that a waiter outlasts, which is more than the default `ttl_s`
+POLL_S: Final = 15.0  # a waiter rereads the keys this often, even if its watch reports nothing
+OUTAGE_S: Final = 15.0  # a waiter survives an outage of this length, which is longer than the default `ttl_s`
 OUTAGE_PAUSE_S: Final = 0.1
-LOSSES_MAX: Final = 10  # of leases in a row, each within SOON_TTLS of its `ttl_s`
+# `acquire` gives up after losing LOSSES_MAX leases in a row, each within about SOON_TTLS times its `ttl_s`.
+LOSSES_MAX: Final = 10
 SOON_TTLS: Final = 5
-SHORT_LINE: Final = 100  # keys that the transaction which joins a line reads at most, because every node runs it
+# The most keys that the transaction which joins a line reads. It is small, because every node executes that
+# transaction.
+SHORT_LINE: Final = 100
 
 
 @contextlib.contextmanager
 def _putting(key: str) -> Iterator[None]:
-    """Surrounds the request that puts `key` with a lease. Raises LockLost if the lease has ended."""
+    """Wrap the request that puts `key` with a lease, and turn the error "no such lease" into LockLost."""
     try:
         yield
     except BadRequest as error:
@@ -79,8 +84,9 @@ def _putting(key: str) -> Iterator[None]:
 
 
 async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
-    """Wait until the cluster serves a read below `prefix`. Call it when a wait has brought no news, because an outage
-    may be the reason. Raises the last error after OUTAGE_S, or at the `deadline`."""
+    """Wait until the cluster answers a read of `prefix`. A waiter calls this when its watch has been quiet, because an
+    outage may be the reason, and its next request would then fail. Raises the last error after OUTAGE_S, or at the
+    `deadline`."""
     end_at = now() + OUTAGE_S
     while deadline.wait_s:
         try:
@@ -102,27 +108,28 @@ class Recipe:
         self.prefix = prefix_of(self.kind, name)
         self._db = db
         self._state = Monitor()
-        self._waiting: dict[Deadline, Watch | None] = {}  # what `cancel` ends
+        self._waiting: dict[Deadline, Watch | None] = {}  # the waits in progress, which `cancel` ends
 
     async def _line(self, below: str = "") -> tuple[list[Item], int]:
         """Return the items of all holders and waiters, in order, and the revision of that state."""
         prefix = self.prefix + below
-        items, rev = await self._db._read(prefix, self._db.timeout_s)  # a watch from `rev` on tells the rest
+        items, rev = await self._db._read(prefix, self._db.timeout_s)  # a watch from `rev` on reports later changes
         return line_of(items, prefix), rev
 
     async def _put_own(self, key: str, value: Any, lease: Lease, exists: bool = False) -> PutResult:
-        """Put a key that ends with `lease`, if there is none, or if it `exists`. Only this program writes it, so the
-        put may be repeated. Raises LockLost if the lease has ended."""
+        """Put `key`, attached to `lease`. The key must not exist yet, or with `exists`, it must. Only this program
+        writes the key, so the put is safe to retry. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
         with _putting(key):
             return await self._db._ask(request, results.put_result, self._db.timeout_s, repeat=True)
 
     async def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], Awaitable[bool]]) -> bool:
-        """Let `take` get something with a new lease. Returns whether it did, and else gives the lease back.
+        """Get a new lease, and call `take` to acquire something with it, such as a lock. Returns whether `take`
+        succeeded. If not, the lease is revoked.
 
-        If `take` raises LockLost, it begins anew with another lease. But `ttl_s` may be too short for this cluster. So
-        this raises LockLost if that goes on beyond the `deadline` and for `timeout_s`, or if lease after lease is lost
-        soon after it was granted.
+        If `take` raises LockLost, this tries again with another lease. That would never end if `ttl_s` is too short for
+        this cluster. So it raises LockLost if the losses continue for `timeout_s` beyond the `deadline`, or if many
+        leases in a row are lost soon after they were granted.
         """
         end_at = math.inf
         losses = 0
@@ -143,7 +150,7 @@ class Recipe:
                     raise
 
     async def _new_lease(self, ttl_s: float) -> Lease:
-        """A lease for `_with_lease`."""
+        """Get a lease for `_with_lease`. `Semaphore` overrides this to use a prefetched one."""
         return await self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
 
     async def _until(
@@ -155,9 +162,12 @@ class Recipe:
         key: str | None = None,
         kind: type[Watch] = Watch,
     ) -> bool:
-        """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, or the deadline passes, or
-        the `lease` has ended. Look at the keys again then: this also returns after a while, because a node that is cut
-        off from the others reports no changes. Returns False if the changes since `rev` are no longer kept."""
+        """Watch `key`, or all keys of this recipe, until a change after `rev` is `wanted`, the deadline passes, or the
+        `lease` ends. Returns False if the cluster no longer has the changes since `rev`.
+
+        It also returns after POLL_S, because a node that is cut off from the others reports no changes. So the caller
+        must always read the keys again afterwards.
+        """
         end_at = now() + POLL_S
         try:
             prefix = self.prefix if key is None else None
@@ -194,7 +204,8 @@ class Recipe:
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """Something that the task `holder` holds, as long as `key` exists. A barrier may be held without a lease."""
+    """One acquisition of a lock or a barrier by the task `holder`. It lasts as long as `key` exists. Only a barrier can
+    be held without a lease."""
 
     holder: object
     key: str
@@ -209,27 +220,33 @@ class Hold:
 
 
 class Holdable(Recipe):
-    """Something that several tasks may hold through one object. Each has a hold of its own."""
+    """The base of locks and barriers. Several tasks may share one such object, and each gets a `Hold` of its own."""
 
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
         self._holds: tuple[Hold, ...] = ()
-        self._blocks: list[object] = []  # the owners of the open blocks
-        self._acts_for: dict[object, object] = {}  # tasks that call `on_lost`, and the owners of what was lost
+        self._blocks: list[object] = []  # the tasks that are inside an `async with` block of this object
+        # Maps a task that is running `on_lost` to the task that lost its hold. If the callback acquires the lock again,
+        # it does so on that task's behalf.
+        self._acts_for: dict[object, object] = {}
 
     def _holder(self) -> object:
-        """The task for which the current one acts, usually itself. Ask this when a method is called, because
-        `asyncio.wait_for` then lets another task carry it out."""
+        """Return the task on whose behalf the current task acts, which is usually itself.
+
+        Call this before the first suspension of a public method. `asyncio.wait_for(lock.acquire(), 5)` may run the
+        coroutine in a helper task, but the lock must belong to the task that called `acquire`.
+        """
         task = this_task()
         return self._acts_for.get(task, task)
 
     def _taken(self, holder: object = None) -> Hold | None:
-        """The last hold of `holder`, or of this task."""
+        """Return the latest hold of `holder`, which defaults to the current task, or None."""
         holder = holder or self._holder()
         return next((hold for hold in reversed(self._holds) if hold.holder is holder), None)
 
     def _own(self) -> Hold | None:
-        """The hold of this task, or else that of another one, for which this one may be working."""
+        """Return the current task's hold. If it has none, return another task's, because a helper task may be working
+        under that one's lock."""
         holder = self._holder()
         return self._taken(holder) or min(
             self._holds, key=lambda hold: not share_thread(hold.holder, holder), default=None
@@ -248,16 +265,18 @@ class Holdable(Recipe):
         return self._hold.token
 
     async def _lost_before(self, holder: object) -> Hold | None:
-        """The hold that `holder` has lost, and may ask for again. Raises BadRequest if it still holds it."""
+        """Prepare for `holder` to acquire again. Returns its earlier hold if that was lost, or None if it has none.
+        Raises BadRequest if it still holds the lock, because it would wait for itself."""
         hold = self._taken(holder)
         if hold is not None:
             if hold.lease is None or not hold.lost:
                 raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
-            await hold.lease._abandon()  # the cluster may end it later than the client says
+            await hold.lease._abandon()  # the old key may still exist in the cluster, and would block the new one
         return hold
 
     def _take(self, hold: Hold, lost: Hold | None) -> bool:
-        """Remember `hold` in the place of what was `lost`. Returns False if the block that lost that has ended."""
+        """Record the new `hold`, which replaces the `lost` one if there is any. Returns False if the lost hold has been
+        released or replaced meanwhile, because nobody would then release the new one."""
         with self._state.lock:
             if lost is not None and lost not in self._holds:
                 return False
@@ -265,8 +284,8 @@ class Holdable(Recipe):
         return True
 
     def _releasable(self, holder: object) -> Hold | None:
-        """The hold of `holder`. An owner that has none takes over that of another task. Raises BadRequest if only the
-        running blocks of others hold something."""
+        """Return the hold that a `release` by `holder` should end: its own, or else one that it takes over from another
+        task. Raises BadRequest if all holds belong to tasks that are still inside their blocks."""
         with self._state.lock:
             free = [hold for hold in self._holds if hold.holder not in self._blocks or has_ended(hold.holder)]
             hold = self._taken(holder) or self._take_over(holder, free)
@@ -275,22 +294,25 @@ class Holdable(Recipe):
             return hold
 
     def _take_over(self, holder: object, holds: list[Hold]) -> Hold | None:
-        """Make `holder` the owner of one of `holds`. A task that still runs may release its own, so it comes last."""
+        """Transfer one of `holds` to `holder`, and return it. Prefer a hold from the same thread, and then one whose
+        task has ended, because a task that still runs may release its own."""
         if not holds:
             return None
         hold = min(holds, key=lambda hold: (not share_thread(hold.holder, holder), not has_ended(hold.holder)))
         hold.holder = holder
-        self._holds = (*(other for other in self._holds if other is not hold), hold)  # the next one takes another
+        # Move it to the end, so that a concurrent `release` picks a different hold.
+        self._holds = (*(other for other in self._holds if other is not hold), hold)
         return hold
 
     def _begin_block(self) -> None:
-        """Note that the hold of this task belongs to a block."""
+        """Record that the current task has entered an `async with` block, so that no other task releases its hold."""
         with self._state.lock:
             self._blocks.append(self._holder())
 
     def _end_block(self) -> Hold | None:
-        """Return the hold of the block that ends. If it was released within the block, a task that has ended may have
-        acquired it again."""
+        """Record that a block ends, and return the hold to release, if any. The program may have released the lock
+        within the block, and acquired it again in a helper task that has ended since. That hold then counts as the
+        block's."""
         holder = self._holder()
         with self._state.lock:
             if holder not in self._blocks and self._taken(holder) is None and self._blocks:
@@ -310,7 +332,8 @@ class Holdable(Recipe):
     async def _release(self, holder: object) -> None:
         lease = None
         try:
-            with self._state.lock:  # else `on_lost` could get it anew meanwhile, and nobody would release that
+            # One atomic step. Otherwise `on_lost` could acquire the lock again in between, and nobody would release it.
+            with self._state.lock:
                 hold = self._releasable(holder)
                 if hold is not None and (lease := hold.lease) is not None:
                     lease._stop_renewing()
@@ -334,7 +357,7 @@ class Holdable(Recipe):
                 self._forget(hold)
 
     def _drop(self, key: str) -> Background:
-        """Delete a `key` without a lease in the background, because nothing else would."""
+        """Delete `key` in the background, and keep trying. It has no lease, so it would otherwise stay for ever."""
         risk = f"the {self.kind} {self.name!r} may stay held until somebody clears it"
         return self._db._undo([requests.delete(key)], risk)
 
@@ -359,7 +382,7 @@ class Semaphore(Holdable):
     """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
 
     kind = "semaphore"
-    mark: ClassVar[str] = ""  # begins the names of its keys
+    mark: ClassVar[str] = ""  # the letter before the lease id in its keys: "r" or "w" for read and write locks
 
     def __init__(
         self,
@@ -394,7 +417,7 @@ class Semaphore(Holdable):
         self._waiting[deadline] = None
         try:
             return await self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, holder, lost))
-        except LockLost:  # False would claim that another program holds it
+        except LockLost:  # returning False would wrongly say that another program holds the lock
             raise LockLost(
                 f"Each lease for {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
             ) from None
@@ -408,7 +431,8 @@ class Semaphore(Holdable):
         return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
 
     async def _join(self, lease: Lease, deadline: Deadline, holder: object, lost: Hold | None) -> bool:
-        """Join the line at its end, and wait for the turn. Returns whether it came in time."""
+        """Join the line with `lease`, and wait until it is this contender's turn. Returns False if the `deadline`
+        passes first."""
         lease._on_lost = lambda: self._lost(lease)
         lease.keep()
         key = f"{self.prefix}{self.mark}{lease.id:016x}"
@@ -416,7 +440,8 @@ class Semaphore(Holdable):
         return token is not None and self._take(Hold(holder, key, token, lease), lost)
 
     async def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
-        """Put `key`, and return the token when fewer than `limit` are before it. Raises LockLost if the lease ended."""
+        """Put `key`, and wait until fewer than `limit` keys are ahead of it. Returns the fencing token, or None if the
+        `deadline` passes first. Raises LockLost if the lease has ended."""
         items, rev = await self._stand_in_line(key, lease) or await self._read_keys()
         while True:
             line = line_of(items, self.prefix)
@@ -429,7 +454,9 @@ class Semaphore(Holdable):
             before = [item.key for item in line if item.created < mine.created and self._excludes(item.key)]
             if len(before) < self.limit:
                 return mine.created
-            if not deadline.wait_s or lost not in (None, *self._holds):  # another call got it anew meanwhile
+            # Stop waiting at the deadline, or if the lost hold that this call should replace has been released or
+            # replaced.
+            if not deadline.wait_s or lost not in (None, *self._holds):
                 return None
             awaited = before[-1:] if self.limit == 1 else before
             has_moved = await self._until_left(awaited, rev, deadline, self.limit - 1, lease)
@@ -437,11 +464,11 @@ class Semaphore(Holdable):
             items, rev = stale or await self._read_keys()
 
     async def _stand_in_line(self, key: str, lease: Lease) -> tuple[list[Item], int] | None:
-        """Put `key`. Returns what `_read_keys` would, unless the line is long, or an earlier attempt has put the
-        key."""
+        """Put `key`, and read the line in the same transaction, which saves a round trip. Returns what `_read_keys`
+        would. Returns None if the line is too long for that, or if an earlier attempt has already put the key."""
         puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
         scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
-        if self.kind == Semaphore.kind:  # it writes its limit, so that others notice a different one
+        if self.kind == Semaphore.kind:  # a semaphore stores its limit, so that others can detect a mismatch
             puts.append(requests.put(limit_key(key), self.limit, lease=lease))
             scans.insert(0, requests.ranged("scan", limit_key(self.prefix), limit=SHORT_LINE))
         request = {"op": "txn", "if": [{"key": key, "exists": False}], "then": puts + scans}
@@ -452,7 +479,8 @@ class Semaphore(Holdable):
                 return None
             return [item for page in pages for item in page.items], reply["rev"]
 
-        with _putting(key):  # in no session: it may be repeated anyway, and a session would keep the whole reply
+        # Bypass any session. The transaction is safe to retry without one, and a session would store its large reply.
+        with _putting(key):
             reply = await self._db._connections.call(request, None, self._db.timeout_s, True)
         return results.read(request, read, reply)
 
@@ -461,14 +489,17 @@ class Semaphore(Holdable):
         return await self._db._read(self.prefix, self._db.timeout_s, keys_only=self.kind != Semaphore.kind)
 
     async def _read_keys_stale(self, last: str, after: int) -> tuple[list[Item], int] | None:
-        """Like `_read_keys`, but the leader answers without asking the others. Returns None if it has no state that is
-        newer than the revision `after`. Nobody can get ahead of a key that is in line. So any such state will do, and
-        the keys after `last` don't matter."""
+        """Like `_read_keys`, but with a stale read at the leader, which saves the round in which the leader confirms
+        itself. Returns None if that fails, or if the leader's state is not newer than the revision `after`.
+
+        A stale read is safe here, because nobody can get ahead of a key that is already in line. An old state can only
+        show too many keys ahead, never too few. For the same reason, the keys after `last` don't matter.
+        """
         leader = self._db._cluster.leader
-        if leader not in self._db.servers:  # a call to another address would not check whose node answers there
+        if leader not in self._db.servers:  # a call to an unlisted address would skip the check of the cluster's id
             return None
         request = requests.ranged("scan", self.prefix, read="stale")
-        if self.kind != Semaphore.kind:  # that one needs the limits, too
+        if self.kind != Semaphore.kind:  # a semaphore needs the whole range, with the values of its limit keys
             request |= {"end": last + "\0", "keys_only": True}
         try:
             page = await self._db._ask(request, results.scan_result, min(self._db.timeout_s, self._db._brief_s), leader)
@@ -480,7 +511,7 @@ class Semaphore(Holdable):
         await self._db._end_and_prefetch(lease)
 
     def _excludes(self, key: str) -> bool:
-        """Whether the holder of `key` keeps others out."""
+        """Whether the contender with `key` conflicts with this one. Only two read locks don't conflict."""
         return True
 
     async def cancel(self) -> None:
@@ -551,8 +582,8 @@ class Semaphore(Holdable):
             raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
 
     async def _lost(self, lease: Lease) -> None:
-        """Call `on_lost`, unless the lease was lost while waiting: then the wait begins again. It may acquire the lock
-        anew for the task that lost it."""
+        """Call the program's `on_lost` if `lease` backed a hold. A lease that is lost while it waits in line is just
+        replaced. The callback may acquire the lock again, on behalf of the task that lost it."""
         hold = next((hold for hold in self._holds if hold.lease is lease), None)
         if hold is not None and self._on_lost is not None:
             self._acts_for[this_task()] = hold.holder
@@ -570,7 +601,7 @@ class Lock(Semaphore):
     kind = "lock"
 
     def __init__(self, db: Core, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
-        if limit != 1:  # 4.0.0 had `ttl_s` in this place, and that must not become a number of holders
+        if limit != 1:  # in 4.0.0 this argument was `ttl_s`, so `Lock(db, "a", 30)` must not admit 30 holders
             raise BadRequest(f"A lock has one holder, not {limit}. Give its time to live as `ttl_s=`.")
         super().__init__(db, name, limit, ttl_s, **options)
 
@@ -696,8 +727,11 @@ class Party(Semaphore):
                 yield mine
 
     def _share(self, members: list[Leader], items: Iterable[str]) -> list[str]:
-        """Each item belongs to the member with the highest hash (rendezvous hashing) that has not got its share yet. So
-        all get the same number, or one more, and few items move at a change."""
+        """Return this member's share of `items`, by rendezvous hashing with a cap.
+
+        Each item goes to the member with the highest hash for it, among those whose share is not full yet. So the
+        shares differ by at most one item, and few items move when a member joins or leaves.
+        """
 
         def weight(item: str, token: int) -> bytes:
             return hashlib.sha256(f"{token}/{item}".encode(errors="surrogatepass")).digest()
@@ -715,7 +749,7 @@ class Party(Semaphore):
 
 
 async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:
-    """All holders and waiters, in order, now and after each change."""
+    """Yield the list of all holders and waiters, in order: once now, and again after each change."""
     while True:
         line, rev = await recipe._line()
         standing = {item.key: leader_of(item) for item in line}
@@ -734,4 +768,4 @@ async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:
                     yield list(standing.values())
             return
         except Compacted:
-            continue  # look again
+            continue  # the watch has fallen too far behind, so read the whole line again

@@ -1,9 +1,10 @@
-"""Numbering: which write gets which number of which session, and when. A `Session` and a `SessionPool` share this.
+"""Gives each exactly-once write a sequence number in a session, by which the cluster recognises a retry (Raft
+dissertation §6.3). `Session` and `SessionPool` share this code.
 
 Invariants (docs/protocol.md, "Exactly once"):
 - Each number of a session is used for one write. A repeated write keeps its number.
-- Number N is sent only when all numbers up to N - 64 are answered, because the cluster keeps 64 replies. A write with
-  a possibly large reply goes alone.
+- Number N is sent only when all numbers up to N - 64 are answered, because the cluster keeps only a session's last 64
+  replies. A write whose reply may be large is sent alone.
 - Writes that must wait for a number get it first come, first served.
 """
 
@@ -30,24 +31,26 @@ Request = Mapping[str, Any]
 
 
 class Numbered(dict[str, Any]):
-    """A write with a session's number. It is under way until `end`, or until nobody has it any more: an interrupt may
-    come between `begin` and the `try` whose end would call that."""
+    """A write with a session's sequence number. It counts as under way until it is passed to `end`, or is garbage
+    collected. The latter covers an interrupt that comes before the `try` block whose `finally` would call `end`."""
 
     __slots__ = ("__weakref__", "window")
     window: Window
 
 
 class Window:
-    """The numbers of the cluster's session `client`. The cluster last used that session at `used_at`."""
+    """The sliding window of sequence numbers of one session. `client` is the session's id in the cluster, and `used_at`
+    is when the cluster last served a write in it."""
 
     def __init__(self, client: int, monitor: Monitor) -> None:
         self.client = client
         self.monitor = monitor
         self.used_at = now()
         self.expired = False
-        self.under_way: weakref.WeakValueDictionary[int, Numbered] = weakref.WeakValueDictionary()  # lowest first
+        # The writes without an outcome, by sequence number, lowest first.
+        self.under_way: weakref.WeakValueDictionary[int, Numbered] = weakref.WeakValueDictionary()
         self._next = 1
-        self._alone = False  # the one under way has a reply that may be large
+        self._alone = False  # True if the write under way may get a large reply, so that no other may join it
 
     def admits(self, write: Request) -> bool:
         """Whether `write` may be sent now."""
@@ -79,22 +82,27 @@ class Numbering(ABC):
 
     @abstractmethod
     async def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
-        """Return as many of the first `requests` as may be sent now. The first one is a write. Writes get numbers, and
-        count as under way until `end`.
+        """Return as many of the first `requests` as may be sent now. The first one must be a write. Each write gets a
+        sequence number, and counts as under way until it is passed to `end`.
 
-        Raises Overloaded if none may begin within `timeout_s`, or without it, if no other write is served for the
-        client's time-out.
+        Raises Overloaded if none can begin within `timeout_s`. If that is None, it waits as long as other writes are
+        being served, and raises only when none was for the client's timeout.
         """
 
     def _note(self, begun: Request, outcome: Outcome) -> bool:
-        """Learn from the `outcome` of a request that has `begun`. Returns whether to begin it anew."""
+        """Record the `outcome` of a request that `begin` has returned. Returns whether to send it again with a new
+        number."""
         if isinstance(begun, Numbered) and isinstance(outcome, dict):
             self._served_at = begun.window.used_at = now()
         return False
 
     def _left_s(self, began_at: float, timeout_s: float | None) -> float | None:
-        """The rest of a call's `timeout_s`. None stands for the client's timeout, which does not run while the call
-        waits for its turn, but does while it waits for a session to open."""
+        """Return what is left of a call's `timeout_s`, or None if the call still has the client's whole default
+        timeout.
+
+        Waiting behind other writes does not count against the default timeout, or a busy client would fail its own
+        calls. Waiting for a session to open does count.
+        """
         if timeout_s is None and not self._served_at < began_at <= self._opened_at:
             return None
         return self._wait_s(began_at, timeout_s)
@@ -109,7 +117,8 @@ class Numbering(ABC):
         """Wait in line until `ready()` is true. Call it with the lock."""
 
         def is_ready() -> object:
-            if self._owner.is_inherited:  # asked each time, because a green thread goes on waiting after a fork
+            # Check this each time, because a waiting green thread survives a fork and continues in the child.
+            if self._owner.is_inherited:
                 raise BadRequest(
                     "This session is that of another process, from which this one was forked; open one here."
                 )
@@ -125,12 +134,13 @@ class Numbering(ABC):
                     "Earlier writes of this client still wait for their replies, so this one was not sent."
                 )
         finally:
-            self._state.notify(1)  # perhaps the next one may begin, too
+            self._state.notify(1)  # the next waiter may be able to begin, too
 
 
 def take(requests: Sequence[Request], windows: Iterable[Window], begun: list[Request]) -> bool:
-    """Add the first `requests` to `begun`: as many writes as the `windows` admit, and the reads that follow them.
-    Returns whether there are any. No write goes behind a read, because the read would see it if it were repeated."""
+    """Move the first `requests` into `begun`: as many writes as the `windows` admit, and then the reads that follow
+    them. Returns whether `begun` has any. It stops at a write that follows a read, because a retry of that read would
+    see the later write."""
     for window in windows:
         while (write := next_write(requests, begun)) is not None and window.admits(write):
             begun.append(window.number(write))
@@ -140,14 +150,15 @@ def take(requests: Sequence[Request], windows: Iterable[Window], begun: list[Req
 
 
 def next_write(requests: Sequence[Request], begun: Sequence[Request]) -> Request | None:
-    """The first of `requests` that has not `begun`, if it is a write."""
+    """Return the first of `requests` that is not in `begun` yet, or None if that is not a write."""
     if len(begun) < len(requests) and is_write(requests[len(begun)]):
         return requests[len(begun)]
     return None
 
 
 def end(begun: Iterable[Request]) -> None:
-    """The requests that `begin` returned have an outcome, or were given up."""
+    """Free the places in the window of the requests that `begin` returned. Call it when they have an outcome, or were
+    given up."""
     for request in begun:
         if isinstance(request, Numbered):
             with request.window.monitor.lock:
@@ -156,7 +167,7 @@ def end(begun: Iterable[Request]) -> None:
 
 
 def is_write(request: Request) -> bool:
-    """Whether `request` is a write that can have a number, and has none."""
+    """Whether `request` is a write that can take a sequence number, and does not have one yet."""
     op = request.get("op")
     return (properties(op).retry is Retry.IN_SESSION or op in OF_LEASES) and "client" not in request
 

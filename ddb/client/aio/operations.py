@@ -181,7 +181,8 @@ class Operations(Dictionary):
                 request = requests.next_page(request, page.items[-1].key)
 
     async def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
-        """All items with `prefix`, and the revision of the first page. Later changes may be missing in some pages."""
+        """Return all items with `prefix`, and the revision of the first page. The pages are not one snapshot: a change
+        after that revision may or may not show."""
         items: list[Item] = []
         revs = []
         request = requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX, keys_only=keys_only)
@@ -340,7 +341,8 @@ class Operations(Dictionary):
                 if name + slash != last:
                     last = name + slash
                     yield last
-                request["start"] = prefix + name + ("0" if slash else "\0")  # skip its children: 0 follows /
+                # Continue after this name. "0" is the character after "/", so "a0" skips all keys below "a/".
+                request["start"] = prefix + name + ("0" if slash else "\0")
             more = page.more
 
     async def update(
@@ -378,7 +380,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------------ leases
 
     async def leases(self, *, timeout_s: float | None = None) -> tuple[LeaseInfo, ...]:
-        """List all leases of the cluster, except the spare ones that this program keeps for its next locks.
+        """List all leases of the cluster, except those that this program has prefetched for its next locks.
 
         >>> async with db.lease(10) as lease:
         ...     lease.id in [info.id for info in await db.leases()]

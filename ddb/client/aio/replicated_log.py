@@ -14,7 +14,8 @@ Invariants:
 - A call is appended only if the head is still the one that its caller knows.
 - One transaction puts a call and counts it. One transaction stores a snapshot and deletes the calls that it covers. So
   the count tells a reader whether it has every call.
-- The head is typed before any call or snapshot is. That locks out programs of 5.1.0, which would misread those.
+- The head is marked as *typed* before any call or snapshot holds a type beyond JSON's. The mark locks out programs of
+  5.1.0, which would misread such values.
 """
 
 from __future__ import annotations
@@ -40,13 +41,14 @@ S = TypeVar("S")
 
 PAGE_CHANGES: Final = 1000
 PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program has died
-PAUSE_ROUND_TRIPS: Final = 20  # or for so many round trips, if that is longer
+PAUSE_ROUND_TRIPS: Final = 20  # a pause lasts at least this many round trips, so that its lease can be renewed
 COVERED_MAX: Final = 9000
 """A new snapshot covers at most this many more calls, because its transaction must delete each."""
 TYPED: Final = "types that need ddb 5.2.0"
-"""A typed head lists this among its attributes. So 5.1.0 raises WrongVersion, and its message quotes these words."""
+"""A typed head lists this text as if it were an attribute of the class. A program of 5.1.0 finds no such attribute and
+raises WrongVersion, whose message then shows these words to the user."""
 RANDOM_DIGITS: Final = 24
-NO_CALL: Final = "0" * 12  # in place of an id, if a copy has applied no call since its snapshot
+NO_CALL: Final = "0" * 12  # stands for the last call's id if a copy has applied none since its snapshot
 
 
 class Head(NamedTuple):
@@ -66,11 +68,13 @@ class Head(NamedTuple):
 
     @property
     def is_from_5_1(self) -> bool:
-        """Whether 5.1.0 has begun this state. It drops other fields of a head, so later epochs have longer names."""
+        """Whether a program of 5.1.0 created this state. Later releases mark their epochs by longer names. A new field
+        in the head would not work, because 5.1.0 drops unknown fields when it rewrites a head."""
         return len(self.epoch) <= 12
 
     def admitting(self, text: str) -> Head:
-        """This head, but typed if the call or snapshot `text` is."""
+        """Return a head under which the call or snapshot `text` may be stored: this one, marked as typed if
+        necessary."""
         return self._replace(attributes=[*self.attributes, TYPED]) if is_typed(text) and not self.is_typed else self
 
 
@@ -91,9 +95,11 @@ class View(NamedTuple):
 
 
 class Check(NamedTuple):
-    """A caller's copy, for others to compare with theirs. It had applied so many `calls`, of which the `last` had this
-    `Call.id`. Its digest began with `before`, and a trial of the new call gave `after`. The caller may leave out the
-    second digest, or both."""
+    """A fingerprint of the caller's copy, stored with a call so that other programs can detect divergence.
+
+    The copy had applied `calls` calls, and `last` is the id of the last one. `before` is the start of the state's
+    digest at that point, and `after` that of the state after a trial of the new call. `after` may be empty, or both.
+    """
 
     calls: int
     last: str
@@ -109,17 +115,18 @@ class Call(NamedTuple):
 
     @property
     def id(self) -> str:
-        """A number that tells it from the call in the same place of a log that a restore has replaced."""
+        """The call's random id. After a restore, another call may take the same position in the log, but its id
+        differs."""
         return self.key.rpartition("/")[2][:12]
 
     @property
     def is_from_5_1(self) -> bool:
-        """Whether a program of 5.1.0 has made it."""
+        """Whether a program of 5.1.0 made this call. Its keys end with a shorter id."""
         return "/" in self.key[-RANDOM_DIGITS - 1 :]
 
     @property
     def check(self) -> Check | None:
-        """The check in its key, if that has a digest."""
+        """The `Check` that is encoded in the call's key, or None if the key has no digest."""
         digits = self.key.rpartition("/")[2][RANDOM_DIGITS:]
         return Check(int(digits[:12], 16), digits[12:24], digits[24:36], digits[36:]) if digits[24:] else None
 
@@ -131,8 +138,8 @@ class Contents(NamedTuple):
     calls: list[Call]
 
     def replay(self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
-        """Apply the calls, or the first `calls_max` of them, to a new copy. No signal can touch that, so it may be
-        stored."""
+        """Apply the calls, or the first `calls_max` of them, to a new copy. This runs where no signal handler can
+        interrupt a command, so the result is safe to store as a snapshot."""
 
         def replay() -> Copy[S]:
             copy = Copy(kind, self.snapshot)
@@ -193,8 +200,9 @@ class CallLog:
         return None
 
     async def between(self, head: Head, start: End, end: End) -> list[Call] | None:
-        """Read the calls after `start` up to `end` from the history, which also has those that a snapshot has deleted.
-        Returns None if it does not lead from one to the other, because it was compacted, or a backup was restored."""
+        """Read the calls after `start`, up to `end`, from the cluster's history. Unlike the keys, it still has the
+        calls that a snapshot has deleted. Returns None if the history lacks some of them, because it was compacted, or
+        a backup was restored."""
         if (start.calls, start.call_rev) == (end.calls, end.call_rev):
             return []
         puts: list[Event] = []
@@ -213,7 +221,7 @@ class CallLog:
             puts += [change for change in page if change.kind == "put"]
             rev = page.changes[-1].rev if page.more else end.rev
         is_whole = puts and start.calls + len(puts) == end.calls and puts[-1].rev == end.call_rev
-        is_copied = any(len(put.value) > 1 for put in puts)  # an import writes them in another order
+        is_copied = any(len(put.value) > 1 for put in puts)  # imported calls have revisions in the wrong order
         return _calls_of(puts) if is_whole and not is_copied else None
 
     # --- write --------------------------------------------------------------------------------------------------
@@ -257,22 +265,26 @@ class CallLog:
             await self._write([self._has_head(view)], [*self._puts(new_head, snapshot), *deletes])
 
     async def pause_lease(self) -> Lease:
-        """A lease for `pause`, which is kept alive."""
+        """Get a lease for `pause`, and keep it alive. If the migrating program dies, the pause ends with the lease."""
         ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._cluster.round_trip_s())
         return (await self._db.lease(ttl_s, timeout_s=self.timeout_s)).keep()
 
     async def pause(self, view: View, lease: Lease) -> None:
-        """Refuse calls, unless the head has changed. The pause ends with `lease`, or with the epoch."""
+        """Make the log refuse new calls. Does nothing if the head is no longer that of `view`. The pause ends with
+        `lease`, or with the epoch."""
         try:
             await self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
         except BadRequest as error:
-            if "lease" not in error.fields:  # else the pause has ended before it began, which loses no call
+            # An expired lease only means that there is no pause. No call can be lost, because the migration checks that
+            # the log has not grown.
+            if "lease" not in error.fields:
                 raise
 
     async def begin_epoch(
         self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None, is_from_5_1: bool = False
     ) -> None:
-        """Put the state `text` in place of the object. With a `view`, only if the object is still exactly that."""
+        """Begin a new epoch whose state is `text`. With a `view`, do so only if the object has not changed since
+        then."""
         snapshot = Snapshot(0, text)
         head = Head(
             os.urandom(6 if is_from_5_1 else 7).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest
@@ -291,7 +303,7 @@ class CallLog:
         reply = await self._write(conditions, [requests.get(self._head_key), requests.delete(self._pause_key), *writes])
         old = reply["results"][0]["value"] if reply["succeeded"] else None
         if isinstance(old, dict) and "epoch" in old:
-            with contextlib.suppress(DdbError):  # nobody reads them any more
+            with contextlib.suppress(DdbError):  # leftover calls of an old epoch do no harm
                 await self._db.delete_prefix(self._calls_prefix(old["epoch"]), timeout_s=self.timeout_s)
 
     async def _write(self, conditions: list[Condition], writes: list[dict[str, Any]]) -> dict[str, Any]:

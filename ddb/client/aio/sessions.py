@@ -25,7 +25,7 @@ class Session(Numbering):
         super().__init__(db._connections)
         self.db = db
         self._timeout_s = timeout_s
-        self._window: Window | None = None  # while it is open
+        self._window: Window | None = None  # None unless the session is open
 
     @property
     def id(self) -> int:
@@ -37,7 +37,7 @@ class Session(Numbering):
 
     @property
     def is_open(self) -> bool:
-        """Whether it is open, in this process."""
+        """Whether the session is open. In a forked child, the parent's session counts as not open."""
         return self._window is not None and not self._owner.is_inherited
 
     async def open(self) -> Session:
@@ -45,7 +45,7 @@ class Session(Numbering):
         if not self.is_open:
             client = int((await self.db.call({"op": "session_open"}, timeout_s=self._timeout_s))["client"])
             with self._state.lock:
-                if not self.is_open:  # else another task was faster
+                if not self.is_open:  # another task may have opened it meanwhile
                     self._owner = Owner()
                     self._window = Window(client, self._state)
         return self
@@ -59,7 +59,7 @@ class Session(Numbering):
                 return
             self._state.notify()
             if not await self._state.wait_for(lambda: not window.under_way, self.db.timeout_s):
-                return  # a write still needs it, for example to put an item back
+                return  # leave the session open for the unfinished write, which may be putting a queue's item back
         try:
             await self.db.call({"op": "session_close", "client": window.client}, timeout_s=self._timeout_s)
         except DdbError as error:

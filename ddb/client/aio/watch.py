@@ -1,15 +1,17 @@
-"""Watches: a task follows the changes at one node after another, and keeps them until the program takes them.
+"""Watches: a background task receives the changes from a node, and buffers them until the program takes them. If the
+node fails, the task resumes at another one.
 
-A program that waits for a lock needs that task only if the leader fails (`DirectWatch`).
+A program that waits for a lock reads the changes itself, and starts that task only if the leader fails (`DirectWatch`).
 
 Invariants:
 - The program gets each change once and in order, whichever nodes send it, even after an interrupt.
-- `Compacted` is raised only if no node that answers has the changes, and the others had time to answer.
-- A node that is silent for `ClusterView.silence_s` is left. It may be frozen, or cut off from its cluster. A node of
-  5.0.0, or one that is alone, gets SILENCE_S.
-- At most BUFFER_BYTES_MAX wait for the program. Then the client reads no more, and resumes later.
-- The program gets nothing of a revision before all its changes have arrived. So every node can be asked to go on with a
-  whole revision.
+- `Compacted` is raised only if no node that answers still has the changes, and the silent nodes have had time to
+  answer.
+- The watch leaves a node that is silent for `ClusterView.silence_s`, because it may be frozen or cut off from its
+  cluster. A node that sends no heartbeats (5.0.0), or is the only one, gets SILENCE_S.
+- When BUFFER_BYTES_MAX of changes wait for the program, the client stops reading until there is room (backpressure).
+- The program gets no change of a revision before all changes of that revision have arrived. So a watch never has to
+  resume in the middle of a revision.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
 FAR_S: Final = 0.5  # the round trip that a client allows for, until it has measured one
-FIRST_REPLY_S: Final = 1.0
+FIRST_REPLY_S: Final = 1.0  # how long a node may take to accept a watch; it doubles with each failed round
 FIRST_REPLY_MAX_S: Final = 8.0
-SILENCE_S: Final = 8.0  # a node says something every 5 s, or every second if it sends heartbeats
+SILENCE_S: Final = 8.0  # a node sends a message every 5 s, or every second if it sends heartbeats
 BUFFER_BYTES_MAX: Final = 8 << 20
 
 
@@ -55,12 +57,12 @@ class Watch:
             with feed.state.lock:
                 await feed.state.wait_for(lambda: feed.begun or feed.error or feed.closed, timeout_s)
             if feed.closed:
-                raise BadRequest(CLOSED)  # meanwhile, by another thread or task
+                raise BadRequest(CLOSED)  # the client was closed while this call waited
             if not feed.begun:
                 feed.cluster.set_state("lost")
                 raise feed.error or feed.final_error()
         except BaseException:
-            feed.end()  # without waiting for its task, because the time may be over
+            feed.end()  # don't wait for the background task, because the call's time may be up
             raise
         return self
 
@@ -130,7 +132,7 @@ class Watch:
                     await feed.state.wait_for(lambda: feed.events or feed.error or feed.closed, timeout_s)
                 event = feed.take()
         except INTERRUPTS:
-            if event is not None:  # the program will not get it now
+            if event is not None:  # the interrupt keeps this event from being returned, so put it back
                 feed.events.appendleft((event, 0))
             raise
         if event is None and feed.error is not None and not feed.closed:
@@ -149,12 +151,13 @@ class Watch:
         await self.close()
 
     def __del__(self) -> None:
-        self._feed.end()  # the program has forgotten to close it
+        self._feed.end()  # in case the program has dropped the watch without closing it
 
 
 class DirectWatch(Watch):
-    """A watch for one task that waits for its turn. That task reads the changes itself, and from the leader, because
-    the others learn of a change later. If anything goes wrong there, a background task takes over, as in any watch.
+    """A faster watch for one task that waits for a lock or a barrier. That task reads the changes itself, without a
+    background task. It reads from the leader, because followers learn of a change later. If anything goes wrong there,
+    a background task takes over, as in any other watch.
 
     Use it in an `async with` statement.
     """
@@ -170,7 +173,8 @@ class DirectWatch(Watch):
         leader = feed.cluster.leader
         if leader is None:
             return await super().start(timeout_s)
-        # For each step of connecting, and again to answer. Other nodes may need the rest.
+        # The timeout for each stage of connecting, and for the first reply. It is at most a quarter of the call's time,
+        # so that some is left for other nodes.
         step_s = min(FIRST_REPLY_S + 2 * feed.cluster.round_trip_s(), timeout_s / 4)
         began_at = time.monotonic()
         self._address = leader
@@ -202,7 +206,8 @@ class DirectWatch(Watch):
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:
-        """Hang up if the leader fails or refuses. The background task meets a lasting error again, and reports it."""
+        """Close the stream if the leader fails or refuses, and swallow the error. The background task then takes over.
+        If the error is permanent, that task runs into it again and reports it."""
         try:
             yield
         except (Failed, DdbError, KeyError, TypeError, ValueError) as error:
@@ -223,7 +228,11 @@ class DirectWatch(Watch):
 
 
 class Feed:
-    """What the background task and the watch share. It does not refer to the watch, so that a forgotten one ends."""
+    """The state that a `Watch` shares with its background task, and the code of that task.
+
+    It holds no reference to the `Watch`. So a watch that the program has dropped is garbage collected, which ends the
+    task.
+    """
 
     def __init__(
         self, connections: Connections, request: dict[str, Any], from_rev: int | None, timeout_s: float
@@ -231,22 +240,22 @@ class Feed:
         self.cluster = connections.cluster
         self.state = Monitor()
         self.events: deque[tuple[Event, int]] = deque()  # the changes that wait for the program, and their sizes
-        self.next_rev = from_rev  # from which on changes are missing in `events`
+        self.next_rev = from_rev  # the first revision that has not been received yet
         self.begun = False
         self.closed = False
         self.error: DdbError | None = None
         self.background: Background | None = None
         self._connections = connections
         self._request = request
-        self._timeout_s = timeout_s  # for a node that may still have compacted changes
-        self._failures: dict[str, DdbError] = {}  # the last one of each server
-        self._discovery_error: DdbError | None = None  # why nobody told where the nodes are
+        self._timeout_s = timeout_s  # how long to look for a node that still has changes which others have compacted
+        self._failures: dict[str, DdbError] = {}  # the last error of each server, by address
+        self._discovery_error: DdbError | None = None  # why the last request for the nodes' addresses failed
         self._stream: Stream | None = None
         self._waiting_bytes = 0
 
     def start(self) -> None:
         """Start following, or resume after a fork or in another event loop."""
-        self._stream = None  # the old one is the parent's
+        self._stream = None  # an earlier stream belongs to the parent process, or to a closed event loop
         self.background = Background(self._run, "ddb-watch")
 
     def end(self) -> None:
@@ -266,13 +275,13 @@ class Feed:
         event, size = self.events[0]
         if self._waiting_bytes - size < BUFFER_BYTES_MAX <= self._waiting_bytes:
             self.state.notify()  # the buffer has space again
-        # From here on there is no call: Ctrl-C could come within one, and the change would be lost.
+        # Call no function from here on. Python may raise KeyboardInterrupt at a call, and the change would be lost.
         del self.events[0]
         self._waiting_bytes -= size
         return event
 
     def final_error(self) -> DdbError:
-        """The error if no node has served the watch in time."""
+        """Return the error that best explains why no node has served the watch in time."""
         compacted = [error for error in self._failures.values() if isinstance(error, Compacted)]
         if compacted:
             return min(compacted, key=lambda error: int(error.fields.get("oldest") or 0))
@@ -293,7 +302,8 @@ class Feed:
                 self.state.notify()
 
     async def _follow_all(self, background: Background) -> None:
-        """Follow at one node after another. Raises a DdbError if none will serve the watch."""
+        """Receive changes from one node after another, until the watch is closed. Raises a DdbError if no node will
+        ever serve it."""
         last = None
         pause_s = BACKOFF_FIRST_S
         first_reply_s = FIRST_REPLY_S
@@ -301,7 +311,8 @@ class Feed:
         while not self.closed:
             await self._learn(first_reply_s, is_retry=last is not None)
             for address in servers_for_watch(self.cluster, last):
-                if self.closed or self.cluster.closed or background.gone:  # the client closes one watch after another
+                # A client that is closing marks itself as closed before it reaches this watch, so check both.
+                if self.closed or self.cluster.closed or background.gone:
                     return
                 last = address
                 if await self._follow(address, first_reply_s, time.monotonic() - lost_at):
@@ -320,7 +331,7 @@ class Feed:
                 await background.sleep(random.uniform(0, pause_s))
                 pause_s = min(2 * pause_s, BACKOFF_MAX_S)
                 first_reply_s = min(2 * first_reply_s, FIRST_REPLY_MAX_S)
-            if not self.closed:  # a node has failed
+            if not self.closed:  # a node has failed, so the members may have changed
                 self.cluster.learn_due = self.cluster.discover
 
     async def _learn(self, first_reply_s: float, is_retry: bool) -> None:
@@ -330,7 +341,7 @@ class Feed:
             round_trip_s = cluster.round_trip_s() if cluster.round_trips_s else FAR_S
             # Allow one round trip each for TCP, TLS, the handshake and the request.
             timeout_s = (PROBE_TIMEOUT_S if cluster.servers else first_reply_s) + 4 * round_trip_s
-            if not self.begun:  # leave time to tell the cause
+            if not self.begun:  # leave time to try the nodes, so that `start` can report why they fail
                 timeout_s = min(timeout_s, self._timeout_s / 2)
             try:
                 await self._connections.call({"op": "ping"}, None, timeout_s)
@@ -341,13 +352,13 @@ class Feed:
                     raise
 
     async def _follow(self, address: str, first_reply_s: float, waited_s: float) -> bool:
-        """Follow at one node until it fails. Returns whether it served the watch at all."""
+        """Receive changes from the node at `address` until it fails. Returns whether it accepted the watch at all."""
         reader = None
         travel_s = 2 * self.cluster.round_trip_s(address)
         connect_s = travel_s + (
             unverified_timeout_s(waited_s) if self.cluster.is_unverified(address) else first_reply_s
         )
-        first_reply_s += travel_s  # a follower asks its leader first
+        first_reply_s += travel_s  # a follower must ask its leader before it can reply
         try:
             stream = await Stream.open(
                 self.cluster, address, self._payload(first_reply_s), self.cluster.connecting_s(connect_s)
@@ -363,7 +374,7 @@ class Feed:
                             lambda: self._waiting_bytes < BUFFER_BYTES_MAX or self.closed, SECONDS_MAX
                         )
             finally:
-                if self._stream is stream:  # after a fork, it may be a new one
+                if self._stream is stream:  # in a forked child, a new task may have replaced the stream
                     self._stream = None
                 stream.close()
         except Failed as failure:
@@ -379,14 +390,15 @@ class Feed:
         return reader is not None and reader.is_served
 
     def _payload(self, first_reply_s: float) -> bytes:
-        """The request for the changes that are missing, to a node that has `first_reply_s` to answer."""
+        """Encode the request for the changes from `next_rev` on. The client will wait `first_reply_s` for the reply."""
         request = {**self._request, "timeout": round(0.9 * first_reply_s, 3)}
         if self.next_rev is not None:
             request["from"] = self.next_rev
         return wire.encode(request)
 
     def _begin(self, address: str, first_reply: dict[str, Any]) -> None:
-        """Read the first message. The revision in it counts only if the watch had none yet."""
+        """Read the node's first reply, which accepts or refuses the watch. A new watch without `from_rev` starts after
+        the revision in that reply. A watch that resumes keeps its own position."""
         if not first_reply["ok"]:
             raise error_of(address, first_reply)
         with self.state.lock:
@@ -398,7 +410,8 @@ class Feed:
         self.cluster.set_state("connected")
 
     def _buffer(self, address: str, payloads: list[bytes], incomplete: list[tuple[Event, int]]) -> None:
-        """Keep the changes of complete revisions for the program, and the others in `incomplete`."""
+        """Decode `payloads`, and add the changes to `events`. The changes of one revision are collected in `incomplete`
+        until the last of them has arrived."""
         with self.state.lock:
             for payload in payloads:
                 message = decoded(payload)

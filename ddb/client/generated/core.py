@@ -35,9 +35,9 @@ from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
-exiting.clean_up_with(blocking_cleanup)  # when the process ends, there is no event loop any more
+exiting.clean_up_with(blocking_cleanup)  # the cleanup at exit blocks, because the event loop is gone by then
 UNDO_PAUSE_S: Final = 0.5  # between two tries at an undo
-UNDO_MAX_S: Final = 3600.0  # then the cluster has forgotten the session that knows what to undo
+UNDO_MAX_S: Final = 3600.0  # by then the cluster has expired the session that an undo depends on
 
 
 class Core(LeaseOwner):
@@ -50,7 +50,7 @@ class Core(LeaseOwner):
         self._risky: set[object] = set()  # the writes under way that need an undo if they fail
         self._undoing: weakref.WeakSet[Background] = weakref.WeakSet()
         self._callback_watches: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
-        self._has_lost_callbacks = False  # in a fork, and nobody was told yet
+        self._has_lost_callbacks = False  # True in a forked child until it has warned that `on_change` has ended
         renewed_after_fork.add(self)
 
     # ------------------------------------------------ requests and sessions
@@ -96,8 +96,12 @@ class Core(LeaseOwner):
         at: str | None = None,
         repeat: bool = False,
     ) -> dict[str, Any]:
-        """Send `request`, with a number if `_numbering` has one for it. The numbered write is added to `begun`, which
-        the caller must `end`. Until then, the cluster gives the same reply to it again."""
+        """Send `request`, with a session's sequence number if it needs one. If the session turns out to have expired
+        before the write was applied, try again in a new one.
+
+        Each numbered write is added to `begun`, and the caller must pass that list to `end`. Until then the cluster
+        keeps the write's reply, so the caller can send the write again to learn its outcome.
+        """
         self._warn_of_lost_callbacks()
         if once and _only_reads(request):
             return self._connections.call(request, at, timeout_s, True)
@@ -116,8 +120,8 @@ class Core(LeaseOwner):
         return self._connections.call(request, at, self._pool._left_s(began_at, timeout_s), repeat)
 
     def _numbering(self, request: Request, once: bool) -> Numbering | None:
-        """The source of a number for `request`: the session of the caller's block, or else the client's own sessions if
-        it must be applied `once`."""
+        """Choose where `request` gets its sequence number: from the session whose block the caller is in, or else from
+        the client's own pool if the write must be applied `once`. Returns None if it needs no number."""
         if not is_write(request):
             return None
         session = current(self)
@@ -144,7 +148,8 @@ class Core(LeaseOwner):
         return outcomes
 
     def _call_some(self, wanted: Sequence[Request], left_s: Callable[[], float | None]) -> list[Outcome]:
-        """Send the first requests of a pipeline together. Returns the outcomes of those that need not begin anew."""
+        """Send as many of the first requests of a pipeline as can go together. Returns the outcomes of those that are
+        finished. The caller sends the rest again, including writes that an expired session has refused."""
         numbering = self._numbering(wanted[0], self._exactly_once)
         if numbering is None:
             plain = itertools.takewhile(lambda request: not self._numbering(request, self._exactly_once), wanted)
@@ -160,7 +165,7 @@ class Core(LeaseOwner):
             if anew[index]:
                 first = index
             elif is_write(wanted[index]) and not getattr(outcomes[index], "definite", False):
-                break  # it took effect, or may have, so nothing before it may come after it
+                break  # this write may have taken effect, so resending an earlier one would break the order
         return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
@@ -200,7 +205,7 @@ class Core(LeaseOwner):
     def _watch(
         self, kind: type[Watch], key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None
     ) -> Watch:
-        """Like `watch`, but the watch is of this `kind`."""
+        """Like `watch`, but creates an instance of the class `kind`."""
         self._warn_of_lost_callbacks()
         if key is not None and prefix is not None:
             raise BadRequest("Watch a key or a prefix, not both.")
@@ -235,7 +240,7 @@ class Core(LeaseOwner):
         ...     called.wait()
         True
         """
-        self._has_lost_callbacks = False  # the program does what the warning would ask for
+        self._has_lost_callbacks = False  # the program is registering its callbacks again, so it needs no warning
         watch = self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
         self._callback_watches.add(watch)
         return watch._start_callbacks(callback, on_end)
@@ -249,7 +254,8 @@ class Core(LeaseOwner):
         self._risky.clear()
 
     def _warn_of_lost_callbacks(self) -> None:
-        """Tell a forked process once that `on_change` has ended. Else its copy of the keys would silently grow old."""
+        """Warn once in a forked child that its `on_change` callbacks have ended. Without the warning, a cache that such
+        a callback updates would silently go stale."""
         if self._has_lost_callbacks:
             with self._state.lock:
                 is_first, self._has_lost_callbacks = self._has_lost_callbacks, False
@@ -269,7 +275,7 @@ class Core(LeaseOwner):
             self._risky.add(write)
 
     def _end_risk(self, write: object) -> None:
-        """The `write` has its outcome, or its undo."""
+        """Let `close` stop waiting for `write`, which has either finished or been handed to an undo."""
         with self._state.lock:
             self._risky.discard(write)
             self._state.notify()

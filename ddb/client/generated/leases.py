@@ -5,8 +5,8 @@
 
 A background thread keeps each lease alive, even if the program has dropped the lease and its client.
 
-A lease counts as lost before the cluster can end it: the client counts from the moment before it sent a keep-alive, and
-the cluster from a moment after it arrived.
+The client regards a lease as lost before the cluster can end it. The client counts the time to live from just before it
+sent the last keep-alive, and the cluster from some time after that arrived.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
-KEEPALIVES_PER_TTL: Final = 3
-TRIES_PER_TTL: Final = 20
+KEEPALIVES_PER_TTL: Final = 3  # a lease is renewed when a third of its time to live has passed
+TRIES_PER_TTL: Final = 20  # a failed keep-alive is retried after a twentieth of the time to live
 ENDED: Final = "This lease has been closed or lost; get a new one."
 
 
@@ -82,7 +82,9 @@ class LeaseOwner(Operations):
         request = {"op": "lease_grant", "ttl": ttl_s}
         lease = self._ask(request, lambda reply: int(reply["lease"]), timeout_s)
         granted_at = now()
-        if granted_at > asked_at + ttl_s / KEEPALIVES_PER_TTL and left_s():  # a slow grant must not use up the lease
+        # The time to live counts from before the request. If the grant was slow, renew the lease at once, or the
+        # program would get one that is nearly over.
+        if granted_at > asked_at + ttl_s / KEEPALIVES_PER_TTL and left_s():
             with contextlib.suppress(DdbError):
                 self.lease_keepalive(lease, timeout_s=left_s())
                 asked_at = granted_at
@@ -93,13 +95,13 @@ class LeaseOwner(Operations):
         return brief_s(self._cluster.round_trip_s())
 
     def _take_prefetched(self, ttl_s: float) -> PrefetchedLease | None:
-        """Return a lease for a lock, if one was granted ahead."""
+        """Return a prefetched lease for a lock, or None if there is none."""
         with self._state.lock:
             return self._prefetched.take(ttl_s, now())
 
     def _end_and_prefetch(self, lease: Lease) -> None:
-        """End the `lease` of a lock. In the same round trip, revoke old spares, and get a new one if another lock is
-        likely to follow."""
+        """Revoke the `lease` of a lock. In the same round trip, revoke the prefetched leases that have become too old,
+        and prefetch a new one if another lock is likely to follow."""
         asked_at = now()
         with self._state.lock:
             extra = [_revoke(prefetched.id) for prefetched in self._prefetched.remove(asked_at)]
@@ -112,7 +114,8 @@ class LeaseOwner(Operations):
                 self._prefetched.add(outcomes[-1]["lease"], self._cluster.cluster_id, lease.ttl_s, asked_at)
 
     def _end_leases(self) -> None:
-        """End the leases that are kept alive, and the spares. A spare has no keys, so it gets only one attempt."""
+        """Revoke the leases that are being kept alive, and the prefetched ones. A prefetched lease has no keys, so its
+        revocation is not worth a retry."""
         with self._state.lock:
             extra = [_revoke(prefetched.id) for prefetched in self._prefetched.remove(now(), young_too=True)]
         if self._kept:
@@ -129,7 +132,8 @@ class LeaseOwner(Operations):
             self._closables.add(closable)
 
     def _begin_closing(self) -> list[Closable]:
-        """Let nothing `enter` any more. Returns what has entered, for the caller to close."""
+        """Make `enter` refuse from now on. Returns the leases and watches that are registered, for the caller to
+        close."""
         with self._state.lock:
             self._closing = True
             closables = list(self._closables)
@@ -150,7 +154,8 @@ class Lease:
         on_lost: Callable[[], object] | None,
         is_brief: bool = False,
     ) -> None:
-        """A lease that `is_brief` will probably end before it needs a keep-alive, and a thread for that."""
+        """`asked_at` is a moment before the grant was requested. `is_brief` says that the lease will probably end
+        before its first keep-alive, so the start of its background thread can be postponed."""
         self.id = lease
         self.ttl_s = ttl_s
         self.until_s = asked_at + ttl_s
@@ -166,7 +171,8 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether the lease may have expired. A lost lease stays lost."""
-        if now() >= self.until_s or self._owner.is_inherited:  # a forked process can't know how long it lives
+        # A forked child can't know whether the parent still renews it.
+        if now() >= self.until_s or self._owner.is_inherited:
             self.until_s = 0.0
         return not self.until_s
 
@@ -204,7 +210,8 @@ class Lease:
     def revoke(self, *, timeout_s: float | None = None) -> None:
         """Revoke the lease now, and delete its keys. It is not an error if the lease has already ended."""
         try:
-            if not self.lost:  # else the thread that kept it alive ends by itself, and may be the one that calls this
+            # Don't wait for the thread of a lost lease. It ends by itself, and it may be the caller, in `on_lost`.
+            if not self.lost:
                 self.close()
             self._db.lease_revoke(self.id, timeout_s=timeout_s)
         except BadRequest as error:
@@ -245,12 +252,12 @@ class Lease:
         def end(_: Background) -> None:
             end_all(self._db, [self], timeout_s)
 
-        self._stop_renewing()  # first, because perhaps no other thread can start
+        self._stop_renewing()  # do this first, so that the lease expires even if the background work can't start
         return Background(end, "ddb-lease-ends", cleans_up=True)
 
     def _abandon(self) -> None:
-        """End the lease for a call that must not wait long for that. The background thread goes on, and `close` of the
-        client repeats it."""
+        """Revoke the lease, but wait only briefly for that, because the caller has failed or was interrupted. The
+        revocation continues in the background, and the client's `close` repeats it if necessary."""
         self._give_back().wait(self._db._brief_s)
 
     def _stop_renewing(self) -> None:
@@ -273,6 +280,7 @@ class Lease:
         return f"<Lease {self.id} {state}>"
 
     def _taken(self) -> object:
+        """Return None unless the lease is being kept alive. `interrupt_safe_exit` asks this."""
         return self._background if self.until_s else None
 
     def _keep(self, background: Background) -> None:
@@ -283,9 +291,9 @@ class Lease:
                 background.sleep(pause_s)
                 pause_s = self._renew(background)
         except INTERRUPTS:
-            if self in self._db._kept and not (
-                self._has_stopped_renewing or self._owner.is_inherited
-            ):  # as when an event loop ends
+            # Warn if the thread is ended from outside while the program still relies on the lease. That happens when an
+            # event loop shuts down.
+            if self in self._db._kept and not (self._has_stopped_renewing or self._owner.is_inherited):
                 _log.warning(
                     "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
                 )
@@ -295,14 +303,16 @@ class Lease:
         """Send a keep-alive if it is due. Returns when to call this again, in seconds, or None after the end."""
         with self._state.lock:
             if self._background is not background:
-                return None  # `keep` was interrupted
+                return None  # `keep` was interrupted before it recorded this thread, so nobody could stop it later
         if not self.lost and now() >= self._due_at:
             left_s = self.remaining_s
-            try:  # a long call bears ever longer with a silent node, so leave time for a second call
+            try:
+                # A call waits longer for a silent node in each round. So give this one only half of the remaining time,
+                # and a second call can start again with short attempts.
                 self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
             except DdbError as error:
                 _log.debug("lease %d is not kept alive: %s", self.id, error)
-        background.sleep(0)  # it may have been ended meanwhile
+        background.sleep(0)  # this raises if the thread was stopped during the keep-alive
         if not self.lost:
             return max(min(self._due_at, self.until_s) - now(), 0.0)
         self._db._kept.discard(self)
@@ -324,17 +334,20 @@ def end_all(
     extra: Sequence[dict[str, Any]] = (),
     is_last: bool = False,
 ) -> list[Outcome]:
-    """End `leases` together. If no node can be reached, they are left to expire. A forked process leaves them to its
-    parent. The requests `extra` get one attempt in the same round trip. Returns their outcomes, or none.
+    """Revoke `leases` in one round trip. If no node can be reached, they are left to expire. A forked child leaves its
+    parent's leases alone.
 
-    `is_last` says that the client is closing. It then waits for the threads of the leases itself.
+    The `extra` requests get one attempt in the same round trip. Returns their outcomes, or an empty list if nothing was
+    sent. `is_last` says that the client is closing. Then this gives up sooner on a dead cluster, and leaves stopping
+    the leases' threads to the client.
     """
     own = [
         lease for lease in leases if not (lease._owner.is_inherited or (lease._background and lease._background.gone))
     ]
-    if not own or db._cluster.closed:  # `close` has ended them
+    if not own or db._cluster.closed:  # the client's `close` has already revoked them
         return []
-    kept = [lease for lease in own if not lease.lost]  # the thread of a lost one ends by itself, and may wait for this
+    # Don't stop the thread of a lost lease. It ends by itself, and its `on_lost` may be waiting for this call.
+    kept = [lease for lease in own if not lease.lost]
     for lease in kept:
         lease._stop_renewing()
     requests = [*extra, *(_revoke(lease.id) for lease in own)]

@@ -33,8 +33,8 @@ from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
 
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
-PAGE: Final = 16
-PRIORITY: Final = 100
+PAGE: Final = 16  # how many free items a consumer reads at a time, at least
+PRIORITY: Final = 100  # the default priority of an item
 
 
 class ExactlyOnceRecipe(Recipe):
@@ -66,8 +66,9 @@ class ExactlyOnceRecipe(Recipe):
 
 @dataclass(slots=True, eq=False)
 class _Removal:
-    """How far `Queue.get` has got with deleting an `item`: the attempts that have `begun`, and the `reply`. If it
-    fails, `put` is the write that puts the item back."""
+    """The progress of `Queue.get` in deleting `item`, so that an interrupted call can be undone. `begun` holds the
+    numbered deletes that may have been sent, and `reply` the answer, if it has come. `put` is the write that restores
+    the item."""
 
     item: Item | None = None
     begun: list[Request] = field(default_factory=list)
@@ -100,7 +101,8 @@ class Queue(ExactlyOnceRecipe):
         values = requests.listed(values, "`values` must be a list")
         if not values:
             raise BadRequest("`values` must contain at least one item.")
-        # The numbers are drawn first, so that the items have the order of their puts.
+        # Reserve numbers from a counter first. They become part of the keys, so the items sort in the order of their
+        # puts.
         last = self._once(requests.incr(f"{self.prefix}tickets", len(values)), results.incr_result).value
         puts = [
             {"op": "put", "key": f"{self.prefix}item/{priority:02x}{number:014x}", "value": value}
@@ -121,14 +123,17 @@ class Queue(ExactlyOnceRecipe):
             except INTERRUPTS:  # such as a second Ctrl-C
                 self._clean_up(removal, error)
                 raise
-            if putting is not None and not isinstance(error, DdbError):  # else this call has no time left
+            # After an interrupt, wait until the item is back. After a DdbError, the call has used up its time.
+            if putting is not None and not isinstance(error, DdbError):
                 putting.wait(self._db.timeout_s)
             raise
 
     def _remove(self, item: Item, removal: _Removal) -> bool:
-        """Delete `item`, unless somebody else has it. Notes each step in `removal`."""
+        """Delete `item`, unless another consumer has claimed or removed it. Returns whether this call deleted it.
+        Records each step in `removal`."""
         free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": self._claim(item), "exists": False}]
-        delete = requests.txn(free, requests.delete(item.key), ())  # a delete with conditions may reply with the value
+        # Use a transaction, because a conditional delete that fails would send the item's value back.
+        delete = requests.txn(free, requests.delete(item.key), ())
         removal.begun = []
         removal.reply = None
         removal.item = item
@@ -139,8 +144,8 @@ class Queue(ExactlyOnceRecipe):
         return bool(removal.reply["succeeded"])
 
     def _clean_up(self, removal: _Removal, error: BaseException) -> Background | None:
-        """End a `removal` that `error` has stopped. Returns the thread that puts the item back, if there is one. Calling
-        this twice does no harm, because both threads send the same numbered put."""
+        """Clean up after a `removal` that `error` has stopped. Returns the thread that puts the item back, if one is
+        needed. Calling this twice does no harm, because both threads send the put with the same sequence number."""
         putting = None if getattr(error, "definite", False) else self._put_back(removal)
         self._db._end_risk(removal)
         if putting is None:
@@ -162,7 +167,8 @@ class Queue(ExactlyOnceRecipe):
         if removal.reply:
             end([delete])
             return self._db._undo([put], risk)
-        # The session gives the first reply to the delete, however often it is asked.
+        # The delete's outcome is unknown, so send it again first. The session applies it at most once and repeats its
+        # reply, which tells whether the item must be put back.
         return self._db._undo([delete, put], risk)
 
     def take(self, wait_s: float | None = None, ttl_s: float = 10.0) -> Task:
@@ -195,7 +201,8 @@ class Queue(ExactlyOnceRecipe):
         return self._db.count(f"{self.prefix}item/")
 
     def _first(self, take: Callable[[Item], bool], deadline: Deadline, wait_s: float | None) -> Item:
-        """Offer free items to `take`, until it has got one. Raises NotInTime."""
+        """Call `take` with one free item after another until it succeeds, and return that item. Wait if the queue has
+        none. Raises NotInTime at the `deadline`."""
 
         def offers(event: Event) -> bool:
             return event.kind == ("put" if event.key.startswith(f"{self.prefix}item/") else "delete")
@@ -205,7 +212,7 @@ class Queue(ExactlyOnceRecipe):
             for item in _in_order_to_try(items):
                 if take(item):
                     return item
-            if not items:  # else others were faster, and there may be more
+            if not items:  # if there were items, other consumers took them, so read again without waiting
                 if not deadline.wait_s:
                     raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
                 self._until(offers, rev, deadline)
@@ -216,7 +223,8 @@ class Queue(ExactlyOnceRecipe):
         claimed = {claim.key[-16:] for claim in claims}
         prefix = f"{self.prefix}item/"
         wanted = requests.ranged("scan", prefix, limit=PAGE + 2 * len(claimed))
-        for page in self._db._pages(wanted, self._db.timeout_s):  # large items fill one, and all may be claimed
+        # Read further pages if necessary. A page of large items is short, and all of them may be claimed.
+        for page in self._db._pages(wanted, self._db.timeout_s):
             free = [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]
             if free:
                 return free, rev
@@ -228,8 +236,11 @@ class Queue(ExactlyOnceRecipe):
 
 
 def _in_order_to_try(items: Sequence[Item]) -> Iterator[Item]:
-    """The `items` in the order in which to try to get them: the first one, and then, because another consumer was
-    faster, one of the next 3, 9, … with the same priority. So consumers soon try different ones."""
+    """Yield `items` in the order in which a consumer tries to get them.
+
+    It tries the first item. If another consumer was faster, it picks at random among the next 3 with the same priority,
+    then among the next 9, and so on. Otherwise all consumers would keep competing for the same item.
+    """
     left = list(items)
     spread = 1
     while left:
@@ -311,9 +322,11 @@ class Task:
         done = self._queue._put_own(key, lease.id, lease)
         if not done and done.value != lease.id:
             return False
-        claimed = self._db.get(item.key, timeout_s=self._db.timeout_s)  # with a new `rev` if it was put back
-        if claimed is None:  # it was done meanwhile
-            unclaim = requests.delete(key, {"value": lease.id})  # a repetition must not delete another's claim
+        # Read the item again. It may be gone, or have a new revision because a failed `get` has put it back.
+        claimed = self._db.get(item.key, timeout_s=self._db.timeout_s)
+        if claimed is None:  # another consumer has finished the item meanwhile
+            # The condition keeps a retry of this delete from removing another consumer's claim.
+            unclaim = requests.delete(key, {"value": lease.id})
             self._db.call(unclaim, repeat=True, timeout_s=self._db.timeout_s)
             return False
         self._check(lease)
@@ -331,6 +344,7 @@ class Task:
             _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed.item.key)
 
     def _taken(self) -> object:
+        """Return the claim that the block holds, or None. `interrupt_safe_exit` asks this."""
         return self._claimed
 
     @interrupt_safe_exit

@@ -3,11 +3,11 @@
 # fmt: off
 """Replicated objects: a program's own class as a replicated state machine. docs/embedding.md shows how to use them.
 
-The cluster only orders the calls, and never runs a command. Each program applies them to a copy of its own whenever it
-uses the object, so there is no background work. The parts, from the bottom:
+The cluster only orders the calls, and never runs a command. Each program applies the calls to its own copy whenever it
+uses the object, so there is no background work. The parts, from the bottom up:
 
 - replicated/typed_json.py turns values into JSON. replicated/declared_classes.py finds the program's classes for that.
-- replicated/sorted_sets.py and replicated/isolation.py see to it that a command does the same in every program.
+- replicated/sorted_sets.py and replicated/isolation.py make sure that a command does the same in every program.
 - replicated/user_class.py runs commands.
 - replicated/local_copy.py applies calls to a snapshot.
 - replicated_log.py keeps the calls and the snapshot in keys.
@@ -16,7 +16,7 @@ uses the object, so there is no background work. The parts, from the bottom:
 Invariants:
 - An error of `call` is `definite` only if the call is not in the log, and never will be.
 - A snapshot is computed from the previous one and the log, never from a copy that a program has used.
-- Results share nothing with the copy.
+- Results are deep copies, so a program can't change the state through them.
 """
 
 from __future__ import annotations
@@ -48,12 +48,15 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 FRESH_S: Final = 1.0
-"""An older copy catches up before a call. So the history still has the calls between the copy and the new call."""
+"""A copy that was last synchronized longer ago than this catches up before a call. That keeps the gap between the copy
+and the new call small, so the cluster's history still has the calls in it."""
 LARGE_BYTES: Final = 1 << 20
-"""A larger state takes long to copy. So a command gets only one trial run, and its first call no check."""
+"""A state of this size is slow to copy. So a new command gets one trial run instead of two, and its first call does not
+have to carry a `Check`."""
 SMALL_BYTES: Final = 100_000
 CHECKED_CALLS: Final = 5
-"""So many first calls of a program carry a check, if the state is small. Later ones do as often as its size allows."""
+"""If the state is smaller than SMALL_BYTES, this many of a program's first calls carry a `Check`, so that divergence
+shows early. After that, the larger the state, the fewer calls carry one."""
 
 
 class Replicated(Generic[S]):
@@ -70,11 +73,12 @@ class Replicated(Generic[S]):
         self._log = CallLog(db, name, seconds(timeout_s, "timeout_s"))
         self.prefix = self._log.prefix
         self._follower = Follower(self._log, self._kind, version, _by_version(migrations, version), self._keep_outcome)
-        self._outcomes: dict[str, Outcome | None] = {}  # of this program's calls that are under way, by key
+        # The outcomes of this program's calls that are under way, by the call's key. None means not applied yet.
+        self._outcomes: dict[str, Outcome | None] = {}
         self._tried: set[str] = set()  # the commands that have passed a trial
-        self._calls = 0  # of this program
+        self._calls = 0  # how many calls this program has prepared
         self._monitor = Monitor()
-        self._user: Owner | None = None  # the process and the thread that use the follower now
+        self._user: Owner | None = None  # set while a thread uses the follower
 
     def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Apply `command` to the object, exactly once. Returns a copy of its result, or raises its exception. A command
@@ -115,7 +119,7 @@ class Replicated(Generic[S]):
         deadline = Deadline(wait_s)
         result = self.read(condition)
         while not result and deadline.wait_s:
-            with contextlib.suppress(Compacted):  # the watch has fallen behind, so open another one
+            with contextlib.suppress(Compacted):  # if the watch falls too far behind, open another one
                 with self._db.watch(self._log.count_key, timeout_s=self._log.timeout_s) as watch:
                     while not (result := self.read(condition)) and deadline.wait_s:
                         if watch.wait(min(deadline.wait_s, POLL_S)) is None:
@@ -142,15 +146,17 @@ class Replicated(Generic[S]):
     # --- the steps of a call ------------------------------------------------------------------------------------
 
     def _prepare(self, name: str, text: str, cutoff_at: float) -> tuple[Head, View, Call] | None:
-        """Make sure that the object exists, and that the call `text` does it no harm. Returns the object's view and
-        the call to append, or None if the head had to change first."""
+        """Create the object if necessary, and test the encoded call `text` on a scratch copy if that is due. Returns
+        the object's head and view, and the call to append. Returns None if the head had to be changed first, and the
+        caller must try again."""
         copy = self._follower.sync(cutoff_at, create=True)
         view = self._follower.view
         assert view.head is not None, "it was created"
         if view.head.is_from_5_1:
             text = self._kind.for_object_of_5_1(text)
         after = None
-        # Without snapshots the log would grow for ever. So a state that can't be stored takes only calls that mend it.
+        # A state that can't be stored gets no snapshots, so its log would grow for ever. Then every call gets a trial,
+        # which refuses it unless it repairs the state.
         if name not in self._tried or not copy.is_storable:
             after = self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
         if not self._follower.admit(text):
@@ -159,7 +165,8 @@ class Replicated(Generic[S]):
         return view.head, view, Call(self._log.new_key(view.head, self._check(copy, after)), text)
 
     def _check(self, copy: Copy[S], after: str | None) -> Check:
-        """The check for a call on `copy`. `after` is the state that its trial has left, if it had one."""
+        """Build the `Check` that goes with a call on `copy`. `after` is the encoded state that the call's trial run has
+        left, or None if it had no trial."""
         self._calls += 1
         last = copy.encoded or copy.snapshot
         size = len(last.text)
@@ -189,12 +196,13 @@ class Replicated(Generic[S]):
         if is_checkpoint:
             try:
                 self._log.compact(head.epoch, self._kind)
-            except DdbError as error:  # the next checkpoint makes up for it
+            except DdbError as error:  # the call has succeeded, and the next checkpoint stores a snapshot anyway
                 _log.warning("no snapshot of the object %r was stored: %s", self.name, error)
         return outcome
 
     def _apply(self, head: Head, call: Call, previous_rev: int, end: End, sent_at: float) -> bool:
-        """Apply the log up to `call`. Returns whether it has reached a checkpoint, which its caller must store."""
+        """Apply the log up to `call`. Returns True if the state after this call is a checkpoint. The program that made
+        the call must then store the snapshot."""
         if self._outcomes[call.key] is None:
             self._follower.sync_to(head, call, previous_rev, end, sent_at)
         copy = self._follower.copy
@@ -237,7 +245,7 @@ class Replicated(Generic[S]):
                 self._monitor.notify(1)
 
     def _is_free(self) -> bool:
-        return self._user is None or self._user.is_inherited  # a fork leaves the other threads behind
+        return self._user is None or self._user.is_inherited  # a thread of the parent process never finishes here
 
 
 def _copied(result: T) -> T:

@@ -27,10 +27,10 @@ from ddb.util.clock import now
 
 S = TypeVar("S")
 
-PROMPT_ATTEMPTS: Final = 3
+PROMPT_ATTEMPTS: Final = 3  # this many attempts are made without a pause between them
 PAUSE_S: Final = 0.02
-COMPARED_MAX: Final = 2  # of the checks in the calls that are applied together, because each encodes the state
-SPIED_MAX: Final = 10  # of the last calls, when a program loads the object
+COMPARED_MAX: Final = 2  # the most digests to verify in one catch-up, because each needs the state encoded
+SPIED_MAX: Final = 10  # a program that loads the object runs this many of the last calls under `InputSpy`
 
 
 class Follower(Generic[S]):
@@ -46,10 +46,11 @@ class Follower(Generic[S]):
         on_applied: Callable[[str, Outcome], None],
     ) -> None:
         self.copy: Copy[S] | None = None
-        self.view = View(None, 0, End(0, 0, 0))  # the object as the copy has it
-        self.last_id = NO_CALL  # of the calls that the copy has applied
+        self.view = View(None, 0, End(0, 0, 0))  # the point in the object's log that the copy has reached
+        self.last_id = NO_CALL  # the id of the last call that the copy has applied
         self._synced_at = -math.inf  # the copy has every call that was done before this time
-        self._reported = ("", 0)  # an epoch, and up to which of its calls this program has raised Diverged
+        # An epoch and a number of calls. Divergence up to that call has been reported, and is not reported again.
+        self._reported = ("", 0)
         self._log = log
         self._kind = kind
         self._version = version
@@ -57,8 +58,8 @@ class Follower(Generic[S]):
         self._on_applied = on_applied
 
     def sync(self, cutoff_at: float, create: bool = False) -> Copy[S]:
-        """Return the copy, with every call that was done before the time `cutoff_at`. An object that does not exist has
-        the initial state, and `create` stores that."""
+        """Return the copy, brought up to date with at least every call that was done before `cutoff_at`. If the object
+        does not exist, the copy has the initial state, and `create` stores that in the cluster."""
         if self.copy is not None and self._synced_at > cutoff_at and (self.view.head is not None or not create):
             return self.copy
         attempts = Attempts(self._log)
@@ -80,7 +81,8 @@ class Follower(Generic[S]):
         """Apply the log up to `call`, which this program has appended. The other arguments describe that append."""
         copy = self._copy_of(head)
         start = self.view.end
-        is_next = (start.calls + 1, start.call_rev) == (end.calls, previous_rev)  # this saves a round trip
+        # If no other call came between the copy and this one, there is no need to read the log.
+        is_next = (start.calls + 1, start.call_rev) == (end.calls, previous_rev)
         calls = [call] if is_next else self._log.between(head, start, end)
         if copy is None or calls is None:
             self.sync(now())
@@ -110,10 +112,13 @@ class Follower(Generic[S]):
         return self.copy if own is not None and own.epoch == head.epoch else None
 
     def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_at: float, spied: int = 0) -> Copy[S]:
-        """Apply `calls` to `copy`, and keep it as the object of `view`, which was requested at `asked_at`. The last
-        `spied` calls are watched as in a trial, because a trial sees only one way through a command."""
+        """Apply `calls` to `copy`, which then matches `view`, and keep it. `view` was requested at `asked_at`.
+
+        The last `spied` calls run under `InputSpy`. A trial run covers only one path through a command, so real calls
+        may reveal a use of the clock that the trial missed.
+        """
         last_id = self.last_id if copy is self.copy else NO_CALL
-        self.copy = None  # in case a command is interrupted
+        self.copy = None  # if a command is interrupted, the half-changed copy must not be used again
         epoch, reported = self._reported
         reported = reported if view.head is not None and view.head.epoch == epoch else 0
         expected = _expected_digests(calls, copy.calls, last_id, reported)
@@ -158,7 +163,7 @@ class Follower(Generic[S]):
         )
 
     def _diverged(self, view: View, reason: str) -> Diverged:
-        """Drop the copy, and don't report the calls of `view` again."""
+        """Drop the copy, and return the error to raise. The calls up to `view` won't be reported as diverged again."""
         self.copy = None
         self._reported = (view.head.epoch if view.head else "", view.end.calls)
         return Diverged(f"{reason} The next use of the object starts from its snapshot.")
@@ -178,7 +183,9 @@ class Follower(Generic[S]):
             )
 
     def admit(self, text: str) -> bool:
-        """Return whether the head admits the call `text`. If not, change the head, and let the caller begin again."""
+        """Return whether the call `text` may be appended under the current head. A call with types that 5.1.0 can't
+        read needs a typed head. If the head is not typed yet, change it and return False, so that the caller starts
+        again."""
         head = self.view.head
         if head is None or (typed := head.admitting(text)) is head:
             return True
@@ -204,7 +211,8 @@ class Follower(Generic[S]):
         except DdbError as error:
             if error.definite:
                 raise
-            # The program asks about its call, and there is no doubt about that.
+            # Only the outcome of the setup is unknown. The program's call was certainly not made, so raise a definite
+            # error.
             raise Unreachable(f"Setting up {self._log.name!r} got no answer, so nothing was called.") from error
 
     def _migrate(self, head: Head, view: View) -> None:
@@ -227,7 +235,8 @@ class Follower(Generic[S]):
                 f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Give the ddb.Migration a "
                 "function `convert`, so that no data is lost by mistake."
             )
-        # Without the pause, the calls of older programs could overtake every attempt.
+        # Pause the object. Otherwise programs of the old version could keep appending calls, and each attempt to store
+        # the migrated state would fail.
         lease = self._log.pause_lease()
         try:
             self._log.pause(view, lease)
@@ -249,8 +258,12 @@ def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:
 
 
 def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reported: int) -> dict[int, str]:
-    """The last digests that the checks in `calls` tell, by their number of calls. The `calls` come after the first
-    `applied` ones, of which the last has `last_id`. Those among the first `reported` ones don't count."""
+    """Return the digests that this copy should have while it applies `calls`, according to their callers' checks. The
+    result maps a number of applied calls to a digest, and has only the last COMPARED_MAX entries.
+
+    The copy has `applied` calls so far, and the last of them has `last_id`. Checks in the first `reported` calls of the
+    log are ignored.
+    """
     ids = {applied: last_id}
     expected = {}
     for number, call in enumerate(calls, applied + 1):
@@ -259,7 +272,8 @@ def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reporte
         ids[number] = call.id
         if check is None or own_id is None or number <= reported:
             continue
-        if check.last == own_id or NO_CALL in (check.last, own_id):  # else the caller's copy is from before a restore
+        # Different ids mean that the caller's copy dates from before a restore, so its digest can't be compared.
+        if check.last == own_id or NO_CALL in (check.last, own_id):
             expected[check.calls] = check.before
             if check.after and check.calls + 1 == number:  # no other call has come between the trial and this one
                 expected[number] = check.after

@@ -3,13 +3,13 @@
 # fmt: off
 """The sessions that a client opens, renews and closes by itself. All its threads share them.
 
-A write takes a number from the first session that admits it. If none does, one thread at a time opens more, up to
-SESSIONS_MAX. The others wait for whichever comes first.
+A write takes a sequence number from the first session whose window has room. If none has, one thread at a time opens more
+sessions, up to SESSIONS_MAX. The other threads wait for a new session or for room in an old one.
 
 Invariants:
-- A write begins anew in another session only if it was surely not applied in the first.
-- No write goes into a session that may have expired. If its first attempt got no reply, nobody could tell whether the
-  session ended before or after it.
+- A write is resent in another session only if it was certainly not applied in the first.
+- No write is sent in a session that may have expired. Suppose that its first attempt got no reply, and its retry found
+  the session expired. Then nobody could tell whether the write was applied.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 from ddb.util.clock import now
 
 SESSIONS_MAX: Final = 32
-PIPELINE_SESSIONS_MAX: Final = 16  # for one pipeline at a time, so that it leaves some to other writes
+PIPELINE_SESSIONS_MAX: Final = 16  # the most that one pipeline uses at a time, so that some are left for other writes
 PIPELINE_WRITES_MAX: Final = PIPELINE_SESSIONS_MAX * WINDOW
-UNUSED_S: Final = 30.0  # then a session is replaced; a crowded cluster keeps it for twice as long
-GROW_PAUSE_S: Final = 1.0  # after a failure to open a session that a call can do without
+# A session that was idle for this long is replaced. A cluster that is short of sessions may expire one after twice this
+# time.
+UNUSED_S: Final = 30.0
+GROW_PAUSE_S: Final = 1.0  # after failing to open an additional session, wait this long before trying again
 OPEN: Final = {"op": "session_open"}
 
 
@@ -41,7 +43,7 @@ class SessionPool(Numbering):
     def __init__(self, connections: Connections) -> None:
         super().__init__(connections)
         self._windows: list[Window] = []
-        self._opener: object = None  # stands for the call that opens a session now
+        self._opener: object = None  # identifies the one call that is opening sessions, if there is one
         self._may_grow_at = 0.0
         self._closed = False
 
@@ -64,8 +66,9 @@ class SessionPool(Numbering):
                     self._opener = begun
                 self._open(requests, begun, self._wait_s(began_at, timeout_s))
         except (ReadOnly, Forbidden):
-            # A full disk still takes deletes, and a user who may not write can still read in a transaction. Without
-            # a number, a write is sent once at most, and the cluster says whether it is allowed.
+            # The cluster opens no session, but the request itself may still be allowed. A full disk accepts deletes,
+            # and a read-only user can read in a transaction. So send the request without a number. It is then never
+            # retried after an unknown outcome.
             return begun or list(requests)
         except BaseException:
             self._end_opening(begun)  # an interrupt may have come outside the `try` of `_open`
@@ -87,19 +90,21 @@ class SessionPool(Numbering):
         return self._opener is None and (not count or (count < SESSIONS_MAX and now() >= self._may_grow_at))
 
     def _open(self, requests: Sequence[Request], begun: list[Request], timeout_s: float) -> None:
-        """Open as many sessions as `requests` need, and close those that are no longer usable. The requests that have
-        not `begun` go first in the new ones."""
+        """Open as many sessions as `requests` need, and close those that are no longer usable. The requests that are
+        not in `begun` yet get the first numbers of the new sessions."""
         with self._state.lock:
             usable = self._usable()
             old = [window for window in self._windows if window not in usable and not window.under_way]
             self._windows = [window for window in self._windows if window not in old]
         try:
-            # All in one round trip. One by one, a long pipeline would use up its time far from the cluster.
+            # Open all sessions in one round trip. Over a slow link them one by one would use up a long
+            # pipeline's time.
             needed = math.ceil(sum(map(is_write, requests[len(begun) : len(begun) + PIPELINE_WRITES_MAX])) / WINDOW)
             more = [OPEN] * (min(needed, PIPELINE_SESSIONS_MAX - len(usable)) - 1)
             wanted = [*more, *_closing(old), OPEN]
             exiting.close_at_exit(self)
-            optional = len(wanted) if usable else len(more)  # one attempt is enough for those that the call can spare
+            # Only one session is essential, and only if none is usable. The other requests get a single attempt.
+            optional = len(wanted) if usable else len(more)
             outcomes = self._connections.call_many(wanted, timeout_s, optional)
             replies = [outcome for outcome in (*outcomes[: len(more)], outcomes[-1]) if isinstance(outcome, dict)]
             if not replies and isinstance(outcomes[-1], DdbError):
@@ -128,7 +133,7 @@ class SessionPool(Numbering):
             return super()._note(begun, outcome)
         with self._state.lock:
             if not begun.window.expired:
-                for window in self._windows:  # a restore or a change of rights ends them all
+                for window in self._windows:  # the cause, such as a restore, has probably ended all of them
                     window.expired = True
         return outcome.definite
 
@@ -142,8 +147,8 @@ class SessionPool(Numbering):
                 send_last(self._connections, requests)
 
     def _give_up(self) -> list[Request]:
-        """Forget all sessions, and return the requests that close them. If the last call has found no node, the cluster
-        forgets them by itself."""
+        """Forget all sessions, and return the requests that close them. Returns none if the client is not connected,
+        because sending them would only delay the caller. The cluster then expires the sessions by itself."""
         windows = self._windows
         self._windows = []
         return (
@@ -151,8 +156,8 @@ class SessionPool(Numbering):
         )
 
     def _forget(self) -> None:
-        """Leave the sessions for the end of the program. The garbage collector may call this anywhere, so it must not
-        wait for the network."""
+        """Hand the sessions to exiting.py, which closes them at the end of the program. The garbage collector may call
+        this at any point, so it must not wait for the network."""
         if requests := self._give_up():
             exiting.close_later(self._connections.cluster, self._connections.timeout_s, requests)
 

@@ -148,9 +148,9 @@ class Attempt(Subscripts):
         self._allowed_s = self._left_s()
         self._reads: list[Condition] = []
         self._writes: dict[str, dict[str, Any]] = {}
-        self._anew: dict[str, dict[str, Any]] = {}  # the deletes that come before the writes
-        self._items: dict[str, Item | None] = {}  # as they were read
-        self._values: dict[str, Any] = {}  # the same after this attempt's writes
+        self._anew: dict[str, dict[str, Any]] = {}  # for `put(anew=True)`: deletes that precede the writes
+        self._items: dict[str, Item | None] = {}  # the items as they were read from the cluster
+        self._values: dict[str, Any] = {}  # the values as this attempt sees them, including its own writes
         self._ranges: list[str] = []  # prefixes of which all keys were read
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -257,14 +257,15 @@ class Attempt(Subscripts):
         return self.committed.rev
 
     def _remember(self, key: str, item: Item | None) -> None:
-        """Note that `item` was read. An earlier read of `key` stays, and so does a write."""
+        """Record that `item` was read. This never replaces an earlier read or write of `key`."""
         self._items.setdefault(key, item)
         self._values.setdefault(key, item.value if item is not None else MISSING)
 
     @contextlib.contextmanager
     def _explaining(self) -> Iterator[None]:
         """If a request fails at a limit of size or time, let the error say how large the transaction has become."""
-        is_late = self._left_s() < self._allowed_s / 2  # else this request alone used the time
+        # If more than half of the time is left, earlier reads are not to blame for a timeout of this request.
+        is_late = self._left_s() < self._allowed_s / 2
         try:
             yield
         except DdbError as error:
@@ -346,7 +347,9 @@ def _attempts(db: Operations, timeout_s: float) -> Generator[Attempt, None]:
         if attempt.succeeded():
             return
         wait_s = random.uniform(0, pause_s)
-        if time.monotonic() + wait_s >= deadline_at - timeout_s / 10:  # a later attempt could hardly end in time
+        # Don't begin an attempt in the last tenth of the time. Its commit could time out with an unknown outcome,
+        # whereas Conflict tells the program that nothing was written.
+        if time.monotonic() + wait_s >= deadline_at - timeout_s / 10:
             raise Conflict("Others changed what this transaction read, each time that it was tried; it did nothing.")
         sleep(wait_s)
         pause_s = min(max(2 * pause_s, PAUSE_FIRST_S), PAUSE_MAX_S)

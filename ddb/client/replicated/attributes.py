@@ -15,7 +15,8 @@ def attributes_of(owner: object) -> dict[str, Any]:
 
 
 def by_name(attributes: Any) -> dict[str, Any]:
-    """One dictionary for each form that `object.__getstate__` returns."""
+    """Merge the result of `object.__getstate__` into one dictionary. That result is None, a dictionary, or for a class
+    with slots, a pair of them."""
     if isinstance(attributes, tuple):  # the class has slots
         return {**(attributes[0] or {}), **attributes[1]}
     return attributes or {}

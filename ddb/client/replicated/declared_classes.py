@@ -1,4 +1,5 @@
-"""Reads the annotations and the code of a replicated class. Stored data can become only a class that they name.
+"""Inspects the annotations and the bytecode of a replicated class. Stored data is only ever decoded into classes that
+the annotations name, so it can't make a program load other code.
 
 Annotations are searched and never evaluated. So a name that exists only for the type checker does no harm.
 """
@@ -24,7 +25,8 @@ _NAME: Final = re.compile(r"([^\W\d][\w.]*)(\[)?")
 
 
 class Shape:
-    """The `classes` that the annotations of `cls` and of its `commands` name, and where its state may hold sets."""
+    """What inspection tells about `cls`: the `classes` that its annotations and those of its `commands` name, where its
+    state may hold sets, and whether its methods catch exceptions."""
 
     def __init__(self, cls: type, commands: Mapping[str, Callable[..., Any]]) -> None:
         self._attributes = {name: _classes_in(one) for name, one in _of_attributes(cls).items()}
@@ -39,26 +41,30 @@ class Shape:
         methods = [method for own in (cls, *filter(self.is_own, self.classes)) for method in _methods_of(own)]
         methods = [method for method in methods if _package(method) not in sys.stdlib_module_names]
         words = {word for method in methods for word in _words_in(method.__code__)}
-        self.catches_exceptions = "PUSH_EXC_INFO" in words  # the instruction with which each handler begins
+        # The first instruction of every `except` or `finally` handler.
+        self.catches_exceptions = "PUSH_EXC_INFO" in words
         self.may_have_sets = _has_set(self.classes) or not words.isdisjoint(("set", "frozenset", "BUILD_SET"))
         self._without_sets = {
             name for name, classes in self._attributes.items() if object not in classes and not _has_set(classes)
         }
 
     def is_own(self, cls: type) -> bool:
-        """Whether objects of `cls` are part of a state that holds them. A logger or a lock is not."""
+        """Whether objects of `cls` are the program's own data, so that their sets may be replaced. Objects of a
+        library, such as a logger or a lock, are not."""
         is_foreign = _package(cls) in sys.stdlib_module_names or (
             cls not in self.classes and _package(cls) != self._package
         )
         return not issubclass(cls, Enum | type) and (dataclasses.is_dataclass(cls) or not is_foreign)
 
     def may_hold_set(self, attribute: str) -> bool:
-        """False if the annotation of `attribute` leaves no room for a set. That saves looking through all of it."""
+        """Return False if the annotation of `attribute` rules out a set, as `dict[str, int]` does. The attribute then
+        need not be searched after each command."""
         return attribute not in self._without_sets
 
 
 def has_own_form(cls: type) -> bool:
-    """Whether `cls` chooses how it is stored, with a `__setstate__` that `dataclasses` has not written."""
+    """Whether `cls` defines its own stored form with `__setstate__`. The method that `dataclasses` generates for a
+    frozen class with slots does not count."""
     method = getattr(cls, "__setstate__", None)
     return method is not None and getattr(method, "__module__", "") != dataclasses.__name__
 
@@ -78,16 +84,19 @@ def _words_in(code: CodeType) -> set[str]:
 
 
 class _Annotation(NamedTuple):
-    """An annotation, or a part of one. If it is a string, `scope` has the names in it."""
+    """An annotation, or a part of one. If `value` is a string, the names in it are looked up in `scope`."""
 
     value: object
     scope: Mapping[str, Any]
-    has_arguments: bool = False  # as `list` has in `list[int]`
+    has_arguments: bool = False  # True for the `list` in `list[int]`, and False for a bare `list`
 
 
 def _of_attributes(cls: type, outer: Mapping[str, Any] | None = None) -> dict[str, _Annotation]:
-    """The annotations of the attributes of `cls`, including the inherited ones. `outer` is the scope of the annotation
-    that has named `cls`. It has the names that are missing if `cls` was defined in a function or with `exec`."""
+    """Return the annotations of the attributes of `cls`, including the inherited ones.
+
+    `outer` is the scope of the annotation that named `cls`. It supplies the names that the module of `cls` lacks if the
+    class was defined in a function or with `exec`.
+    """
     found = {}
     for base in reversed(cls.__mro__):
         scope = collections.ChainMap(_scope(base), cast(Any, outer or {}))
@@ -113,7 +122,7 @@ def _classes_in(*annotations: _Annotation) -> set[type]:
     """The classes that `annotations` name, and those that their attributes' annotations name, and so on. The result
     has `object` if something may be of any class, as the items of a bare `list` may."""
     found: set[type] = set()
-    seen: dict[object, _Annotation] = {}  # it keeps each one alive, so that no id is used twice
+    seen: dict[object, _Annotation] = {}  # holding the annotations keeps their `id()` from being reused
     left = list(annotations)
     while left:
         one = left.pop()
@@ -160,7 +169,8 @@ def _parts(annotation: _Annotation) -> Iterator[_Annotation]:
         if is_bare or value is cast(type, Any):
             yield _Annotation(object, scope)
     elif type(value).__module__ in ("typing", "typing_extensions", "annotationlib"):
-        for inner in ("__forward_arg__", "__supertype__", "__value__", "__bound__"):  # also NewType, `type`, TypeVar
+        # Unwrap a forward reference, a NewType, a `type` alias, or the bound of a TypeVar.
+        for inner in ("__forward_arg__", "__supertype__", "__value__", "__bound__"):
             with suppress(AttributeError, NameError):
                 yield _Annotation(getattr(value, inner), scope)
         if isinstance(value, typing.TypeVar):
@@ -170,14 +180,14 @@ def _parts(annotation: _Annotation) -> Iterator[_Annotation]:
 def _written(owner: Any) -> dict[str, Any]:
     try:
         return inspect.get_annotations(owner)
-    except NameError:  # from Python 3.14 on, they are evaluated now
+    except NameError:  # Python 3.14 evaluates annotations at this point; ask for them as strings instead
         as_strings: dict[str, Any] = {"format": 4}
         return inspect.get_annotations(owner, **as_strings)
 
 
 def _scope(cls: type) -> collections.ChainMap[str, Any]:
-    """The names that the body of `cls` sees. Of the variables of a function around it, only those are left that its
-    methods use."""
+    """Return the names that the annotations in the body of `cls` can refer to. If the class was defined in a function,
+    only those of its local variables can be found that a method uses, because closures keep them."""
     inner = {name: member for name, member in vars(cls).items() if isinstance(member, type)}
     inner[cls.__name__] = cls
     module = getattr(sys.modules.get(cls.__module__), "__dict__", {})

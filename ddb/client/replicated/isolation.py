@@ -1,7 +1,8 @@
-"""Keeps the world outside of a command from reaching the state of a replicated object.
+"""Protects the state of a replicated object from outside influences, which would make the programs' copies differ.
 
-It has two ways in. A command may read something that differs between programs, such as the clock: `InputSpy` notices
-that. Or a signal's handler may raise an exception in the middle of a command, in one program only.
+There are two dangers. A command may read something that differs between programs, such as the clock, and `InputSpy`
+detects that. Or a signal handler may raise an exception in the middle of a command, in one program only.
+`raise_if_from_signal` and `without_signals` deal with that.
 """
 
 from __future__ import annotations
@@ -28,15 +29,19 @@ _INPUTS: Final = {
     **{(system, "getpid"): "the process id" for system in ("posix", "nt")},
     ("_uuid", "generate_time_safe"): "a fresh UUID",
 }
-"""Functions written in C, by their module and name."""
+"""The C functions that a command must not call, by module and name, each with the words for the error message."""
 _DEFAULT_TO_NOW: Final = {"localtime": 0, "gmtime": 0, "ctime": 0, "asctime": 0, "strftime": 1}
-"""Functions of `time` that read the clock if they get only so many arguments."""
-_HARMLESS: Final = frozenset(("logging", "structlog", "loguru", "importlib"))  # they keep what they read to themselves
+"""Functions of `time` that read the clock when their time argument is left out, and their number of arguments then."""
+# Packages that may read the clock within a command, because what they read does not reach the state.
+_HARMLESS: Final = frozenset(("logging", "structlog", "loguru", "importlib"))
 
 
 class InputSpy:
-    """Watches the commands that run in its `with` block. `found` then tells the first input that one has read, such as
-    "reads the clock at jobs.py, line 7". It is empty if there was none. A generator with a seed is no input."""
+    """Uses Python's profiling hook to detect nondeterministic calls within its `with` block.
+
+    Afterwards, `found` describes the first one, such as "reads the clock at jobs.py, line 7", or is empty. A random
+    generator that was given a seed is deterministic, and is not reported.
+    """
 
     def __init__(self) -> None:
         self.found = ""
@@ -53,7 +58,7 @@ class InputSpy:
         sys.setprofile(self._profiler if callable(self._profiler) else None)
         if self._collects:
             gc.enable()
-        if hasattr(self._profiler, "enable"):  # cProfile's is no function
+        if hasattr(self._profiler, "enable"):  # cProfile installs an object that `setprofile` can't restore
             self._profiler.enable()
 
     def _on_event(self, frame: FrameType, event: str, function: Any) -> None:
@@ -103,16 +108,19 @@ def raise_if_from_signal(error: BaseException) -> None:
 
 
 def _is_handler(frame: FrameType, caller: FrameType | None) -> bool:
-    """Python passes a signal's handler the frame that it has interrupted. An ordinary call gets no such argument."""
+    """Whether `frame` is that of a signal handler. Python passes a handler the frame that it has interrupted, so a
+    handler has its own `caller` frame among its arguments. An ordinary function does not."""
     values = list(frame.f_locals.values())
     values += [inner for value in values if type(value) is tuple for inner in value[:3]]  # as in `*args`
     return caller is not None and any(value is caller for value in values)
 
 
 def without_signals(work: Callable[[], T]) -> T:
-    """Do `work` where no signal's handler runs, which is any thread but the main one.
+    """Run `work` where no signal handler can interrupt it. Python runs handlers only in the main thread, so the main
+    thread hands the work to a helper thread and waits.
 
-    A handler's exception ends the wait, but not the work. So the work must change nothing that the caller keeps then.
+    If a handler raises an exception, the wait ends, but the work continues. So `work` must not change anything that the
+    caller still uses after an exception.
     """
     if threading.current_thread() is not threading.main_thread() or sys.is_finalizing():
         return work()

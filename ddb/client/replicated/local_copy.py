@@ -4,8 +4,9 @@ From time to time a copy reaches a *checkpoint*, where it encodes its state. Onl
 snapshot. Checkpoints depend on nothing but the log, so all programs reach the same ones, and each can compare the
 digest of a new snapshot with its own. Clients of all releases must agree on them, so these constants never change.
 
-Invariant: an exception counts as a command's own only if a second replay has raised it at the same place. One from
-outside, such as a time limit, comes only once.
+Invariant: an exception counts as the command's own result only if a second replay raises it at the same place. An
+exception from outside, such as a timeout from a signal handler, does not repeat. If it counted, this copy would keep a
+half-applied command that other programs have completed.
 """
 
 from __future__ import annotations
@@ -45,13 +46,14 @@ class Copy(Generic[S]):
         self.state = kind.decode(snapshot.text)
         self.calls = snapshot.calls
         self.snapshot = snapshot
-        self.digests = {snapshot.calls: snapshot.digest}  # of the checkpoints, by their number of calls
+        self.digests = {snapshot.calls: snapshot.digest}  # the digest of each checkpoint, by its number of calls
         self.is_storable = True  # whether the state could be encoded at the last checkpoint
         self.encoded: Snapshot | None = None  # the latest state that `digest` or a checkpoint has encoded
         self._kind = kind
         self._has_sorted_sets = False
-        self._applied: list[tuple[str, bool]] = []  # since `snapshot`: each call, and whether the sets were sorted
-        self._calls_since = 0  # the last checkpoint
+        # The calls since `snapshot`, for `_confirm` to replay. Each has a flag that is True if it ran on unsorted sets.
+        self._applied: list[tuple[str, bool]] = []
+        self._calls_since = 0  # the number of calls since the last checkpoint
         self._bytes_since = 0
 
     def sort_sets(self) -> None:
@@ -63,7 +65,8 @@ class Copy(Generic[S]):
     def apply(self, text: str, is_from_5_1: bool = False) -> Outcome:
         """Apply the next call. If this raises an exception, the copy is of no use any more.
 
-        A call that `is_from_5_1` ran on ordinary sets. If they held numbers, it gives the same result on those again.
+        A call that `is_from_5_1` originally ran on ordinary sets, so it does not cause the sets to be sorted. For sets
+        of numbers, whose order is the same in every process, it then gives the same result as it did in 5.1.0.
         """
         outcome = self._run(text, is_from_5_1)
         if outcome.error is not None:
@@ -87,7 +90,8 @@ class Copy(Generic[S]):
         return outcome
 
     def _confirm(self, error: Exception) -> None:
-        """Raise the `error` of the last call unless it is the command's own. Each place is checked only once."""
+        """Replay the calls since the snapshot, to confirm that the last command itself raises `error`. If it does not,
+        the error came from outside, and this raises it. Each place in the code is confirmed only once."""
         place = _place_of(error)
         if place in self._kind.own_errors:
             return
@@ -103,7 +107,7 @@ class Copy(Generic[S]):
     def digest(self) -> str | None:
         """The digest of the state as it is now, or None if that can't be stored."""
         if self.encoded is None or self.encoded.calls != self.calls:
-            self.sort_sets()  # `__getstate__` may list one
+            self.sort_sets()  # `__getstate__` may turn a set into a list, whose order must not vary
             if not self._encode():
                 return None
         assert self.encoded is not None
@@ -132,5 +136,5 @@ class Copy(Generic[S]):
 
 
 def _place_of(error: Exception) -> object:
-    """The type of `error`, and the lines through which it has come."""
+    """Identify where `error` was raised, by its type and the lines of its traceback."""
     return type(error), *((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))

@@ -37,7 +37,7 @@ def _unsorted(items: set[Any] | frozenset[Any]) -> list[Any]:
 
 
 def _key_for(items: list[Any]) -> Any:
-    return None if set(map(type, items)) in ({str}, {int}) else _rank  # the same order, but much faster
+    return None if set(map(type, items)) in ({str}, {int}) else _rank  # no key: the same order, but much faster
 
 
 def _rank(item: Any) -> tuple[str, Any]:
@@ -71,7 +71,8 @@ class _Sorted:
         return self.copy()
 
     def __reduce__(self: Any) -> tuple[Any, ...]:
-        return (set if isinstance(self, set) else frozenset), (list(self),)  # so a result is an ordinary set
+        # So that copies and pickles are ordinary sets.
+        return (set if isinstance(self, set) else frozenset), (list(self),)
 
     def __repr__(self: Any) -> str:
         items = f"{{{repr(list(self))[1:-1]}}}" if self else ""
@@ -115,18 +116,19 @@ def _with_sorted_result(operation: Callable[..., Any]) -> Callable[..., Any]:
     return method
 
 
-for _name in _OPERATIONS.split():  # so that `(ready - busy).pop()` is the same everywhere, too
+# Make set operations return sorted sets, so that `(ready - busy).pop()` also gives the same item in every program.
+for _name in _OPERATIONS.split():
     setattr(SortedSet, _name, _with_sorted_result(getattr(set, _name)))
     setattr(SortedFrozenSet, _name, _with_sorted_result(getattr(frozenset, _name)))
 
 
 class SetSorter:
-    """One pass that replaces ordinary sets by sorted ones. It looks into containers, and into the objects for whose
-    class `is_own` is true. Other objects, such as a logger, are not the state's to change."""
+    """One pass over a state that replaces ordinary sets by sorted ones. It descends into containers, and into objects
+    for whose class `is_own` is true. It leaves other objects alone, such as a logger."""
 
     def __init__(self, is_own: Callable[[type], bool]) -> None:
         self._is_own = is_own
-        self._done: dict[int, tuple[Any, Any]] = {}  # each value that it has met, and what takes its place
+        self._done: dict[int, tuple[Any, Any]] = {}  # by `id()`: each value visited so far, and its replacement
 
     def sort(self, value: Any) -> Any:
         """Return `value`, changed in place if that is possible, or else its replacement."""
@@ -138,7 +140,7 @@ class SetSorter:
         return self._done[id(value)][1]
 
     def sort_attributes(self, owner: object, attributes: dict[str, Any]) -> None:
-        """Do the same for some `attributes` of `owner`."""
+        """Replace the sets in the given `attributes` of `owner`."""
         if changes := self._changes(attributes, attributes.values()):
             set_attributes(owner, changes)
 
@@ -152,7 +154,8 @@ class SetSorter:
             return value if items is None else tuple.__new__(kind, items)
         if isinstance(value, dict):
             if (keys := self._replaced(value)) is not None:
-                for key in keys:  # equal to the old one, which must go first
+                # The new key equals the old one, so the dictionary would keep the old unless it is popped.
+                for key in keys:
                     value[key] = value.pop(key)
             for key, new in self._changes(value, value.values()).items():
                 value[key] = new
@@ -164,13 +167,14 @@ class SetSorter:
         return value
 
     def _changes(self, places: Iterable[Any], values: Iterable[Any]) -> dict[Any, Any]:
-        """The replacements of `values`, by their `places`."""
+        """Sort the sets within `values`. Returns the values that must be replaced, by their key or index from
+        `places`."""
         if _LEAVES.issuperset(map(type, values)):
             return {}
         pairs = zip(places, values, strict=True)
         return {place: new for place, old in pairs if type(old) not in _LEAVES and (new := self.sort(old)) is not old}
 
     def _replaced(self, items: Any) -> list[Any] | None:
-        """The `items` with their replacements, or None if none has one."""
+        """Return `items` as a list with their sets replaced, or None if no item had to be replaced."""
         changes = self._changes(range(len(items)), items)
         return [changes.get(index, item) for index, item in enumerate(items)] if changes else None

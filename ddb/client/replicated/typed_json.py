@@ -1,7 +1,7 @@
 """Converts the values of a replicated object to JSON text, and back.
 
-A value of plain JSON types and bytes is written as 5.1.0 wrote it. Any other value is written as `["typed", …]`. In
-there, a dictionary with one key that begins with `$` stands for another type:
+A value that holds only JSON's types and bytes is written as plain JSON, which 5.1.0 can read, too. Any other value is
+written as `["typed", …]`. Within that, a dictionary whose only key begins with `$` (a *tag*) stands for another type:
 
     {"$set": [1, 2]}    {"$date": "2030-01-31"}    {"$enum": ["Status", "DONE"]}    {"$object": ["Job", {"tries": 0}]}
 
@@ -55,12 +55,14 @@ def is_typed(text: str) -> bool:
 
 
 class Attributes(dict[str, Any]):
-    """The attributes of an object. They are written as a dictionary, but errors name them with a dot."""
+    """The attributes of an object. They are stored like any dictionary, but an error's path shows `.name` and not
+    `['name']`."""
 
 
 class Types:
-    """Converts values. Of the program's own `classes`, it takes enums, dataclasses, named tuples, and those that have
-    `__getstate__` and `__setstate__`. In a migration, they `may_be_renamed`."""
+    """Converts values to JSON and back. Of the program's own `classes`, it supports enums, dataclasses, named tuples,
+    and classes with `__getstate__` and `__setstate__`. `may_be_renamed` is for migrations, where a class may have been
+    stored under another name."""
 
     def __init__(self, classes: Iterable[type], may_be_renamed: bool = False) -> None:
         self._may_be_renamed = may_be_renamed
@@ -69,8 +71,11 @@ class Types:
             self._by_name.setdefault(_name_of(cls), []).append(cls)
 
     def dumps(self, value: Any, may_share: bool = False) -> str:
-        """Return `value` as JSON. Unless it `may_share`, it must not hold a mutable value twice, because that would
-        come back as two. Raises NotStorable, and ValueError for a number that JSON lacks."""
+        """Return `value` as JSON. Raises NotStorable, or ValueError for NaN and infinity.
+
+        Unless `may_share` is true, `value` must not refer to the same mutable object twice. After loading there would
+        be two separate objects, and a change to one would no longer show in the other.
+        """
         writer = _Writer(self._by_name, may_share)
         data = writer.write(value)
         if writer.tags <= _PLAIN_TAGS:
@@ -87,7 +92,7 @@ class Types:
         return writer.tags - _PLAIN_TAGS
 
     def loads(self, text: str) -> Any:
-        """The value that `dumps` gave `text` for. Raises WrongVersion if it does not fit the program's classes."""
+        """The inverse of `dumps`. Raises WrongVersion if `text` does not fit the program's classes."""
         if is_typed(text):
             return json.loads(text, object_hook=self._read)[1]
         return from_wire(json.loads(text)) if "$b64" in text else json.loads(text)
@@ -104,7 +109,8 @@ class Types:
         return _READERS[tag](data[tag])
 
     def _class_for(self, name: str, content: Any) -> type:
-        """The class called `name`, or else the only one that may have had that name."""
+        """Return the class called `name`. In a migration, fall back on the only class that fits `content`, because it
+        may have been renamed. Raises WrongVersion if there is no such class."""
         classes = self._by_name.get(name, [])
         if not classes and self._may_be_renamed:
             fitting = [cls for some in self._by_name.values() for cls in some if _fits(cls, content)]
@@ -119,7 +125,7 @@ class Types:
 
 
 class _Writer:
-    """Turns one value into data for `json`. `tags` are those that it has needed."""
+    """Turns one value into data that the `json` module can encode. `tags` collects the tags that it has used."""
 
     def __init__(self, classes: Mapping[str, list[type]], may_share: bool) -> None:
         self.tags: set[str] = set()
@@ -150,7 +156,7 @@ class _Writer:
         return {tag: content}
 
     def _tagged(self, kind: type, value: Any) -> tuple[str, Any]:
-        """The tag of `value`, and the content from which a reader makes it again."""
+        """Return the tag of `value`, such as "$date", and the content from which `_read` can rebuild it."""
         if kind in _WRITERS:
             return f"${kind.__name__}", _WRITERS[kind](value)
         if kind in _SETS:
@@ -176,7 +182,8 @@ class _Writer:
         return self._each(items, range(len(items)), "[{}]")
 
     def _each(self, values: Collection[Any], places: Iterable[Any], step: str) -> list[Any]:
-        """The data of all `values`. An error names the place of its value, in the form of `step`."""
+        """Convert each of `values`. If one can't be stored, add its key or index from `places` to the error's path,
+        formatted with `step`."""
         written = []
         for place, value in zip(places, values, strict=True):
             try:
@@ -241,7 +248,7 @@ def _content_of(value: Any) -> Any:
     if has_own_form(cls):
         return value.__getstate__()
     content = Attributes(attributes_of(value))
-    for name in cached_properties(cls):  # a read may have filled them, in one program only
+    for name in cached_properties(cls):  # leave out cached values, which a read may have filled in this program only
         content.pop(name, None)
     return content
 
@@ -283,7 +290,8 @@ def _member(cls: type[Enum], content: str | int) -> Enum:
 
 
 def _object(cls: Any, content: Any) -> Any:
-    """An object of `cls`. Its `__init__` does not run, because that has run once. New fields get their defaults."""
+    """Rebuild an object of `cls` from its stored `content`. `__init__` is skipped, because it ran when the object was
+    first created. Fields that were added to the class since then get their defaults."""
     if has_own_form(cls):
         made = cls.__new__(cls)
         made.__setstate__(content)
@@ -308,7 +316,8 @@ def _object(cls: Any, content: Any) -> Any:
 
 
 def _fits(cls: Any, content: Any, may_have_others: bool = False) -> bool:
-    """Whether `content` can be read as a `cls`. A dataclass without slots `may_have_others` besides its fields."""
+    """Whether `content` can be read as a `cls`. With `may_have_others`, it may have attributes that are not fields,
+    unless the class has no `__dict__` to keep them in."""
     if issubclass(cls, Enum):
         if issubclass(cls, Flag):
             return isinstance(content, int)
@@ -355,7 +364,7 @@ def cached_properties(cls: type) -> list[str]:
 
 
 def _can_be_named(cls: type) -> bool:
-    if has_own_form(cls):  # a class written in C may hold more than these two methods show
+    if has_own_form(cls):  # both methods must be written in Python, because a C class may have hidden state
         return all(inspect.isfunction(getattr(cls, name)) for name in ("__getstate__", "__setstate__"))
     is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
     return issubclass(cls, Enum) or is_named_tuple or (dataclasses.is_dataclass(cls) and cls.__new__ is object.__new__)

@@ -35,7 +35,8 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TEXT_BYTES_MAX: Final = 8_000_000
-"""Of a state or a call. As a JSON string it takes at most twice as much, so it fits into one write."""
+"""The size limit of an encoded state or call. Escaping it as a JSON string at most doubles it, so it fits into one
+write."""
 _MARK: Final = "_is_ddb_command"
 _CONTAINERS: Final = (dict, list, set, deque)
 
@@ -76,7 +77,8 @@ class Outcome(NamedTuple):
 class ReplicatedClass(Generic[S]):
     """A class whose objects can be replicated. Raises BadRequest if `cls` is not one.
 
-    In a migration, it reads the states of an earlier class, which had only the `stored` attributes.
+    During a migration it must read a state that an earlier version of the class has stored. `stored` then lists the
+    attributes of that version.
     """
 
     def __init__(self, cls: type[S], stored: Collection[str] | None = None) -> None:
@@ -127,7 +129,8 @@ class ReplicatedClass(Generic[S]):
     def encode(self, state: S, may_be_list: bool = True) -> str:
         """Return `state` as JSON. Raises BadRequest or TooLarge if it can't be stored.
 
-        A frozen dataclass with slots lists its fields without their names, if it `may_be_list`.
+        For a frozen dataclass with slots, `__getstate__` returns a list of values without names. That form is stored
+        only if `may_be_list` is true.
         """
         if type(state) is not self.cls:
             hint = f" If it was defined again, {DEFINED_AGAIN}" if type(state).__name__ == self.name else ""
@@ -138,7 +141,8 @@ class ReplicatedClass(Generic[S]):
         return self._text_of(Attributes(data), f"The state of {self.name}", self.name)
 
     def decode(self, text: str) -> S:
-        """The state that `encode` gave `text` for. Attributes that are new in this class have their initial values."""
+        """The inverse of `encode`. Attributes that the stored state lacks because they are new get their initial
+        values."""
         state = self.new()
         initial = dict(attributes_of(state))
         data = self._types.loads(text)
@@ -150,20 +154,22 @@ class ReplicatedClass(Generic[S]):
             names = [field.name for field in dataclasses.fields(cast(Any, state)) if field.name in self._stored]
             set_attributes(state, dict(zip(names, data, strict=False)))
         elif self.cls.__getstate__ is object.__getstate__:
-            for name in initial.keys() & {*self._stored}:  # a command may have deleted one
+            # Remove the initial values first. An attribute that a command has deleted must stay deleted.
+            for name in initial.keys() & {*self._stored}:
                 vars(state).pop(name) if name in getattr(state, "__dict__", ()) else object.__delattr__(state, name)
             set_attributes(state, data)
-        else:  # its `__getstate__` may leave out attributes, and name properties
+        else:  # a custom `__getstate__` may omit attributes, or use the names of properties
             for name, value in data.items():
                 object.__setattr__(state, name, value)
         return state
 
     def take_over(self, old: ReplicatedClass[Any], state: Any) -> S:
-        """A state of this class with the attributes of a `state` of the class `old`."""
+        """Convert a `state` of the class `old` into one of this class, by copying its attributes."""
         return ReplicatedClass(self.cls, old.attributes).decode(old.encode(state, may_be_list=False))
 
     def sort_sets(self, state: S, after_command: bool = False) -> None:
-        """Replace the sets in `state` by sorted ones. `after_command`, look only where that may have left one."""
+        """Replace the sets in `state` by sorted ones. With `after_command`, save time by searching only the attributes
+        in which a command could have put a new set."""
         if after_command and not self._shape.may_have_sets:
             return
         attributes = attributes_of(state)
@@ -174,7 +180,8 @@ class ReplicatedClass(Generic[S]):
 
     @contextlib.contextmanager
     def reading(self, state: S) -> Iterator[None]:
-        """Surrounds a read. It must not fill a cached property, because other programs would lack that attribute."""
+        """Wrap a read of `state`, and afterwards empty the cached properties that the read has filled. They are stored
+        as attributes, so this copy would otherwise differ from those of other programs."""
         empty = [name for name in self._cached if name not in vars(state)]
         try:
             yield
@@ -209,7 +216,7 @@ class ReplicatedClass(Generic[S]):
         except TypeError as error:
             raise_if_from_signal(error)
             raise BadRequest(f"The arguments don't fit {self.name}.{name}: {error}.") from None
-        with contextlib.suppress(BadRequest):  # the loop below names the argument
+        with contextlib.suppress(BadRequest):  # on an error, the loop below finds the argument that is to blame
             text = self._text_of([name, [*args], {**kwargs}], subject, "", may_share=True)
             if not (is_typed(text) and self.runs_on_5_1):
                 return text
@@ -222,32 +229,38 @@ class ReplicatedClass(Generic[S]):
         return self._text_of([name, [*bound.args[1:]], bound.kwargs], subject, "", may_share=True)
 
     def for_object_of_5_1(self, text: str) -> str:
-        """The call `text` with lists for its tuples. Such an object has stored lists, and no tuple equals those."""
+        """Re-encode the call `text` for an object that 5.1.0 has created, with lists in place of tuples. That object's
+        state holds lists, and a tuple never equals a list (legacy_arguments.py)."""
         if not (is_typed(text) and self.runs_on_5_1):
             return text
         name, args, kwargs = self._types.loads(text)
         return self.encode_call(name, args, kwargs, keeps_tuples=False)
 
     def run(self, state: S, text: str) -> Outcome:
-        """Apply the call `text` to `state`. If that raises an exception, the state is of no use any more."""
+        """Apply the call `text` to `state`. The command's own exception is returned in the outcome. If this method
+        itself raises, the command was cut short, and `state` must be discarded."""
         name, args, kwargs = self._types.loads(text)
         method = self._commands[name]
         try:
             return Outcome(method(state, *args, **kwargs))
         except MemoryError:
-            raise  # other programs go on with the command
+            raise  # this is not the command's result, because other programs have enough memory to finish it
         except Exception as error:
             raise_if_from_signal(error)
             return Outcome(error=error)
 
     def undisturbed(self, work: Callable[[], T]) -> T:
-        """Do `work`, which runs commands. If those catch exceptions, they would hide one from a signal's handler."""
+        """Run `work`, which runs commands. If the class has `except` clauses, shield the work from signals. A command
+        could otherwise swallow a handler's exception, and take a path that it takes in no other program."""
         return without_signals(work) if self._shape.catches_exceptions else work()
 
     def try_out(self, state: S, name: str, text: str, times: int = 2) -> str | None:
-        """Run the call `text` on copies of `state`, and return the state after it as JSON. Raises BadRequest or
-        TooLarge if the command is not deterministic, or if that state can't be stored. But a state that is too large
-        may shrink step by step: then this returns None."""
+        """Run the call `text` on `times` scratch copies of `state`, and return the resulting state as JSON.
+
+        Raises BadRequest or TooLarge if the command is not deterministic, or if that state can't be stored. There is
+        one exception, so that an oversized state can be repaired: a call that shrinks it is allowed even if the result
+        is still too large. This method then returns None.
+        """
         refused = f"{self.name}.{name} was not called, because"
         advice = "Pass it times, random numbers and ids as arguments."
         states = set()
@@ -269,7 +282,7 @@ class ReplicatedClass(Generic[S]):
                     f"{refused} the state could not be stored after it. {cause} If the state is like that already, "
                     "pass a mended copy of `read()` to `reset`."
                 ) from None
-        if 0 < len(errors) < times:  # it has come from outside, because a command's own would come each time
+        if 0 < len(errors) < times:  # only some runs have failed, so the error came from outside the command
             raise errors[0]
         if len(states) > 1:
             raise BadRequest(f"{refused} it is not deterministic: two trial runs left different states. {advice}")
@@ -289,7 +302,8 @@ class ReplicatedClass(Generic[S]):
         return 0
 
     def _text_of(self, value: Any, subject: str, root: str, may_share: bool = False) -> str:
-        """`value` as JSON. An error begins with `subject`, or with the path from `root` to the part that is wrong."""
+        """Encode `value` as JSON. Raises BadRequest or TooLarge. The message names `subject`, or the path from `root`
+        to the part that can't be stored, such as `Board.jobs['a']`."""
         try:
             text = self._types.dumps(value, may_share)
         except NotStorable as error:
@@ -310,5 +324,6 @@ def _is_command(member: object) -> bool:
 
 
 def _is_constant(cls: type, name: str) -> bool:
-    """Whether a member of `cls` is no state, judging by its `name`. pydantic keeps its own under `model_…`."""
+    """Whether the class attribute `name` is a constant and not state, judging by its name. pydantic's own class
+    attributes begin with `model_`."""
     return name.isupper() or name.startswith("__") or (name.startswith("model_") and hasattr(cls, "model_dump"))

@@ -1,4 +1,4 @@
-"""What the clients do differently with tasks and with threads. threads.py has the same names for threads.
+"""The asyncio client's tools for waiting and for background work. threads.py defines the same names with threads.
 
 The asyncio client is written with these names, and the blocking one is generated from it (bin/blocking_client.py).
 """
@@ -23,7 +23,7 @@ F = TypeVar("F")
 P = ParamSpec("P")
 sleep = asyncio.sleep
 INTERRUPTS = (asyncio.CancelledError, KeyboardInterrupt)
-"""What may end a call at any `await`."""
+"""The exceptions that can interrupt a call at any `await`."""
 
 
 def this_task() -> object:
@@ -35,22 +35,24 @@ def this_task() -> object:
 
 
 def has_ended(holder: object) -> bool:
-    """Whether `holder` can no longer release what it holds."""
+    """Whether the task `holder` has ended, so that it can no longer release the locks that it holds."""
     return not isinstance(holder, asyncio.Task) or holder.done()
 
 
 def share_thread(one: object, other: object) -> bool:
-    """Whether two owners are calls in the same thread of a pool. Tasks never are."""
+    """Whether two holders are calls in the same thread of a thread pool. That is never true of tasks."""
     return False
 
 
 def interrupt_safe_exit(leave: F) -> F:
-    """Decorates an `__aexit__` that must run. Nothing but an `await` interrupts a task, so there is nothing to do."""
+    """Mark an `__aexit__` that must run even if the program is interrupted just as the block ends. A task can be
+    interrupted only at an `await`, so this decorator does nothing. The one in threads.py does real work."""
     return leave
 
 
 async def run_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
-    """Call the `callback` called `name`, and await what it returns if that is needed. Its exceptions are logged."""
+    """Call a program's `callback`, and await its result if that is awaitable. An exception is logged under `name`, and
+    not raised."""
     try:
         result = callback(*arguments)
         if inspect.isawaitable(result):
@@ -58,30 +60,31 @@ async def run_callback(name: str, callback: Callable[..., object], *arguments: o
     except (Exception, asyncio.CancelledError) as error:
         task = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
-            raise  # else the callback awaited something that was cancelled
+            raise  # this task was cancelled; any other CancelledError is the callback's own failure
         _log.exception("a callback of %s failed", name)
 
 
 class Monitor:
     """Guards state that tasks share, and wakes those who wait for it to change.
 
-    Change the state only in a `with monitor.lock` block. Tasks need no lock, because nobody else runs between two
-    awaits. Threads do.
+    Change the state only in a `with monitor.lock` block. Here the lock does nothing, because no other task runs between
+    two awaits. It exists for the blocking client, which is generated from the same code.
     """
 
     lock = contextlib.nullcontext()
 
     def __init__(self) -> None:
-        self._waiting: dict[object, asyncio.Future[None]] = {}  # in order
+        self._waiting: dict[object, asyncio.Future[None]] = {}  # the waiters, in order of arrival
 
     def notify(self, count: int = sys.maxsize) -> None:
-        """Let the first `count` of those who wait look again. Call it in the `with` block."""
+        """Wake the first `count` waiters, so that they check their conditions again. Call it with the lock held."""
         for one in list(itertools.islice((one for one in self._waiting.values() if not one.done()), count)):
             one.set_result(None)
 
     async def wait_for(self, ready: Callable[[], object], timeout_s: float, in_line: bool = False) -> bool:
-        """Wait until `ready()` is true, at most `timeout_s`. Returns whether it is. Call it in the `with` block. With
-        `in_line`, it is only asked when nobody waits who came before."""
+        """Wait until `ready()` is true, for at most `timeout_s`, and return whether it is. Call it with the lock held.
+        With `in_line`, waiters are served in order: one checks `ready()` only when it is first, or when its time is
+        up."""
         place = object()
         try:
             async with asyncio.timeout(timeout_s):
@@ -96,24 +99,23 @@ class Monitor:
 
 
 class Background:
-    """Work that goes on beside the program until it ends or is stopped."""
+    """A task that runs `work` in the background, until that returns or is stopped."""
 
     def __init__(
         self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, cleans_up: bool = False
     ) -> None:
-        """`cleans_up` matters only for threads, because nothing interrupts the start of a task."""
+        """Start the task. `cleans_up` matters only for threads, because nothing can interrupt the start of a task."""
         self._loop = asyncio.get_running_loop()
         self._owner = Owner()
         self._task = self._loop.create_task(work(self), name=name)
 
     @property
     def gone(self) -> bool:
-        """Whether its event loop has ended, and the work with it, or this process was forked from the one that does
-        the work."""
+        """Whether the task can't run here any more: its event loop is closed, or this process is a forked child."""
         return self._loop.is_closed() or self._owner.is_inherited
 
     async def sleep(self, seconds: float) -> None:
-        """Pause the work. `stop` ends it here."""
+        """Sleep within the work. If the work is stopped meanwhile, this raises CancelledError."""
         await asyncio.sleep(seconds)
         if self.gone:
             raise asyncio.CancelledError
@@ -123,32 +125,35 @@ class Background:
         await asyncio.wait([self._task], timeout=timeout_s)
 
     def end(self) -> None:
-        """Let the work end soon. It may call this itself."""
+        """Cancel the task, without waiting for it. Does nothing if the task itself calls this."""
         if not self.gone and self._task is not asyncio.current_task(self._loop):
             self._task.cancel()
 
     async def stop(self) -> None:
-        """End the work, and wait until it has ended, unless it calls this itself."""
+        """Cancel the task, and wait until it has ended. Does nothing if the task itself calls this."""
         self.end()
         if not self.gone and self._task is not asyncio.current_task(self._loop):
             await asyncio.wait([self._task])
 
 
 class Starter:
-    """Starts work that begins with a long pause, and is mostly ended within it. A task costs little, so it starts at
-    once."""
+    """Starts background work that begins with a long sleep, such as the renewal of a lease. The blocking client
+    postpones the thread for such work. A task costs little, so this class starts it at once."""
 
     def start(self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, due_at: float) -> Background:
         """Start `work`, which has nothing to do before `due_at`."""
         return Background(work, name)
 
     async def close(self) -> None:
-        """Start no more work."""
+        """Do nothing, because no work was postponed."""
 
 
 class Ending(Coroutine[Any, Any, None]):
-    """The result of a call that takes effect at once. A program may await it, to `wait` until its tasks have ended. It
-    may also drop it, and Python does not warn. So it is a coroutine that is only made when somebody runs it."""
+    """An optional awaitable, returned by calls such as `watch.close()` that take effect at once.
+
+    A program may await it, to wait until the background tasks have ended. It may also ignore it. Python would warn
+    about an ordinary coroutine that is never awaited, so the real one is created only on first use.
+    """
 
     def __init__(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self.wait = wait
@@ -171,11 +176,11 @@ class Ending(Coroutine[Any, Any, None]):
 
 
 Closing: TypeAlias = Ending
-"""What `close_with` returns."""
+"""The return type of `close` methods. In the blocking client it is None."""
 
 
 def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
-    """Call `end`, and end the `backgrounds`. Await the result to wait until they have ended."""
+    """Call `end`, and cancel the `backgrounds`. Await the result to wait until they have ended."""
     begun = [background for background in backgrounds if background is not None and not background.gone]
 
     def end_all() -> None:
@@ -189,7 +194,9 @@ def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Clos
 
     loop = begun[0]._loop if begun else None
     if loop is not None and loop.is_running() and loop is not _running_loop():
-        loop.call_soon_threadsafe(end_all)  # another thread calls, as for `asyncio.run_coroutine_threadsafe`
+        # The caller is in another thread, as in `asyncio.run_coroutine_threadsafe(watch.close(), loop)`. Only the
+        # loop's own thread may cancel its tasks.
+        loop.call_soon_threadsafe(end_all)
     else:
         end_all()
     return Ending(wait)
@@ -203,8 +210,8 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class Opening(Generic[E]):
-    """The result of a call that is awaited (`x = await opening`), or entered at once (`async with opening as x`, or
-    `async for event in opening`)."""
+    """The result of a call such as `db.watch()`. A program can await it (`watch = await db.watch()`), or use it
+    directly (`async with db.watch() as watch`, or `async for event in db.watch()`)."""
 
     def __init__(self, work: Coroutine[Any, Any, E]) -> None:
         self._work = work
@@ -228,7 +235,7 @@ class Opening(Generic[E]):
 
 
 def opening(work: Callable[P, Coroutine[Any, Any, E]]) -> Callable[P, Opening[E]]:
-    """Decorates a method whose result can be awaited, or entered at once."""
+    """Make an async method return an `Opening`, so that `async with` and `async for` need no extra `await`."""
 
     @functools.wraps(work)
     def open(*arguments: P.args, **named: P.kwargs) -> Opening[E]:
@@ -238,11 +245,13 @@ def opening(work: Callable[P, Coroutine[Any, Any, E]]) -> Callable[P, Opening[E]
 
 
 class Subscripts:
-    """The blocking client has `db["a"]`. For asyncio that is impossible, because Python can't await it."""
+    """An empty base class. In the blocking client it provides `db["a"] = 1`. The asyncio client has no subscripts,
+    because an assignment can't be awaited."""
 
 
 class Dictionary(Subscripts):
-    """The blocking client can be used like a dictionary. This one can only be iterated over."""
+    """The base class that makes the blocking client work like a dictionary. For asyncio it only provides `async for key
+    in db`."""
 
     def __aiter__(self) -> AsyncIterator[str]:
         keys: AsyncIterator[str] = self.keys()  # type: ignore[attr-defined]

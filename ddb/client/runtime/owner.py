@@ -1,7 +1,7 @@
 """Tells a forked child which of its objects belong to its parent.
 
 After a fork, the child has copies of the parent's connections, leases and sessions. It must not use or close them. For
-example, a child that revoked an inherited lease when it exits would release a lock that the parent still relies on.
+example, a child that revoked an inherited lease at its exit would release a lock that the parent still relies on.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What the clients do differently with threads and with tasks. aio.py has the same names for tasks.
+"""The blocking client's tools for waiting and for background work. aio.py defines the same names with tasks.
 
-After a fork, the child has none of its parent's threads, and locks that these held stay locked. So each monitor gets a
-new lock there, and `Background.gone` tells that the work does not go on. Green threads survive a fork, so the work ends
-at its next pause.
+A forked child has none of its parent's threads, so any lock that they held would stay locked for ever. Therefore each
+`Monitor` gets a new lock in the child, and `Background.gone` reports that the work has not come along. The green
+threads of gevent and eventlet do survive a fork, so their work ends itself at its next sleep.
 
-eventlet and gevent may replace parts of `threading` and `time` after this module was imported. So it looks them up each
-time that it needs them.
+eventlet and gevent may replace parts of `threading` and `time` after this module was imported. So this module never
+imports names from them, but looks each one up when it is needed.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
 INTERRUPTS = (BaseException,)
-"""What may end a call at any moment: Ctrl-C, and whatever else a signal handler raises, such as a time limit."""
+"""The exceptions that can interrupt a call at any moment: KeyboardInterrupt, and whatever else a signal handler raises,
+such as a test runner's timeout."""
 MISSING: Final = object()
-STOP_S: Final = 3.0
-POLL_S: Final = 1.0  # between two looks of a Starter
+STOP_S: Final = 3.0  # how long `Background.stop` waits for a thread
+POLL_S: Final = 1.0  # how often a Starter checks whether postponed work is due
 
 
 def sleep(seconds: float) -> None:
@@ -39,8 +40,11 @@ def sleep(seconds: float) -> None:
 
 
 class Caller:
-    """A thread, or one call that `asyncio.to_thread` runs in it. Such calls work for different tasks, so one must not
-    be taken for the holder of a lock that an earlier one acquired. Their contexts tell them apart."""
+    """Identifies the holder of a lock: a thread, or a single call that `asyncio.to_thread` runs in a pool thread.
+
+    One pool thread works for many asyncio tasks in turn. A later call must not be mistaken for the holder of a lock
+    that an earlier call acquired. Each call runs in its own `contextvars` context, which tells them apart.
+    """
 
     def __init__(self) -> None:
         self.thread = threading.current_thread()
@@ -48,7 +52,8 @@ class Caller:
 
 
 class _Context:
-    """Lives as long as the context in which `caller` runs."""
+    """A marker stored in the `contextvars` context of `caller`. When the weak reference to it dies, the call has
+    ended."""
 
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
@@ -64,32 +69,37 @@ def this_task() -> object:
     first: Caller = of_thread.get("ddb_caller") or of_thread.setdefault("ddb_caller", Caller())
     asyncio = sys.modules.get("asyncio")
     if asyncio is not None and asyncio._get_running_loop() is not None:
-        return first  # the tasks of a loop are one caller, because one that waited for another would block that
+        # All tasks of an event loop count as one caller. If one made a blocking wait for another's lock, the loop would
+        # deadlock.
+        return first
     context = _context.get(None)
-    if context is None or context.caller.thread is not first.thread:  # a context may be copied to another thread
+    if context is None or context.caller.thread is not first.thread:  # a context can be copied between threads
         context = _Context(first if first.context is None else Caller())
         _context.set(context)
     return context.caller
 
 
 def has_ended(holder: object) -> bool:
-    """Whether `holder` can no longer release what it holds."""
+    """Whether the thread or call `holder` has ended, so that it can no longer release the locks that it holds."""
     if not isinstance(holder, Caller):
         return False
     return not holder.thread.is_alive() or (holder.context is not None and holder.context() is None)
 
 
 def share_thread(one: object, other: object) -> bool:
-    """Whether two owners are calls in the same thread."""
+    """Whether two holders run in the same thread."""
     return isinstance(one, Caller) and isinstance(other, Caller) and one.thread is other.thread
 
 
 class interrupt_safe_exit:
-    """Decorates an `__exit__` that must run, because it gives back what `_taken()` returns.
+    """Decorates an `__exit__` method so that it runs even if Ctrl-C arrives just as the `with` block ends.
 
-    A signal's handler may raise an exception at the first instruction of `__exit__`, before any `try`. But Python asks
-    for `__exit__` when a `with` block begins, and drops it when the block has ended, however that happened. So each
-    block gets an object of its own, which leaves for it if need be.
+    A signal handler can raise an exception at the first instruction of `__exit__`, before any `try` could catch it. A
+    lock would then stay held. But Python looks `__exit__` up when the block begins, and drops that object when the
+    block has ended, however it ended. So this descriptor returns a new object for each block, whose `__del__` calls
+    `__exit__` if the block still holds something.
+
+    The context manager must have a method `_taken()`, which returns what the caller holds at the moment, or None.
     """
 
     _manager: Any = None
@@ -107,7 +117,9 @@ class interrupt_safe_exit:
             self._leave(self._manager, *reason)
         finally:
             if self._manager._taken() in (None, self._before):
-                self._manager = None  # a traceback may keep this object, and the thread may take the thing again
+                # The release is done, so disarm `__del__`. A traceback may keep this object alive, and `__del__` would
+                # then release what the thread has acquired since.
+                self._manager = None
 
     def __del__(self) -> None:
         if self._manager is not None and self._manager._taken() not in (None, self._before):
@@ -115,7 +127,7 @@ class interrupt_safe_exit:
 
 
 def run_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
-    """Call the `callback` called `name`. Its exceptions are logged."""
+    """Call a program's `callback`. An exception is logged under `name`, and not raised."""
     try:
         callback(*arguments)
     except Exception:
@@ -133,20 +145,24 @@ class Monitor:
         renewed_after_fork.add(self)
 
     def _renew(self) -> None:
-        self.lock = threading.RLock()  # used itself, because Ctrl-C in a wrapper's __enter__ would leave it locked
+        # Callers use this lock directly. If Monitor wrapped it in its own `__enter__`, Ctrl-C could arrive after the
+        # lock was taken but before the block began, and leave it locked.
+        self.lock = threading.RLock()
         self._waiting: weakref.WeakKeyDictionary[threading.Condition, bool] = weakref.WeakKeyDictionary()
-        """For each waiter, in order: whether it was woken. Weak, because Ctrl-C may keep one from leaving."""
+        """The waiters in order of arrival, and whether each has been woken. The references are weak, because Ctrl-C can
+        keep a waiter from removing its entry."""
 
     def notify(self, count: int = sys.maxsize) -> None:
-        """Let the first `count` of those who wait look again. Call it in the `with` block."""
+        """Wake the first `count` waiters, so that they check their conditions again. Call it with the lock held."""
         if self._waiting:
             for place in list(itertools.islice((place for place, woken in self._waiting.items() if not woken), count)):
                 place.notify()
                 self._waiting[place] = True
 
     def wait_for(self, ready: Callable[[], object], timeout_s: float, in_line: bool = False) -> bool:
-        """Wait until `ready()` is true, at most `timeout_s`. Returns whether it is. Call it in the `with` block. With
-        `in_line`, it is only asked when nobody waits who came before."""
+        """Wait until `ready()` is true, for at most `timeout_s`, and return whether it is. Call it with the lock held.
+        With `in_line`, waiters are served in order: one checks `ready()` only when it is first, or when its time is
+        up."""
         if not (in_line and self._waiting) and ready():
             return True
         waiting = self._waiting
@@ -163,7 +179,7 @@ class Monitor:
 
 
 renewed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-"""Monitors and connections. A forked process calls their `_renew`."""
+"""The objects that must be reset after a fork, such as monitors and connections. The child calls `_renew` on each."""
 
 
 def _forked() -> None:
@@ -176,15 +192,18 @@ if hasattr(os, "register_at_fork"):
 
 
 class Stopped(BaseException):
-    """Ends background work from within."""
+    """Raised by `Background.sleep` to unwind work that has been stopped."""
 
 
 class Background:
-    """Work that goes on beside the program until it ends or is stopped."""
+    """A daemon thread that runs `work`, until that returns or is stopped."""
 
     def __init__(self, work: Callable[[Background], None], name: str, cleans_up: bool = False) -> None:
-        """If the start is interrupted, the work is not done, unless it `cleans_up`. If no thread can start, as at the
-        end of the program, the caller does such work itself, up to its first pause."""
+        """Start the thread. Raises RuntimeError if no thread can start, as at the end of the program.
+
+        Work that `cleans_up`, such as releasing a lock, must not be skipped. If no thread can start, the caller runs
+        it, up to its first sleep. And it is not stopped if Ctrl-C interrupts the start.
+        """
         self._work = work
         self._name = name
         self._owner = Owner()
@@ -199,7 +218,8 @@ class Background:
             self._thread = None
             with contextlib.suppress(Stopped):
                 work(self)
-        except BaseException:  # an interrupt, whether it runs already or not: nobody will have it
+        except BaseException:
+            # Ctrl-C came during the start. The caller never gets this object, so it could not stop the thread later.
             if not cleans_up:
                 self._ended.set()
             raise
@@ -216,31 +236,33 @@ class Background:
                 self._work(self)
         except Stopped:
             pass
-        if self.gone:  # a green thread: `threading` has forgotten it at the fork, and would fail at its end
+        # This is a green thread that has survived a fork. `threading` forgot it at the fork, and would raise an error
+        # when it ends. So it never ends.
+        if self.gone:
             threading.Event().wait()
 
     @property
     def gone(self) -> bool:
-        """Whether this process was forked from the one that does the work."""
+        """Whether this process is a forked child, in which the work does not continue."""
         return self._owner.is_inherited
 
     def sleep(self, seconds: float) -> None:
-        """Pause the work. `stop` ends it here."""
+        """Sleep within the work. If the work is stopped meanwhile, this raises Stopped."""
         if self._ended.wait(min(seconds, threading.TIMEOUT_MAX)) or self.gone:
             raise Stopped
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Wait until the work has ended by itself, at most `timeout_s`."""
-        if self._thread is not None and not sys.is_finalizing():  # then no other thread runs any more
+        if self._thread is not None and not sys.is_finalizing():  # at shutdown, daemon threads no longer run
             self._thread.join(timeout_s)
 
     def end(self) -> None:
-        """Let the work end at its next pause. It may call this itself."""
+        """Ask the work to end at its next sleep, without waiting for that. The work itself may call this."""
         self._ended.set()
 
     def stop(self) -> None:
-        """End the work, and wait until it has ended, unless it calls this itself. Don't wait for ever: it may be in a
-        callback that waits for the caller."""
+        """Ask the work to end, and wait for its thread, unless that thread is the caller. The wait is limited to
+        STOP_S, because the work may be in a callback that waits for the caller."""
         self.end()
         thread = self._thread
         if thread is not None and not self.gone and thread.is_alive() and thread is not threading.current_thread():
@@ -251,7 +273,7 @@ class _Postponed(Background):
     """Work that has no thread until a Starter gives it one."""
 
     def _begin(self) -> None:
-        """Not yet."""
+        """Start no thread yet. `start` does that later."""
 
     @property
     def is_wanted(self) -> bool:
@@ -259,7 +281,7 @@ class _Postponed(Background):
         return not (self._ended.is_set() or self.gone or self._thread)
 
     def start(self) -> None:
-        """Give it a thread. If none can start, it stays wanted."""
+        """Start the thread. If that fails, `is_wanted` stays true, so the Starter tries again."""
         try:
             super()._begin()
         except RuntimeError as error:
@@ -268,8 +290,11 @@ class _Postponed(Background):
 
 
 class Starter:
-    """Starts work that begins with a long pause, and is mostly ended within it. Such work gets its thread only shortly
-    before the pause is over. Until then, one thread looks after all of it."""
+    """Postpones the thread for background work that begins with a long sleep, such as the renewal of a lease.
+
+    Most locks are released long before their first keep-alive, so a thread for each would be wasted. One polling thread
+    watches all such work, and starts a thread for it only shortly before its sleep is over.
+    """
 
     def __init__(self) -> None:
         self._state = Monitor()
@@ -288,7 +313,7 @@ class Starter:
         return postponed
 
     def _poll(self, poller: Background) -> None:
-        """Start the work that is due before the next look. Ends when no work is left."""
+        """Run in the polling thread: start the work that is due before the next poll. Returns when no work is left."""
         while True:
             poller.sleep(POLL_S)
             with self._state.lock:
@@ -305,7 +330,7 @@ class Starter:
                 del self._due_at[postponed]
 
     def close(self) -> None:
-        """Start no more work."""
+        """Stop the polling thread, and drop the work that has not started."""
         poller = self._poller
         if poller is not None:
             poller.stop()
@@ -314,7 +339,7 @@ class Starter:
 
 
 class Ending:
-    """The result of a call that asyncio programs may await. A thread waits at once."""
+    """The counterpart of the asyncio client's optional awaitable. A thread can't await, so the constructor waits."""
 
     def __init__(self, wait: Callable[[], None]) -> None:
         self.wait = wait
@@ -322,7 +347,7 @@ class Ending:
 
 
 Closing: TypeAlias = None
-"""What `close_with` returns."""
+"""The return type of `close` methods. In the asyncio client it is an optional awaitable."""
 
 
 def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
@@ -354,7 +379,7 @@ class Subscripts:
 
 
 class Dictionary(Subscripts):
-    """The same for a class that also has `keys` and `count`."""
+    """Adds iteration and `len` to `Subscripts`, for a class that also has the methods `keys` and `count`."""
 
     def __iter__(self) -> Iterator[str]:
         keys: Iterator[str] = self.keys()  # type: ignore[attr-defined]
@@ -365,4 +390,4 @@ class Dictionary(Subscripts):
         return count
 
     def __bool__(self) -> bool:
-        return True  # also if the database is empty, and without asking it
+        return True  # otherwise `if db:` would call `__len__`, send a request, and be false for an empty database

@@ -5,7 +5,7 @@ a new one. If a server already has LINKS_MAX, the call queues on the one with th
 
 Invariants:
 - The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
-- A request counts as sent, unless the server surely did not receive the whole of it.
+- A request counts as sent, unless the server certainly did not receive the whole of it.
 - A connection on which a reply did not come in time takes no new requests.
 - At most UNDER_WAY_MAX calls are under way, and the others wait for a free slot. Urgent calls, such as keep-alives,
   don't count and never wait (protocol/operations.py).

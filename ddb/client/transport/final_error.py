@@ -61,9 +61,8 @@ def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbE
     cut_short = "late" in latest.fields and call.deadline_at - call.now() < timeouts.PROBE_TIMEOUT_S
     if not cut_short or earlier is None or "resend" in earlier.fields:
         return latest
-    is_outdated = (
-        is_answer(earlier) and call.now() > call.refused_at + 2 * timeouts.PROBE_TIMEOUT_S
-    )  # If the last answer is old, the server has stopped answering since then, and the timeout is the real news.
+    # If the last answer is old, the server has stopped answering since then, and the timeout is the real news.
+    is_outdated = is_answer(earlier) and call.now() > call.refused_at + 2 * timeouts.PROBE_TIMEOUT_S
     return latest if is_outdated else earlier
 
 
