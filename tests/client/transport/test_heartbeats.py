@@ -142,7 +142,7 @@ def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
 
 
 @pytest.mark.parametrize(
-    ("knowledge", "at", "silence_s"),
+    ("cluster", "at", "silence_s"),
     [
         (knowing(A, B), None, NO_HEARTBEAT_S),
         (knowing(A, learnt=(A, B)), None, NO_HEARTBEAT_S),

@@ -575,7 +575,7 @@ def test_only_learnt_addresses_must_show_their_cluster() -> None:
     }
     cluster.learnt = ()
     world.call(cluster, GET, at=C)  # the caller gives it
-    assert (world.exchanges[-1].address, world.exchanges[-1].check) == (C, False)
+    assert (world.exchanges[-1].address, world.exchanges[-1].check_cluster) == (C, False)
 
 
 def balanced(*answers: Answer) -> World:
@@ -738,10 +738,10 @@ TRACE = """
 import random
 from tests.support.scripted_servers import PUT, eventful, no
 for seed in range(20):
-    world, knowledge = eventful()
+    world, cluster = eventful()
     world.rng = random.Random(seed)
-    world.call(knowledge, PUT)
-    print(world.effects, knowledge)
+    world.call(cluster, PUT)
+    print(world.effects, cluster)
 """
 
 
