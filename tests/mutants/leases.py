@@ -47,7 +47,7 @@ LEASES: list[Mutant] = [
     mutant(
         "client retries with a new seq",
         "the client gives each attempt at a write its own seq",
-        "ddb.client.transport.failover:_encoded",
+        "ddb.client.transport.attempts:_encoded",
         'request["timeout"] = timeout_s',
         'request["timeout"] = timeout_s\n        if "seq" in call.request:\n            call.request["seq"] += 1000',
         claim="state/test_sessions.py::test_the_client_repeats_an_open_write_elsewhere_with_its_seq",
