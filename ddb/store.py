@@ -46,8 +46,8 @@ from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_snapshot import Meta
 
 PREFETCHED_AT_ONCE: Final = 512
-HEADERS_PART: Final = 4  # headers may take a quarter of the memory
-PREFETCHED_PART: Final = 4  # prefetching stops at a quarter of the memory
+HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
+PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
 
 
 class Store:
@@ -59,7 +59,7 @@ class Store:
     def __init__(self, path: Path, disk: Disk, cache_bytes_max: int) -> None:
         self.path = path
         self.disk = disk
-        self.memory_bytes = cache_bytes_max  # for changed rows, cache and headers together
+        self.memory_bytes = cache_bytes_max  # the budget that changed rows and both caches share
         self.digest = 0
         self.key_count = 0  # the number of keys that exist, whether in the file or only in memory
         self.cold = False
@@ -131,7 +131,8 @@ class Store:
     # --- the table (see state/table.py) -------------------------------------------------------------------------
 
     def row(self, key: str) -> Row | None:
-        """The row of `key`, or None. Raises CorruptStore."""
+        """The row of `key`, or None if the key does not exist. Raises CorruptStore if the row in the file is
+        damaged."""
         # UNKNOWN means "look in the next place", and None means "this key does not exist". If both were None, a key
         # that was just deleted would be looked up in the file, which still has its old row.
         row = self.recent.get(key, UNKNOWN)
@@ -160,8 +161,8 @@ class Store:
         """Read the rows of `keys` with a few large queries, which is faster than one query for each key.
 
         The rows are kept until the next call of `prefetch` or `fit_memory`. They don't go into the cache, because most
-        of them are about to be replaced. A key in `overwritten` is skipped if its header is cached. Raises
-        CorruptStore.
+        of them are about to be replaced. A key in `overwritten` is skipped if its header is cached, because a put needs
+        no more (see `header`). Raises CorruptStore if a row is damaged.
         """
         wanted = set(keys).difference(self.recent)
         if self.flushing is not None:
@@ -182,7 +183,8 @@ class Store:
 
     @property
     def memory_for_changes(self) -> int:
-        """The bytes that `changed` and the row cache share: the budget, less the headers and the rows in `flushing`."""
+        """The bytes that `changed` and the row cache share: the memory budget, less the header cache and the rows that
+        the running checkpoint writes."""
         return self.memory_bytes - self._headers.size_bytes - (0 if self.flushing is None else self.flushing.bytes)
 
     def fit_memory(self) -> None:
@@ -209,7 +211,8 @@ class Store:
     def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
         """The keys in the range with their rows, in order or backwards.
 
-        The iterator reads the file lazily, so exhaust or drop it before the next change. It may raise CorruptStore.
+        The iterator reads the file lazily, so exhaust or drop it before the next change. It raises CorruptStore at a
+        damaged row.
         """
         # Each source leaves out the keys that a newer source has. Otherwise a scan would return an overwritten key
         # twice, and would still return a deleted key.
@@ -292,8 +295,8 @@ class Store:
         invariant(self._checkpoint is None, "one checkpoint at a time")
         # The log up to the last checkpoint may be gone. An older snapshot would leave a gap that no replay can fill.
         invariant(applied >= self.meta.applied, "a checkpoint doesn't go back")
-        # Later writes go to a new memtable, so the node keeps serving while the worker writes the old one. If they
-        # shared one, the effect of entry 101 could slip into the snapshot of entry 100.
+        # Later writes go to a new table of changed rows, so the node keeps serving while the worker writes the old one.
+        # If they shared one, the effect of entry 101 could slip into the snapshot of entry 100.
         self.flushing = self.changed
         self._set_changed(Memtable())
         if self.flushing.rows:
@@ -393,7 +396,7 @@ class Store:
 
     def shrink(self) -> bool:
         """Return some unused pages of the file to the operating system; for a worker thread. Returns whether to call
-        it again. Raises ReadOnly, CorruptStore or OSError."""
+        it again. See `checkpoint_writer.shrink` for the errors."""
         return not self.ending and checkpoint_writer.shrink(self._file)
 
     def pause_or_cancel(self) -> None:

@@ -48,10 +48,15 @@ if TYPE_CHECKING:
 KEY_BYTES_MAX: Final = 4096
 SHORT_KEY_LENGTH_MAX: Final = KEY_BYTES_MAX // 4  # a key of this many characters always fits, at 4 bytes each in UTF-8
 ENTRY_BYTES_MAX: Final = 16 << 20  # the size limit for one command in the log
-OPERATIONS_MAX: Final = 10_000  # the most operations in one batch, or in one branch of a txn
+# A request fails with TooLarge if it has more operations than this in a `batch` or in one branch of a txn, or more
+# conditions in its `if`.
+OPERATIONS_MAX: Final = 10_000
 RANGE_COST: Final = 4096  # `cost` counts a command on a range of keys as this many puts
-RANGES_MAX: Final = 20  # the most ranges in the conditions or in one branch of a txn; each may be slow to read
-# From this feature level on, a session keeps long replies, and the conditions of an entry read each range only once.
+# A request fails with TooLarge if its `if` tests more key ranges than this, or if one branch of a txn has more
+# operations on ranges. Each range may be slow to read.
+RANGES_MAX: Final = 20
+# From this feature level on, a session also stores replies above `sessions.REPLIES_BYTES_MAX`, and the conditions of an
+# entry read each range only once.
 LIMITS_LEVEL: Final = 2
 # From this feature level on, a write in a session can name the write that must be applied before it.
 ORDER_LEVEL: Final = 3
@@ -99,9 +104,10 @@ Prepared = tuple[bytes, "Command"]
 
 
 def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) -> Prepared:
-    """Check a write request, and return its log entry and its command. Raises BadRequest and TooLarge.
+    """Check a write request, and return its log entry and its command.
 
-    `user` is the id of the user who sent it, or 0 for a client with all rights. `level` is the cluster's feature level.
+    Raises BadRequest if the request is malformed, and TooLarge if it exceeds a limit of this module. `user` is the id
+    of the user who sent it, or 0 for a client with all rights. `level` is the cluster's feature level.
     """
     op = request.get("op")
     prepare_op = _PREPARE.get(op) if type(op) is str else None
@@ -125,7 +131,8 @@ def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) ->
 
 
 def prepare_read(request: dict[str, Any]) -> Command:
-    """Check a get, scan or count. Returns the command, for `kv.answer`. Raises BadRequest and TooLarge."""
+    """Check a get, scan or count. Returns the command, for `kv.answer`. Raises BadRequest if the request is malformed,
+    and TooLarge if a key is too long."""
     op = request.get("op")
     if op == "get":
         return ["get", _key(request)]
@@ -188,7 +195,7 @@ def removes(command: Command) -> bool:
 
 
 def cost(command: Command) -> int:
-    """Estimate how long it takes to apply `command`. The unit is the time of one plain put."""
+    """Estimate how long it takes to apply `command`. The unit is the time of one put without options."""
     match command:
         case ["put", _, _, options] | ["delete", _, options]:
             return cost(["txn", options.get("if", ()), (), ()]) + 1
@@ -231,7 +238,8 @@ def written_keys(commands: Sequence[Command]) -> set[str]:
 
 
 def overwritten_keys(commands: Sequence[Command]) -> set[str]:
-    """The keys that `commands` write with plain puts. Puts inside a batch, a txn or a session are not included."""
+    """The keys that `commands` write with puts that have no options. Puts inside a batch, a txn or a session are not
+    included."""
     writes = [command[INNER] if command[OP] == "as" else command for command in commands]
     return {write[KEY] for write in writes if write[OP] == "put" and len(write) == PLAIN_PUT_LENGTH}
 
@@ -250,7 +258,7 @@ def prefix_end(prefix: str) -> str | None:
 
 
 def _refuse_useless(request: dict[str, Any]) -> None:
-    """Raise BadRequest if the request has a field that would have no effect."""
+    """Raise BadRequest if the request has an `if`, `lease`, `client` or `seq` that its operation would ignore."""
     for field, (ops, refusal) in _REFUSED_BY.items():
         if request.get(field) is not None and request["op"] in ops:
             raise BadRequest(refusal)

@@ -44,10 +44,11 @@ is 0 for a write outside of sessions. `at_ms` is the leader's time of day, in mi
 RECORD_REV: Final = 0
 RECORD_KEY: Final = 1
 
-CHANGE_BYTES: Final = 300  # about what a change takes in memory besides its key and value
+CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
 HISTORY_LIMIT_MAX: Final = 1000
-# A read at a past revision may examine this many changes, which takes about 0.15 s if they are in the file.
+# A read at a past revision searches the history forwards and then backwards. It fails with TooLarge if either search
+# needs more changes than this. Reading so many from the snapshot file takes about 0.15 s.
 LOOKED_AT_MAX: Final = 5000
 
 _first = attrgetter("first")
@@ -74,15 +75,15 @@ class Extract:
 
 
 class StoredHistory(Protocol):
-    """The changes that checkpoints have written. The `Store` has them."""
+    """The part of the history that checkpoints have written to the snapshot file. `Store` implements this."""
 
     @property
     def history_span(self) -> tuple[int, int]:
         """Two revisions `(after, upto)`. All changes with `after < revision <= upto` are stored."""
 
     def history(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
-        """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises CorruptStore, and
-        Compacted if a checkpoint has dropped some of them meanwhile."""
+        """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises CorruptStore if
+        they are damaged, and Compacted if a checkpoint has dropped some of them meanwhile."""
 
 
 def _within(records: Iterator[Record], start: str, end: str | None) -> Iterator[Record]:
@@ -179,8 +180,8 @@ class History:
     def records(self, after: int, start: str = "", end: str | None = None) -> Iterator[Record]:
         """The changes after the revision `after` of the keys from `start` up to but not including `end`, in order.
 
-        `after` must not be below `floor`. The iterator is valid until the next batch. Raises Compacted if the file is
-        damaged.
+        `after` must not be below `floor`. The iterator is valid until the next batch is applied. Raises Compacted if
+        the file is damaged.
         """
         if after < self.base and self.stored is not None:
             yield from self._read(after, self.base, start, end, reverse=False)
@@ -217,7 +218,8 @@ class History:
 
     def answer(self, table: Table, command: Command, applied: int) -> bytes:
         """The reply to a read, from `prepare_history` or from `commands.prepare_read`. `applied` is the last revision
-        of `table`. Raises BadRequest and Compacted."""
+        of `table`. Raises BadRequest for a read at a future revision, Compacted if the history that it needs was
+        dropped, and TooLarge if it exceeds LOOKED_AT_MAX."""
         op = command[OP]
         if op not in ("history", "at"):
             return answer(table, command, applied)
@@ -357,8 +359,8 @@ def _change_json(record: Record) -> bytes:
 
 
 def prepare_history(request: dict[str, Any]) -> Command:
-    """Check a `history`, or another read with a `rev`. `History.answer` answers the command. Raises BadRequest and
-    TooLarge."""
+    """Check a `history`, or another read with a `rev`. `History.answer` answers the command. Raises BadRequest if
+    the request is malformed, and TooLarge if a key is too long."""
     if request.get("op") != "history":
         return ["at", whole(request, "rev", 0), prepare_read(request)]
     limit = whole(request, "limit", 1, HISTORY_LIMIT_MAX, HISTORY_LIMIT)

@@ -50,8 +50,8 @@ _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<"
 
 Change = tuple[int, str, Row | None, Row | None, int]
 """One change to one key: `(rev, key, new row, old row, session)`. The new row is None for a deletion, the old row is
-None for a new key, and the session is 0 for a write outside of sessions. After a plain put, the old row may be only a
-`Table.header`."""
+None for a new key, and the session is 0 for a write outside of sessions. After a put without options, the old row may
+lack its value and revision (see `Table.header`)."""
 
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
 OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
@@ -59,15 +59,24 @@ OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
 # Every member applies every entry on its event loop, so one slow entry would stall all members at once. These limits
 # bound the work. They count rows and bytes, not seconds, so that all members refuse the same entries.
 COUNTER_DIGITS_MAX: Final = 100  # `incr` refuses a stored integer with more digits
-REPLY_BYTES_MAX: Final = 16 << 20  # the total size of the results of one txn
-TXN_ROWS_MAX: Final = 20_000  # the rows that a txn's range operations may read; its conditions may read as many again
+# A txn whose results add up to more bytes than this is undone, and fails with TooLarge.
+REPLY_BYTES_MAX: Final = 16 << 20
+# A txn fails with TooLarge if its scans, counts and range deletions read more rows than this in total. The range
+# conditions of an entry have a separate limit of the same size.
+TXN_ROWS_MAX: Final = 20_000
 SCANNED_ROW_WORK: Final = 8  # each row that a scan returns counts as this many rows against TXN_ROWS_MAX
-COMPARED_BYTES_MAX: Final = 16 << 20  # the total size of the values that the conditions of one entry may read
-BATCH_COMPARED_BYTES_MAX: Final = 32 << 20  # the same for a whole batch, which a node applies without a break
+# An entry fails with TooLarge if its conditions examine more bytes of stored values than this.
+COMPARED_BYTES_MAX: Final = 16 << 20
+# A node applies a batch of log entries without a break. Once the conditions in a batch have examined more bytes of
+# values than this, its remaining entries with conditions fail with Overloaded.
+BATCH_COMPARED_BYTES_MAX: Final = 32 << 20
 DELETED_ROWS_MAX: Final = 2000  # one delete_range entry deletes at most this many keys
 DELETED_BYTES_MAX: Final = 4 << 20  # a delete_range entry also stops once its deleted values exceed this size
-SCAN_BYTES_MAX: Final = 4 << 20  # the total size of the items that one scan returns
-BATCH_REPLY_BYTES_MAX: Final = 32 << 20  # the total size of the replies to one batch, which every node builds
+# A scan stops with `more: true` before its items exceed this many bytes. It returns its first item at any size.
+SCAN_BYTES_MAX: Final = 4 << 20
+# Every node builds the replies to a batch of log entries. Once they exceed this many bytes in total, the batch's
+# remaining txns and conditional writes fail with Overloaded.
+BATCH_REPLY_BYTES_MAX: Final = 32 << 20
 SMALL_REPLY_BYTES: Final = 4 << 10  # a reply up to this size does not count against BATCH_REPLY_BYTES_MAX
 
 
@@ -156,7 +165,8 @@ class StateMachine:
             if begins_cluster(batch):
                 # This cluster was restored from a backup, and the old cluster may have run on after that backup. It may
                 # have answered writes that the sessions here don't know, so they can't recognize retries and are
-                # closed. It may also have answered keepalives, so overdue leases get their full ttl again.
+                # closed. It may also have answered keepalives, so leases that were about to expire get their full ttl
+                # again.
                 self.sessions.expire(list(self.sessions.last_uses()))
                 self.leases.renew(list(self.leases.overdue))
                 self._digest_records()
@@ -176,7 +186,8 @@ class StateMachine:
         return replies
 
     def _digest_records(self) -> None:
-        """Add the changes of the system records to the digest."""
+        """Update the table's digest (its checksum) for the changes to sessions, leases and users since the last
+        call."""
         table = self.table
         table.digest = (table.digest + table.system_records.growth) & DIGEST_MASK
         table.system_records.growth = 0
@@ -190,8 +201,8 @@ class StateMachine:
         # This is the hot path, and locals are quicker than attributes.
         table = self.table
         recent = table.recent
-        # A part of an entry may be undone, and that needs the whole old row. A plain put that is an entry of its own
-        # never fails, so the header is enough.
+        # A command inside an entry may be undone, and that needs the whole old row. A put without options that is an
+        # entry of its own never fails, so it needs only `created`, the version and the checksum: the row's header.
         row_of = table.header if step else table.row
         put = table.put
         quote = encode_string
@@ -211,8 +222,8 @@ class StateMachine:
                     command = command[INNER]  # once it is allowed, a plain put does not depend on its user
                     op = "put"
                 if op == "put" and len(command) == PLAIN_PUT_LENGTH:
-                    # This branch does the work of `_put` and `_change` inline, because most writes are plain puts. It
-                    # replaces a recently changed row directly in `recent`, which saves a third of the time.
+                    # This branch does the work of `_put` and `_change` inline, because most writes are puts without
+                    # options. It replaces a recently changed row directly in `recent`, which saves a third of the time.
                     _, key, value = command
                     if type(value) is not bytes:
                         value = quote(value) if type(value) is str else encode(value)
@@ -272,15 +283,15 @@ class StateMachine:
             return failure(error)
 
     def _charge_reply(self, op: str, reply: bytes) -> None:
-        """Count a reply above SMALL_REPLY_BYTES against the size limits. Raises TooLarge or Overloaded, and the command
-        is then undone."""
+        """Count a reply above SMALL_REPLY_BYTES against the size limits. Raises TooLarge if a session can't store it,
+        and Overloaded if the batch's replies exceed BATCH_REPLY_BYTES_MAX. The command is then undone."""
         if op == "user_allow":
             return  # `_undo` can't restore a user's rights, so this reply must not be refused
         if self._client and self._level < LIMITS_LEVEL:
             check_reply(reply)
         elif op not in WRAPPERS:
-            # A wrapper passes on the reply of its inner command, which was counted already. Refusing it now could also
-            # undo a write that a session has just recorded as done.
+            # A `level`, `as` or `once` passes on the reply of its inner command, which was counted already. Refusing it
+            # now could also undo a write that a session has just recorded as done.
             self._spend_reply_budget(len(reply))
 
     def _spend_reply_budget(self, reply_bytes: int) -> None:
@@ -365,7 +376,8 @@ class StateMachine:
         return b'{"ok":true%b,"deleted":%d,"rev":%d}' % (applied, old is not None, rev)
 
     def _delete_range(self, rev: int, command: Command) -> bytes:
-        """Delete the first keys of a range. The reply says in `next` where the next entry should continue."""
+        """Delete the keys of a range until DELETED_ROWS_MAX or DELETED_BYTES_MAX is reached. The reply's `next` is the
+        first key that is left, or null if the whole range is deleted."""
         _, start, end = command
         found: list[tuple[str, Row]] = []
         size = 0
@@ -382,7 +394,8 @@ class StateMachine:
         return b'{"ok":true,"deleted":%d,"next":%b,"rev":%d}' % (len(found), following, rev)
 
     def _delete_whole_range(self, rev: int, command: Command) -> tuple[bytes, int]:
-        """Delete a range as a part of a transaction. Returns the reply and the number of deleted keys."""
+        """Delete a range as a part of a transaction. Returns the reply and the number of deleted keys. Raises TooLarge
+        if the range exceeds DELETED_ROWS_MAX or DELETED_BYTES_MAX."""
         reply = decode_trusted(self._delete_range(rev, command))
         if reply.pop("next") is not None:
             raise TooLarge(
@@ -460,7 +473,7 @@ class StateMachine:
 
     def lease_owner(self, user: int) -> int | None:
         """Whose leases `user` may see, renew and revoke: its own (the result is `user`), or everybody's (None) if it
-        has all rights. Raises Unauthorized."""
+        has all rights. Raises Unauthorized if the user was removed."""
         return None if not user or self.users.require(user).rights.is_admin else user
 
     def _is_allowed_plain_put(self, command: Command) -> bool:
@@ -531,8 +544,8 @@ class StateMachine:
         reply = self.sessions.recall(client, seq, rev, self._owner)
         if reply is None:
             for earlier_client, earlier_seq in after:  # at most one
-                # Suppose the client sent x=1 and then x=2, but the first write was refused or lost. If x=2 were applied
-                # now, the retry of x=1 would overwrite it.
+                # Suppose the client sent x=1 and then x=2, but the first write was lost, or refused as `overloaded`. If
+                # x=2 were applied now, the retry of x=1 would overwrite it.
                 if not self.sessions.has_applied(earlier_client, earlier_seq, self._owner):
                     raise Overloaded(
                         "The write before this one is missing, so nothing was done; send both.", resend=True
@@ -635,7 +648,8 @@ class _ConditionReader:
         self._decoded: dict[str, Any] = {}
 
     def decoded(self, key: str, row: Row) -> Any:
-        """The decoded value of `row`, the row of `key`. Raises TooLarge."""
+        """The decoded value of `row`, the row of `key`. Raises TooLarge once the values examined so far exceed
+        COMPARED_BYTES_MAX."""
         if key not in self._decoded:
             self.bytes += len(row[VALUE])
             if self.bytes > COMPARED_BYTES_MAX:
@@ -647,7 +661,8 @@ class _ConditionReader:
         return self._decoded[key]
 
     def of_range(self, table: ReadableTable, condition: dict[str, Any]) -> int:
-        """The number that a range `condition` tests: the count of keys, or their highest revision. Raises TooLarge."""
+        """The number that a range `condition` tests: the count of keys, or their highest revision. Raises TooLarge once
+        the conditions have examined more than TXN_ROWS_MAX rows or COMPARED_BYTES_MAX bytes."""
         bounds = condition["start"], condition["end"]
         if bounds not in self._ranges or self._level < LIMITS_LEVEL:
             self._ranges[bounds] = self._examine(table, *bounds)
@@ -731,7 +746,8 @@ def json_equal(a: Any, b: Any) -> bool:
 
 
 def answer(table: ReadableTable, command: Command, rev: int) -> bytes:
-    """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`. Raises CorruptStore."""
+    """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`. Raises CorruptStore if a
+    stored row is damaged."""
     op = command[OP]
     if op == "get":
         return get_reply(command[KEY], table.row(command[KEY]))

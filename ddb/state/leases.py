@@ -25,7 +25,8 @@ from ddb.state.system_records import SystemRecords
 from ddb.wire import decode_trusted
 
 LEASES_MAX: Final = 100_000
-KEYS_MAX: Final = 10_000  # the most keys on one lease; a single entry must be able to delete them all
+# Attaching more keys than this to one lease fails with TooLarge, because a single log entry must delete them all.
+KEYS_MAX: Final = 10_000
 
 _KIND: Final = "lease/"
 _KEY_KIND: Final = "leased/"
@@ -68,7 +69,8 @@ class Leases:
         return len(self.ttl_ms)
 
     def grant(self, rev: int, ttl_ms: int, owner: int = 0) -> None:
-        """Create a lease whose id is `rev`, the revision of the entry that grants it. Raises Overloaded."""
+        """Create a lease whose id is `rev`, the revision of the entry that grants it. Raises Overloaded if there are
+        LEASES_MAX leases, or if the user `owner` holds more leases than remain free."""
         if owner and self._counts[owner] > LEASES_MAX - len(self.ttl_ms):
             raise Overloaded(f"You have {self._counts[owner]} leases, and fewer are left for all others; revoke some.")
         if len(self.ttl_ms) >= LEASES_MAX:
@@ -84,8 +86,8 @@ class Leases:
             raise unknown_lease(lease)
 
     def note_time(self, clock_ms: int, overdue: list[list[int]], renewed: list[int]) -> None:
-        """Apply a `lease_time` entry: set the lease clock, and record which leases are overdue or renewed. Some of its
-        leases may have been revoked since it was proposed."""
+        """Apply a `lease_time` entry: set the replicated lease clock, and record which leases are `overdue` (their
+        keepalives have stopped) or `renewed`. Some of its leases may have been revoked since it was proposed."""
         self.clock_ms = clock_ms
         self._records.set(_CLOCK, b"%d" % clock_ms)
         for lease, end_ms in overdue:
@@ -134,7 +136,8 @@ class Leases:
         return len(self._keys.get(lease, ()))
 
     def attach(self, key: str, lease: int) -> int:
-        """Attach `key` to `lease`, or to none if that is 0. Returns the lease that it had before. Raises TooLarge."""
+        """Attach `key` to `lease`, or to none if that is 0. Returns the lease that it had before, or 0. Raises TooLarge
+        if `lease` has KEYS_MAX keys already."""
         old = self.of.get(key, 0)
         if old == lease:
             return old

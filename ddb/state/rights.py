@@ -36,7 +36,7 @@ _NEEDED: Final[Mapping[Who, tuple[str, ...]]] = {
     Who.MONITORS: (METRICS,),
     Who.ADMINISTRATORS: (ADMIN,),
 }
-"""The rights that an operation needs if it does not depend on keys."""
+"""The rights needed for an operation that names no keys, by who may use that operation."""
 
 
 class Range(NamedTuple):
@@ -108,7 +108,7 @@ class Rights:
 
     @property
     def is_admin(self) -> bool:
-        """Whether everything is allowed."""
+        """Whether the user has the right `admin`, which allows every operation on every key."""
         return self.by_prefix.get("") == ADMIN
 
     def check(self, command: Command) -> None:
@@ -138,7 +138,8 @@ class Rights:
                 )
 
     def cover(self, range: Range) -> bool:
-        """Whether all of `range` is allowed."""
+        """Whether the user may read all keys in `range`, or write them if `range.writes`. A single prefix must cover
+        the whole range; two adjacent prefixes don't add up."""
         start, end, writes = range
         if self.is_admin or (end is not None and end <= start):  # an empty range needs no right
             return True

@@ -30,9 +30,12 @@ from ddb.state.system_records import SystemRecords
 from ddb.wire import decode_trusted
 
 SESSIONS_MAX: Final = 10_000
-REPLIES_MAX: Final = 64  # the most replies that one session stores
-REPLIES_BYTES_MAX: Final = 32 << 10  # their total size; the newest reply is stored even if it is larger
-LONG_REPLIES_BYTES_MAX: Final = 64 << 20  # the total size of the long replies of all sessions
+REPLIES_MAX: Final = 64  # a session that stores this many replies drops the one with the lowest seq for a new one
+# A session drops old replies to keep its stored replies within this many bytes. A single reply above this size is
+# called *long*, and is then the only one that its session stores.
+REPLIES_BYTES_MAX: Final = 32 << 10
+# If the long replies of all sessions add up to more bytes than this, the least recently used ones are dropped.
+LONG_REPLIES_BYTES_MAX: Final = 64 << 20
 
 _KIND: Final = "session/"
 
@@ -94,7 +97,8 @@ class Sessions:
         return len(self._sessions) > SESSIONS_MAX * 9 // 10 or bool(owner and self._counts[owner] > share * 9 // 10)
 
     def open(self, rev: int, owner: int = 0) -> None:
-        """Open a session whose id is `rev`, the revision of the entry that opens it. Raises Overloaded."""
+        """Open a session whose id is `rev`, the revision of the entry that opens it. Raises Overloaded if there are
+        SESSIONS_MAX sessions, or if the user `owner` has used up its quota."""
         # A user who holds more sessions than remain free gets no more, so one faulty program can't take all of them.
         if owner and self._counts[owner] > SESSIONS_MAX - len(self._sessions):
             raise Overloaded(f"You have {self._counts[owner]} sessions, and fewer are left for all others; close some.")
@@ -184,7 +188,7 @@ class Sessions:
         self._save(client, session)
         while self._long_bytes > LONG_REPLIES_BYTES_MAX:
             oldest = next(iter(self._long))
-            self._forget_lowest(oldest, self._sessions[oldest])  # a long reply is its session's only one
+            self._forget_lowest(oldest, self._sessions[oldest])  # a session with a long reply stores no other
             self._save(oldest, self._sessions[oldest])
 
     def _forget_lowest(self, client: int, session: Session) -> None:
@@ -194,8 +198,8 @@ class Sessions:
         self._records.set(f"{_KIND}{client}/{lowest}", None)
 
     def _count_long(self, client: int, size: int) -> None:
-        """Update the accounting of long replies, now that the session `client` stores `size` bytes. If it has a long
-        reply, that reply becomes the most recently used, and so the last to be dropped."""
+        """Update the accounting of long replies (above REPLIES_BYTES_MAX), now that the session `client` stores `size`
+        bytes. If it has a long reply, that reply becomes the most recently used, and so the last to be dropped."""
         self._long_bytes -= self._long.pop(client, 0)
         if size > REPLIES_BYTES_MAX:
             self._long[client] = size

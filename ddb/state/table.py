@@ -41,7 +41,7 @@ def checksum(key: str, value: bytes, rev: int, created: int, version: int) -> in
 
 
 class ReadableTable(Protocol):
-    """Rows in the order of their keys. Every read may raise CorruptStore.
+    """Rows in the order of their keys. A read raises CorruptStore if it finds damaged data.
 
     A range includes `start` and excludes `end`. If `end` is None, the range has no upper bound.
     """
@@ -71,7 +71,8 @@ class Table(ReadableTable, Protocol):
     removes a key in this dict."""
 
     cold: bool
-    """Whether rows came from the disk lately, so that a `prefetch` is likely to save time."""
+    """Whether the last `prefetch`, or a read since then, needed rows that were not in memory. If so, the next
+    `prefetch` is likely to save time."""
 
     def header(self, key: str) -> Row | None:
         """A cheaper form of `row`, in which only `created`, the version and the checksum are sure to be right. A put

@@ -35,7 +35,7 @@ class User:
 
 
 class Users:
-    """All users, kept in `records`."""
+    """All users. Each change is also written to `records`, so that it reaches the snapshot."""
 
     def __init__(self, records: SystemRecords) -> None:
         self._records = records
@@ -44,7 +44,7 @@ class Users:
         self._replace({user.id: user for user in sorted(users, key=lambda user: user.id)})
 
     def named(self, name: str) -> User:
-        """The user `name`. Raises BadRequest."""
+        """The user `name`. Raises BadRequest if there is none."""
         user = next((user for user in self.by_id.values() if user.name == name), None)
         if user is None:
             raise BadRequest(f"There is no user {name!r:.80}; `ddb user list` shows all.")
@@ -62,7 +62,8 @@ class Users:
         return user
 
     def add(self, id: int, name: str, token_hash: str, allow: dict[str, str]) -> None:
-        """Add a user. Adding the same name and token again changes nothing. Raises BadRequest and Overloaded."""
+        """Add a user. Adding the same name and token again changes nothing. Raises BadRequest if the name is taken with
+        another token, and Overloaded if there are USERS_MAX users."""
         known = next((user for user in self.by_id.values() if user.name == name), None)
         if known is not None and known.token_hash != token_hash:
             raise BadRequest(f"There is a user {name!r} already; remove it first, or choose another name.")

@@ -21,14 +21,15 @@ from ddb.storage.disk import Disk
 
 BALLAST_BYTES: Final = 32 << 20  # enough for the largest write, plus other writes that are in flight with it
 LAST_SHARE: Final = 32  # 1/32 of the ballast is always kept, so that the node can start again
-LOW_SHARE: Final = 4  # with less than 1/4 of the ballast left, the node refuses even deletions
+LOW_SHARE: Final = 4  # with less than 1/4 of BALLAST_BYTES still reserved, the node refuses even deletions
 
 
 class Ballast:
     """The ballast file at `path`. It reserves no space until `take` is called. Any thread may call the methods."""
 
     def __init__(self, disk: Disk, path: Path, size_bytes: int = BALLAST_BYTES) -> None:
-        """Open the file, and release its space, because the start may need it. Raises OSError."""
+        """Open the file, and release its space, because a node that starts on a full disk needs some. Raises
+        OSError."""
         self.size_bytes = size_bytes
         self.held_bytes = 0
         self.lent_bytes = 0
@@ -40,14 +41,16 @@ class Ballast:
 
     @property
     def free_space(self) -> FreeSpace:
-        """The kinds of writes that the disk has space for."""
+        """The writes that the disk has space for: all if the ballast has its full size, only removals if at least a
+        quarter of it is left, and otherwise none."""
         own_bytes = self.held_bytes + self.lent_bytes
         if own_bytes >= self.size_bytes:
             return FreeSpace.EVERYTHING
         return FreeSpace.REMOVALS if own_bytes * LOW_SHARE >= self.size_bytes else FreeSpace.NOTHING
 
     def give(self) -> bool:
-        """Release half of the held space, because a write ran out of it. Returns whether to try the write again."""
+        """Release half of the reserved space, because a write found the disk full. Returns whether to try the write
+        again."""
         return self._shrink_to(self.held_bytes // 2) > 0
 
     def lend(self, grows: bool) -> None:
@@ -83,7 +86,8 @@ class Ballast:
             self.lent_bytes = 0
 
     def close(self) -> None:
-        """Close the file. It keeps its size, so that the next start can use the space. May be called twice."""
+        """Close the file. It keeps its size, so that the node can release that space when it restarts. May be called
+        twice."""
         with self._lock:
             handle = self._handle
             self._handle = None

@@ -31,18 +31,20 @@ from ddb.storage.sqlite_snapshot import Meta, errors, translated
 
 logger = logging.getLogger(__name__)
 
-KEYS_AT_ONCE: Final = 512  # how many keys are written between two pauses
-RUN_KEYS: Final = 2048  # how many keys are sorted between two pauses, which takes under a millisecond
+KEYS_AT_ONCE: Final = 512  # the worker writes this many keys, and then pauses so that the event loop can run
+RUN_KEYS: Final = 2048  # the worker sorts this many keys, in under a millisecond, and then pauses
 SAMPLED_EVERY: Final = 64
 COPIED_AT_ONCE: Final = 32  # rows copied to a new file in one step; few, because their values may be large
-WRITER_CACHE_KIB: Final = 4 << 10  # the keys come in order, so few pages are needed twice
-UNUSED_PAGES_MIN: Final = 256  # `shrink` leaves this many free pages (1 MiB) for the next checkpoint
+# SQLite's page cache for a checkpoint. It can be small, because sorted keys seldom need the same page twice.
+WRITER_CACHE_KIB: Final = 4 << 10
+# `shrink` does nothing if the file has at most this many free pages (1 MiB), which the next checkpoint can reuse.
+UNUSED_PAGES_MIN: Final = 256
 SHRINK_PAGES: Final = 512  # how many pages one call of `shrink` returns to the operating system
 
 
 class Checkpoint:
     """A running checkpoint. It writes the changed `rows`, the system `records` and an `extract` of the history to
-    `file`, as the state `meta`. It also brings the `headers` of these rows up to date.
+    `file`, as the state `meta`. It also updates these rows in the header cache `headers`.
 
     It calls `pause_or_cancel()` every few hundred rows, which may raise to cancel it. On a full disk it calls
     `lend_space(grows)`, which may free some of the ballast (ballast.py).
@@ -76,8 +78,9 @@ class Checkpoint:
     def write(self) -> None:
         """Write the rows and the state in one transaction, durably; for a worker thread.
 
-        On a full disk, this borrows space from the ballast and tries again. Deleting keys must free space, but SQLite
-        needs space to delete them. So the last attempt writes the remaining rows to a `new` file instead.
+        On a full disk, this borrows reserved space (ballast.py) and tries again. Deleting keys must free space, but
+        SQLite needs space to delete them. So unless the number of keys grows, the last attempt writes all remaining
+        rows to a `new` file instead.
 
         Raises ReadOnly if the disk is full. The caller then abandons the checkpoint, and a later one may succeed.
         Raises CorruptStore or OSError if the file can't be used any more.
@@ -144,7 +147,7 @@ class Checkpoint:
         logger.info("%r written to a new file of at most %d pages", self, old_pages)
 
     def _write_changes(self, connection: sqlite3.Connection, writer: RowWriter, extract: Extract) -> None:
-        """Write what has changed, inside the open transaction, and commit it."""
+        """Write the changed rows and system records, the history and `meta` in the open transaction, and commit it."""
         for keys in sorted_keys(self._rows):
             self._pause_or_cancel()
             self._headers.update(keys, self._rows)
@@ -158,7 +161,8 @@ class Checkpoint:
 
 def shrink(file: SnapshotFile) -> bool:
     """Return some unused pages of the file to the operating system; for a worker thread. It takes a few milliseconds.
-    Returns whether to call it again. Raises ReadOnly, CorruptStore or OSError."""
+    Returns whether to call it again. Raises ReadOnly if the disk is full or the file is locked, CorruptStore if the
+    file is damaged, and OSError if the disk fails."""
     with errors(file.path), closing(sqlite_snapshot.connect(file.disk, file.path)) as connection:
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         (unused,) = connection.execute("PRAGMA freelist_count").fetchone()

@@ -37,10 +37,11 @@ from ddb.storage.ballast import BALLAST_BYTES, Ballast
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, read_file, remove_database, replace_durably
 
 FORMAT: Final = 2  # the version of the directory's layout and files
+# identity.json lists the ids of this many of the node's latest starts (runs of its process), and drops older ones.
 STARTS_MAX: Final = 50
 RESTORING: Final = {"restoring": True}
-"""The value of `Identity.founding` while `ddb restore` writes the snapshot. If a start finds this value, the restore
-was interrupted, and the unfinished snapshot is removed."""
+"""The value of `Identity.founding` while `ddb restore` writes the snapshot. If a starting node finds this value, the
+restore was interrupted, and the unfinished snapshot is removed."""
 START_ANEW: Final = (
     "Restore that file. If the other members have a majority without this node, move the whole directory away instead, "
     "and start the node again: it joins as a new member."
@@ -60,7 +61,7 @@ HOST_FILES: Final = frozenset(
         "admin.ddb",
     }
 )
-"""Files that are not data, and stay if the data is set aside."""
+"""Files that hold no replicated data. They stay in place when `set_aside` moves the rest into a folder."""
 START: Final = re.compile(r"[0-9]{1,9}-[\w.]{1,16}")
 
 log = logging.getLogger(__name__)
@@ -72,16 +73,18 @@ class CorruptIdentity(StartupError):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The content of identity.json. cluster/incarnations.py explains what `starts` are for."""
+    """The content of identity.json. A *start* is one run of a node's process. Members compare the ids of their starts
+    to detect a data directory that was replaced with an old copy (cluster/incarnations.py)."""
 
     id: str
     cluster: str | None = None
     founding: dict[str, Any] | None = None  # the first configuration of the cluster, while this node is founding it
     born: bool = False  # whether the log was ever created; if so, a missing log means lost data
     starts: tuple[str, ...] = ()  # the ids of this node's latest starts
-    # For each other member: its latest known start, and its address.
+    # For each other member: the id of its latest start that this node knows of, and its address.
     seen: dict[str, tuple[str, str]] = field(default_factory=dict)
-    missing: str | None = None  # a start of this node that others saw but `starts` lacks: the data is an old copy
+    # The id of a start of this node that another member saw, but `starts` lacks. If set, the data is an old copy.
+    missing: str | None = None
     aside: str | None = None  # the folder into which old data is being moved
 
 
@@ -163,8 +166,8 @@ class DataDirectory:
         self.identity = identity
 
     def note(self, seen: dict[str, tuple[str, str]]) -> None:
-        """Remember the last start of each other member. If the write fails, the next change of the identity saves
-        it."""
+        """Save the id of each other member's latest start (run of its process), and its address. If the write fails,
+        the next change of the identity saves it."""
         try:
             self.change(seen=seen)
         except StartupError as error:
@@ -172,7 +175,8 @@ class DataDirectory:
             self.identity = replace(self.identity, seen=seen)
 
     def accept(self, start: str) -> None:
-        """Add the missed `start` to this node's list of starts, so that its data no longer counts as an old copy."""
+        """Add `start`, the id of a run of this node that its data knows nothing of, to `Identity.starts`. The data then
+        no longer counts as an old copy. This implements `--accept-outdated`."""
         *before, present = self.identity.starts
         self.change(starts=(*before, start, present), missing=None)
 

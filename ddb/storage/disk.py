@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # to wait for another program that holds a lock on the file
+DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # SQLite waits this long for a lock on the database, and then fails
 FLUSH_EVERY_S: Final = 0.01
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get Python's global lock
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -178,7 +178,7 @@ class Disk:
         """
         name = quote(os.fsencode(os.path.abspath(path)))  # a path may contain bytes that are not UTF-8
         return sqlite3.connect(
-            # With an explicit empty host, because a path such as //tmp/x would be read as one.
+            # The URI has an explicit empty host. Otherwise SQLite would take `tmp` in the path //tmp/x for a host.
             f"file://{name}?mode=rw",
             uri=True,
             isolation_level=None,

@@ -22,7 +22,8 @@ from zlib import crc32
 from ddb.state.table import CHECKSUM, CREATED, VERSION, Row, Rows
 
 BUCKET_BYTES_MAX: Final = 1024
-HEADER_BYTES_MAX: Final = 256  # a longer header is not cached, because it would push many others out
+# A header that takes more bytes than this with its key is not cached, because it would evict many others.
+HEADER_BYTES_MAX: Final = 256
 BUCKET_OVERHEAD_BYTES: Final = 120  # the memory that Python needs for a bucket, besides its content
 
 
@@ -36,7 +37,7 @@ class HeaderCache:
 
     @property
     def size_bytes(self) -> int:
-        """How much memory the headers take, about."""
+        """The estimated memory that the cache takes, in bytes."""
         return self._bytes + BUCKET_OVERHEAD_BYTES * len(self._buckets)
 
     def get(self, key: str) -> Row | None:

@@ -59,8 +59,7 @@ class Log:
     def __init__(self, directory: Path, disk: Disk | None = None, segment_bytes_max: int = 16 << 20) -> None:
         """Open the log. A new segment begins when the last one reaches `segment_bytes_max`.
 
-        Raises CorruptLog if durable records are damaged, and
-        StartupError if the directory can't be used."""
+        Raises CorruptLog if durable records are damaged, and StartupError if the directory can't be used."""
         self.hard_state = HardState()
         self.base = (0, 0)
         self.last = (0, 0)
@@ -91,7 +90,8 @@ class Log:
     # -- opening
 
     def _recover(self) -> list[Batch]:
-        """Read all segments, or create the first one. Returns the log's batches. Raises CorruptLog and OSError."""
+        """Read all segments, or create the first one. Returns the log's batches. Raises CorruptLog if a segment is
+        damaged or missing, and OSError."""
         numbers = log_segment.list_segments(self._disk, self._path)
         # The last process may have died before a new segment's name was durable. If entries went into that segment now,
         # a power cut could lose the whole file.
@@ -132,8 +132,8 @@ class Log:
         of an installed snapshot, after which the log continues (Raft §7).
         """
         self.batches = []  # free the recovered batches, which the caller needed only at the start
-        # The term goes first. A crash may keep only the start of a group, and must not leave entries of term 5 in a log
-        # whose current term is still 4.
+        # The term goes first. A crash may keep only the first records of a sync, and must not leave entries of term 5
+        # in a log whose current term is still 4.
         if hard_state is not None:
             self._waiting.append((hard_state, encode(hard_state)))
         if reset is not None:
@@ -158,7 +158,7 @@ class Log:
         self._waiting.append((record, encode(record)))
 
     def _ending_at(self, index: int) -> tuple[int, int]:
-        """The (index, term) at which the last batch ends that lies wholly at or before `index`."""
+        """Find the last batch that ends at or before `index`, and return the (index, term) of its last entry."""
         for record, _ in reversed(self._waiting):
             if isinstance(record, Batch) and record.last <= index:
                 return record.last, record.term
@@ -188,10 +188,11 @@ class Log:
             lines = encode_group([data for _, data in waiting], offset)
             active.append(self._disk, b"".join(lines), self._reserve_bytes)
         except OSError as error:
-            # This group may be missing on the disk. A later group would be acknowledged with a hole before it.
+            # These records may be missing on the disk. If the log went on, later ones would be acknowledged after a
+            # gap.
             self._unusable = str(error)
             raise
-        with self._lock:  # the group is durable, so `read` may find it from now on
+        with self._lock:  # the records are durable, so `read` may find them from now on
             for position, line in enumerate(lines):
                 record, _ = waiting[position]
                 self._register(record, offset, len(line))
@@ -258,7 +259,8 @@ class Log:
         return fresh
 
     def begin_segment(self) -> None:
-        """Put the next group into a new segment, so that older ones can be dropped soon. Any thread may call this."""
+        """Make the next `sync` write to a new segment, so that older ones can be dropped soon. Any thread may call
+        this."""
         self._is_segment_due = True
 
     def close(self) -> None:
@@ -291,7 +293,8 @@ class Log:
         raise Compacted(f"the log keeps no batch that begins at {first}; it begins at {oldest}", oldest=oldest)
 
     def last_before(self, newest_bytes: int) -> int:
-        """Skip the newest segments until they add up to `newest_bytes`, and return the last index before them."""
+        """Skip the newest segments until their sizes add up to at least `newest_bytes`, and return the index of the
+        last entry before them."""
         for segment in reversed(self.segments):
             if newest_bytes <= 0 and segment.last:
                 return segment.last[INDEX]

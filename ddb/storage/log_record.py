@@ -44,8 +44,8 @@ _BATCH = re.compile(rb'\{"first":([0-9]+),"last":([0-9]+),"term":([0-9]+),"at":(
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One record in a file. It takes the bytes from `start` up to `end`, including its line feed. `group` is the offset
-    at which its group begins, and `payload` is its JSON."""
+    """One record in a file. It takes the bytes from `start` up to `end`, including its line feed. `payload` is its
+    JSON. `group` is the offset of the first of the records that were synced together with it."""
 
     start: int
     end: int
@@ -79,7 +79,7 @@ Record = Header | HardState | Batch | Cut
 
 
 def encode_group(payloads: Sequence[bytes], start: int) -> list[bytes]:
-    """`payloads` as the lines of one group, which begins at offset `start` of a file."""
+    """Encode `payloads` as the lines of one group (the records of one fdatasync) at the offset `start` of a file."""
     group = b"%d " % start
     seed = crc32(group)
     return [b"%d %b%08x %b\n" % (len(payload), group, crc32(payload, seed), payload) for payload in payloads]
@@ -104,7 +104,8 @@ def line_at(buffer: bytes, start: int) -> Line | None:
 def lines(buffer: bytes) -> Iterator[Line]:
     """Yield the records from the beginning of `buffer`, and stop at the first one that is invalid or out of place.
 
-    A record is in place if it belongs to the same group as the previous record, or begins a new group.
+    A record is in place if it was synced together with the previous record (both name the same group), or if it names
+    its own offset, and so begins a new group.
     """
     at = 0
     group = 0
@@ -129,7 +130,7 @@ def search(buffer: bytes, start: int) -> Iterator[Line]:
 
 def encode(record: Header | HardState | Cut) -> bytes:
     """The JSON of `record`. A batch needs no encoding: it is its `data`."""
-    if isinstance(record, HardState):  # a fast path, because nearly every group has a HardState
+    if isinstance(record, HardState):  # a fast path, because nearly every sync of the log writes a HardState
         return b'%b,"commit":%d}' % (_term_and_vote(record.term, record.vote), record.commit)
     if isinstance(record, Cut):
         return wire.encode({"cut": {"index": record.index, "term": record.term}})

@@ -31,11 +31,12 @@ from ddb.errors import CorruptLog, ReadOnly
 from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, replace_durably, write_all
 from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
+# A write that grows the file also appends up to this many line feeds, the *reserve*, for later writes to overwrite.
 RESERVE_BYTES: Final = 1 << 20
 # The reserve is written in pieces of this size. Linux may cache one large write as a single unit, and each later
 # fdatasync would have to process all of it.
 RESERVE_PIECE_BYTES: Final = 64 << 10
-LARGE_WRITE_BYTES: Final = 48 << 10
+LARGE_WRITE_BYTES: Final = 48 << 10  # a write of at least this size appends no reserve
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +69,8 @@ class Segment:
         return index, term
 
     def append(self, disk: Disk, data: bytes, reserve_bytes: int) -> None:
-        """Put `data` at the end, durably, and reserve more space if it doesn't fit into the reserve.
+        """Put `data` at the end, durably, overwriting the line feeds that were reserved there. If `data` is small but
+        doesn't fit into them, `reserve_bytes` more are reserved after it.
 
         Raises ReadOnly if the disk is full. That leaves nothing behind, and the call may be repeated. Any other
         OSError leaves the file in an unknown state: it must not be written again.
@@ -86,7 +88,7 @@ class Segment:
             if error.errno not in NO_SPACE:
                 raise
             self.may_reserve = False
-            # Remove the part of the group that was written, so that recovery does not report a torn write. Some file
+            # Remove the part of `data` that was written, so that recovery does not report a torn write. Some file
             # systems need space even to truncate; then the next attempt overwrites that part.
             with contextlib.suppress(OSError):
                 disk.truncate(self.handle, self.end)
@@ -99,12 +101,12 @@ class Segment:
         self.end = end
 
     def _reserve(self, disk: Disk, start: int) -> None:
-        """Fill the file from `start` up to `reserved`."""
+        """Fill the file with line feeds from the offset `start` up to `reserved`."""
         for offset in range(start, self.reserved, RESERVE_PIECE_BYTES):
             write_all(disk, self.handle, FILL * min(RESERVE_PIECE_BYTES, self.reserved - offset), offset)
 
     def payload_at(self, disk: Disk, offset: int, line_bytes: int) -> bytes:
-        """The JSON of the record at `offset`. Raises CorruptLog if it has changed."""
+        """The JSON of the record at `offset`. Raises CorruptLog if its checksum or length is wrong."""
         line = line_at(disk.pread(self.handle, line_bytes, offset), 0)
         if line is None or line.end != line_bytes:
             raise corrupt(self.path, offset, "a record that was whole before has changed")
@@ -167,7 +169,8 @@ def list_segments(disk: Disk, directory: Path) -> list[int]:
 
 
 def recover(disk: Disk, segment: Segment, take: Callable[[Record, int, int], None], *, is_last: bool) -> None:
-    """Read the newly opened `segment`, and cut a torn group off its end. Only the last segment may have one.
+    """Read the newly opened `segment`, and truncate a final write that a crash left incomplete. Only the last segment
+    may have one.
 
     Calls `take(record, offset, line_bytes)` for each record, which raises ValueError if the record is out of place.
     Raises CorruptLog if durable bytes are damaged, and OSError.
@@ -195,7 +198,7 @@ def recover(disk: Disk, segment: Segment, take: Callable[[Record, int, int], Non
     end = segment.end
     if end == 0:  # a segment gets its name only when its header is durable
         raise corrupt(path, 0, "its header is not valid")
-    if buffer.count(FILL, end) != len(buffer) - end:  # something other than reserve follows the last valid record
+    if buffer.count(FILL, end) != len(buffer) - end:  # more than line feeds follows the last valid record
         if not is_last or any(line.group > end for line in search(buffer, end)):
             raise corrupt(path, end, "no valid record begins here")
         _log.warning(

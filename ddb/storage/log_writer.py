@@ -24,8 +24,10 @@ from ddb.protocol.messages import Batch, HardState
 from ddb.storage.log import Log
 from ddb.util.histogram import Histogram
 
-QUICK_SYNC_S: Final = 0.005  # after a sync that takes longer, saves go to the writer's thread and not in place
-SLOW_SYNCS: Final = 20  # the disk counts as quick again this many syncs after a slow one
+# After a sync that takes longer than this, the event loop stops syncing the log itself, and leaves that to the writer's
+# thread.
+QUICK_SYNC_S: Final = 0.005
+SLOW_SYNCS: Final = 20  # after this many quick syncs in a row, the event loop may sync the log itself again
 STALLED_S: Final = 3.0  # a disk that has not finished a save for so long counts as failed
 WATCH_EVERY_S: Final = 0.1
 
@@ -54,8 +56,9 @@ class LogWriter:
         self.failed = False
         self.sync_times = Histogram()
         self.free_up_space: Callable[[], bool] = lambda: False  # called on a full disk; returns whether it freed any
-        # The writer's thread calls the next two functions repeatedly while a save in place is slow, or has stalled. The
-        # event loop stays blocked until they return, so they may safely use its state.
+        # While a slow save blocks the event loop's own thread, the writer's thread calls `on_loop_held_up` repeatedly,
+        # and after STALLED_S `on_loop_stalled` instead. The event loop stays blocked until they return, so they may
+        # safely use its state.
         self.on_loop_held_up: Callable[[], None] = lambda: None
         self.on_loop_stalled: Callable[[], None] = lambda: None
         self.is_awaited = True  # the event loop sets this to say whether it must be woken when a save ends
@@ -71,7 +74,8 @@ class LogWriter:
         self._last_save_id = 0
         self._full = False
         self._slow_syncs = 0  # syncs to go until the disk counts as quick again
-        self._in_place_s: float | None = None  # how long the current save in place has taken; None if there is none
+        # How long the current save on the event loop's thread has taken, or None if there is no such save.
+        self._in_place_s: float | None = None
         self._watching = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="log-writer", daemon=True)
@@ -115,7 +119,8 @@ class LogWriter:
 
     @property
     def is_quick(self) -> bool:
-        """Whether the last syncs took so little time that the caller may wait for the next one."""
+        """Whether none of the last SLOW_SYNCS syncs took longer than QUICK_SYNC_S, so that the event loop can afford to
+        wait for the next one."""
         return not self._slow_syncs
 
     def _sync_watched(self) -> None:
@@ -127,7 +132,8 @@ class LogWriter:
                 self._in_place_s = None
 
     def _watch(self) -> None:
-        """Check whether a save in place is taking too long. The writer's thread calls this every WATCH_EVERY_S.
+        """Check whether a save on the event loop's thread is taking too long. The writer's thread calls this every
+        WATCH_EVERY_S.
 
         It adds up these intervals and reads no clock. Otherwise a process that was suspended for a while would mistake
         the pause for a stalled disk.
@@ -164,7 +170,7 @@ class LogWriter:
         try:
             while not (self._stopping.is_set() and self._queue.empty()):
                 taken = self.take()
-                if self.failed:  # a save in place has failed, so nothing more may be written
+                if self.failed:  # a save on the event loop's thread has failed, so nothing more may be written
                     return
                 while not self.sync():
                     if self._stopping.wait(self.space_retry_s):

@@ -21,11 +21,16 @@ INSERTED_MAX: Final = 64  # up to this many new keys are inserted into the sorte
 # Removed keys are purged from the sorted list after REMOVALS_MIN removals, plus one for every REMOVALS_PART keys in it.
 REMOVALS_MIN: Final = 200
 REMOVALS_PART: Final = 16
-MOVED_MAX: Final = 10_000  # rows that one call may move between dicts: about a millisecond
+# The row cache copies or evicts at most this many rows one by one, which takes about a millisecond. For more, it adopts
+# or drops a whole dict.
+MOVED_MAX: Final = 10_000
 GENERATIONS_MAX: Final = 4
-KEPT_PART: Final = 16  # the cache keeps a sixteenth of its memory, however much has changed
+# The row cache may always use 1/16 of its `bytes_max`, even if changed rows take the whole memory budget.
+KEPT_PART: Final = 16
 SLACK_PART: Final = 1024  # a cache that is over its limit shrinks to 1/1024 below it
-SLICE_KEYS: Final = 1000  # how many rows are freed between two pauses, which takes about 0.3 ms
+# A dropped dict with more rows than this is freed on a background thread. That thread frees this many rows, in about
+# 0.3 ms, and then pauses so that the event loop can run.
+SLICE_KEYS: Final = 1000
 
 UNKNOWN: Final[Any] = object()
 """The result of a look-up that misses the cache. It differs from None, which means that the key does not exist."""
@@ -148,7 +153,7 @@ class RowCache:
 
     @property
     def bytes(self) -> int:
-        """How much memory the rows take, about."""
+        """The estimated memory that the cached rows take, in bytes."""
         return sum(self._sizes)
 
     def pick(self, keys: Collection[str]) -> Rows:
@@ -178,7 +183,8 @@ class RowCache:
         self._grown()
 
     def absorb(self, memtable: Memtable) -> None:
-        """Take over all rows of `memtable`, which is newer than anything here."""
+        """Cache all rows of `memtable`, which a checkpoint has just written. They override older rows of the same
+        keys."""
         if len(memtable.rows) > MOVED_MAX:
             self._begin(memtable.rows, memtable.bytes)
         else:
@@ -197,7 +203,7 @@ class RowCache:
         self._shrink()
 
     def _begin(self, rows: Rows, size: int) -> None:
-        """Make `rows` the newest generation."""
+        """Make `rows` the newest of the cache's dicts. If there are then more than GENERATIONS_MAX, drop the oldest."""
         self._generations.insert(0, rows)
         self._sizes.insert(0, size)
         if len(self._sizes) > GENERATIONS_MAX:

@@ -27,13 +27,14 @@ from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
 
 POINT: Final = "SELECT CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key = ?"
 MANY: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key IN"
-# Enough for the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes twice as long.
+# SQLite's page cache for reads. It holds the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes
+# twice as long.
 READER_CACHE_KIB: Final = 8 << 10
 
 
 def prepare(disk: Disk, path: Path) -> None:
     """Make sure that a whole, durable database is at `path`: clean up after a crash, or create an empty one. Raises
-    StartupError and ReadOnly."""
+    StartupError if the file can't be opened or created, and ReadOnly if SQLite finds the disk full."""
     try:
         sqlite_snapshot.finish_replacement(disk, path)
         remove_database(disk, Path(f"{path}.new"))
@@ -50,7 +51,7 @@ def prepare(disk: Disk, path: Path) -> None:
 class SnapshotFile:
     """The snapshot file at `path`. `handle` is its descriptor while it is open, and `meta` its last durable checkpoint.
 
-    Every read may raise CorruptStore. `sqlite_snapshot.translated` lists the other errors.
+    A read raises CorruptStore if it finds damage. `sqlite_snapshot.translated` lists the other errors.
     """
 
     def __init__(self, path: Path, disk: Disk) -> None:
@@ -65,7 +66,8 @@ class SnapshotFile:
     def open(self, is_changed: Callable[[str], bool]) -> None:
         """Open the file and check its format. Call `close` even if this raises.
 
-        `is_changed(key)` tells whether memory has something newer for a key than the file has.
+        `is_changed(key)` tells whether memory has something newer for a key than the file has. It is registered as the
+        SQL function `changed`, so that scans can skip such keys.
         """
         # SQLite would open a write-protected file, too, and fail only at the first checkpoint. The handle must stay
         # open for as long as the connections, or they lose their locks: see Disk.database.
@@ -114,7 +116,7 @@ class SnapshotFile:
 
     def row(self, key: str) -> Row | None:
         """The row of `key`, or None."""
-        try:  # cheaper than `with errors`
+        try:  # this is the hot path, and `try` is cheaper than the context manager `errors`
             fields = self._connection.execute(POINT, (key,)).fetchone()
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
@@ -133,7 +135,7 @@ class SnapshotFile:
         return sqlite_snapshot.select_rows(self._connection, self.path, start, end, reverse, skip_changed=skip_changed)
 
     def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
-        """`fields` as a row. Raises CorruptStore if they are not what was written under `key`."""
+        """`fields` as a row. Raises CorruptStore if their checksum, which also covers `key`, is wrong."""
         if not sqlite_snapshot.is_intact(key, fields):
             raise corrupt(self.path, f"the row of {key!r} is not what was written")
         return fields
@@ -168,7 +170,8 @@ class SnapshotFile:
     # --- the history --------------------------------------------------------------------------------------------
 
     def history(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
-        """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises Compacted."""
+        """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises Compacted if a
+        checkpoint has dropped some of them."""
         low = self.meta.kept.first_id(after + 1)
         high = self.meta.kept.first_id(upto + 1)
         while found := self._changes(low, high, start, end, reverse):
@@ -181,8 +184,8 @@ class SnapshotFile:
                 low = last_id + 1
 
     def _changes(self, low: int, high: int, start: str, end: str | None, reverse: bool) -> list[tuple[int, Record]]:
-        """The next few changes; see sqlite_history.read. If a checkpoint has dropped some of them meanwhile, this
-        updates `meta` and raises Compacted."""
+        """The next few changes with `low <= id < high`; see sqlite_history.read. If a checkpoint has dropped some of
+        them meanwhile, this updates `meta` and raises Compacted."""
         connection = self._connection
         with errors(self.path):
             connection.execute("BEGIN")

@@ -28,8 +28,10 @@ INSERT: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?, CAST(? AS TEXT))"
 SELECT: Final = "SELECT id, key, created, version, client, term, at, crc, CAST(value AS BLOB) FROM history"
 TOTALS: Final = "SELECT count(*), coalesce(sum(crc), 0), coalesce(sum(size), 0) FROM history"
 CHANGE_BITS: Final = 20
-ORIGIN_STEP: Final = 1 << 42  # the origin moves once revisions are this far above it, so that ids fit into 63 bits
-CHANGE_BYTES: Final = 50  # about what a change takes besides its key and value
+# Ids are computed from `revision - origin`. If that difference reaches this value while no stored change is kept,
+# `write` raises the origin, so that ids still fit into 63 bits.
+ORIGIN_STEP: Final = 1 << 42
+CHANGE_BYTES: Final = 50  # the estimated size of one change in the file, besides its key and value
 WRITTEN_AT_ONCE: Final = 512
 READ_AT_ONCE: Final = 50
 
@@ -81,8 +83,9 @@ def read(
 
 
 def write(connection: sqlite3.Connection, extract: Extract, before: Kept, applied: int) -> Kept:
-    """Write `extract` inside the open transaction, and drop what is too old. `before` describes the history that the
-    file has so far, which ends at the revision `applied`. Returns the new summary. Raises sqlite3.Error."""
+    """Write `extract` inside the open transaction, and drop the oldest changes as its `floor` and `bytes_max` require.
+    `before` describes the history that the file has so far, which ends at the revision `applied`. Returns the new
+    summary. Raises sqlite3.Error."""
     floor = extract.floor
     count, total, _ = connection.execute(TOTALS).fetchone()
     if (count, total) != (before.change_count, before.sum):

@@ -14,10 +14,11 @@ from typing import Any, Final
 from ddb.state.table import VALUE, Row
 
 PARTS_MAX: Final = 4  # the most parts that one value is cut into
-PART_BYTES_MAX: Final = 1008  # four of them fill a page
+PART_BYTES_MAX: Final = 1008  # four parts of this size fill one 4 KiB page of SQLite
 # A key and its value stay in one row of `kv` up to this size. SQLite's limit is 1,002 bytes, which includes the other
 # columns.
 ROW_BYTES_MAX: Final = 960
+# An INSERT has one of these numbers of rows, so that sqlite3 can reuse a few compiled statements.
 STATEMENT_ROWS: Final = (512, 64, 8, 1)
 
 KV: Final = (

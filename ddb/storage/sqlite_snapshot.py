@@ -1,7 +1,7 @@
 """The snapshot file: a SQLite database with the whole state as of one log entry.
 
     kv, parts, data   each key with its row; long values are in `parts`, and `data` shows all (sqlite_rows.py)
-    ledger            the records of sessions and leases (state/system_records.py)
+    ledger            the records of sessions, leases and users (state/system_records.py)
     history           the latest changes (sqlite_history.py)
     meta              the last log entry in the file, the members then, how many keys there are, and sums of checksums
 
@@ -48,7 +48,8 @@ TABLES: Final = (KV, PARTS, DATA, META, LEDGER, HISTORY)
 SELECT: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data"
 SYNCHRONOUS: Final = "FULL"  # in WAL mode, anything less would commit without fsync
 HASHED_BYTES: Final = 256 << 10  # a file is read in pieces of this size to compute its hash
-FREE_SPACE_FACTOR: Final = 1.25  # a copy needs this many times its size in free space, to leave room for the log
+# `copy` raises ReadOnly unless the disk has this many times the snapshot's size free. That leaves room for the log.
+FREE_SPACE_FACTOR: Final = 1.25
 PAUSE_EVERY_ROWS: Final = 500
 FAILURES: Final = (sqlite3.Error, ValueError)  # a ValueError means that the data read from the file is invalid
 
@@ -62,12 +63,12 @@ class Meta:
     configuration: Configuration | None = None
     digest: int = 0
     count: int = 0
-    kept: Kept = field(default=Kept(), compare=False)  # not part of the state: another file may keep more history
+    kept: Kept = field(default=Kept(), compare=False)  # the stored history; equal states may differ in it
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A consistent copy of a snapshot file, closed, with what the receiver needs to check it."""
+    """A consistent copy of a snapshot file, closed, with the size and the SHA-256 that its receiver checks."""
 
     path: Path
     meta: Meta
@@ -188,7 +189,7 @@ def corrupt(path: Path, what: str) -> CorruptStore:
 
 @contextmanager
 def errors(path: Path) -> Iterator[None]:
-    """Translate what SQLite raises about the database at `path`."""
+    """Turn SQLite's errors about the database at `path` into those that ddb raises; `translated` lists them."""
     try:
         yield
     except FAILURES as error:
@@ -257,7 +258,8 @@ def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
 
 
 def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
-    """Read the table `meta` of the database at `path`. Raises CorruptStore, or StartupError for another format."""
+    """Read the table `meta` of the database at `path`. Raises CorruptStore if its checksum is wrong, and StartupError
+    for another format."""
     texts: dict[str, Any] = dict(connection.execute("SELECT name, value FROM meta"))
     if texts.pop("crc", None) != _meta_checksum(texts):
         raise corrupt(path, "the checksum of its table meta is wrong")
@@ -293,7 +295,7 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
-    """Whether `row`, read from a file under `key`, is what was once written there."""
+    """Whether the checksum in `row`, read from a file under `key`, matches that key and the row's other fields."""
     value, rev, created, version, crc = row
     try:
         return bool(checksum(key, value, rev, created, version) == crc)
@@ -310,8 +312,12 @@ def select_rows(
     *,
     skip_changed: bool = False,
 ) -> Iterator[tuple[str, Row]]:
-    """The rows of a range in order, or backwards, each one checked. With `skip_changed`, SQLite skips the keys for
-    which the connection's function `changed` returns true. Raises CorruptStore at the first row that is wrong."""
+    """Yield the rows of a range in the order of their keys, or backwards. Raises CorruptStore at the first row whose
+    checksum is wrong, or whose key is out of order.
+
+    With `skip_changed`, keys that have a newer row in memory are left out. That needs the SQL function `changed`, which
+    `SnapshotFile.open` registers on its connection.
+    """
     where = " WHERE key >= ?" if end is None else " WHERE key >= ? AND key < ?"
     if skip_changed:
         where += " AND NOT changed(key)"
@@ -342,7 +348,8 @@ def write_records(connection: sqlite3.Connection, records: dict[str, bytes | Non
 
 
 def select_records(connection: sqlite3.Connection, path: Path) -> Iterator[tuple[str, bytes]]:
-    """The system records in the order of their names, each one checked. Raises CorruptStore."""
+    """Yield the system records in the order of their names. Raises CorruptStore at the first record whose checksum is
+    wrong, or whose name is out of order."""
     last = ""
     with errors(path):
         for name, value, crc in connection.execute("SELECT name, CAST(value AS BLOB), crc FROM ledger ORDER BY name"):
@@ -353,10 +360,10 @@ def select_records(connection: sqlite3.Connection, path: Path) -> Iterator[tuple
 
 
 def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> Meta:
-    """Read the whole database and make sure that each row is right and that none is missing; for a worker thread.
+    """Read the whole database and check that all checksums match and that no row is missing; for a worker thread.
 
-    `pause` is called every few hundred rows, and may raise. Returns the database's `Meta`. Raises CorruptStore,
-    StartupError or OSError.
+    `pause` is called every few hundred rows, and may raise. Returns the database's `Meta`. Raises CorruptStore if the
+    file is damaged, StartupError if it can't be opened or has another format, and OSError if the disk fails.
     """
     with errors(path), closing(connect(disk, path)) as connection:
         connection.execute("BEGIN")
