@@ -151,7 +151,7 @@ def leader_of(views: Sequence[View]) -> View | None:
 
 
 def unreached_leader(views: Sequence[View]) -> View | None:
-    """The leader, if it does not answer us although the other members report a connection to it. Otherwise None."""
+    """The leader, if it gives us no status although the other members report a connection to it. Otherwise None."""
     followers = [view.status for view in views if view.status is not None and view.status.get("leader")]
     if not followers or leader_of(views) is not None:
         return None
@@ -162,7 +162,7 @@ def unreached_leader(views: Sequence[View]) -> View | None:
 
 
 def survives(leader: View | None) -> int | None:
-    """How many more voters may fail before writes stop."""
+    """How many more voters may fail without stopping writes, as the `leader` reports it. None if that is unknown."""
     found = (leader.status or {}).get("survives") if leader else None
     return found if type(found) is int else None
 

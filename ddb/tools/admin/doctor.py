@@ -18,19 +18,20 @@ from ddb.errors import DdbError, Forbidden, WrongCluster
 from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
 
-CLOCKS_S: Final = 1.0  # how far the clocks of two members may differ
-FSYNC_S: Final = 0.1  # a longer fsync of the log is slow
+CLOCKS_S: Final = 1.0  # two members are reported if their clocks differ by more than this
+FSYNC_S: Final = 0.1  # an fsync of the log counts as slow if it takes longer than this
 # A disk is reported as slow if more than this many fsyncs were slow, and also more than 1 in 100.
 FSYNCS_SLOW: Final = 10
-FREE_BYTES: Final = 256 << 20  # a disk should have this much free space, plus room for a copy of the snapshot
-BACKUP_S: Final = 48 * 3600.0  # how old the last backup may be
+# A disk is reported if its free space is less than this, plus room for a copy of the node's snapshot.
+FREE_BYTES: Final = 256 << 20
+BACKUP_S: Final = 48 * 3600.0  # the last backup is reported as too old after this time
 
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """The answers of one member."""
+    """The status and the metrics of one member, which the checks examine."""
 
     name: str
     status: Mapping[str, Any]
@@ -44,7 +45,7 @@ Finding = tuple[str, str]
 
 
 def examine(views: Sequence[View]) -> list[Finding]:
-    """Run all checks on the cluster whose members are `views`."""
+    """Fetch the metrics of each member in `views` that has answered, and return what the checks find."""
     with ThreadPoolExecutor(cluster_status.ASKED_AT_ONCE_MAX, "examine") as pool:
         members = list(pool.map(ask, [view for view in views if view.status is not None]))
     return findings(views, members)
@@ -58,7 +59,7 @@ def findings(views: Sequence[View], members: Sequence[Member]) -> list[Finding]:
 
 
 def ask(view: View) -> Member:
-    """Ask a member for its metrics."""
+    """Ask a member for its metrics, and compare its clock with ours. If the request fails, the metrics are empty."""
     text = ""
     refusal = ""
     began_at = time.time()

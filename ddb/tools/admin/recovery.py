@@ -47,13 +47,13 @@ class OwnersDisk(Disk):
     so that the user who runs the node can still use it."""
 
     def open(self, path: Path) -> int:
-        """Open `path`, as `Disk.open` does."""
+        """Like `Disk.open`. If run as root, it also gives the file to the owner of its directory."""
         handle = super().open(path)
         _give_to_owner(path)
         return handle
 
     def make_directory(self, path: Path) -> None:
-        """Make `path`, as `Disk.make_directory` does."""
+        """Like `Disk.make_directory`. If run as root, it also gives a new directory to the owner of its parent."""
         is_new = not path.exists()
         super().make_directory(path)
         if is_new:
@@ -69,7 +69,8 @@ def _give_to_owner(path: Path) -> None:
 def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
     """Fill the empty `directory` with the data for a new cluster, from the backup `file`.
 
-    Returns the metadata of the backup. Raises DdbError and OSError.
+    Returns the metadata of the backup. Raises a DdbError if `directory` holds a node's data or the backup is damaged,
+    and OSError if a file can't be read or written.
     """
     disk = disk or OwnersDisk()
     source = disk.open_to_read(file)
@@ -109,11 +110,13 @@ def _copy(disk: Disk, source: int, path: Path) -> None:
 class Recovery:
     """The data of a stopped node, which may become a new cluster. Use it in a `with` statement.
 
-    The data ends at the revision `last`, from the term `term`. The last write was made at `at_ms` (0: unknown).
+    The attributes `last` and `term` are the revision and the Raft term of the node's newest log entry. `at_ms` is the
+    time of its last write, or 0 if that is unknown.
     """
 
     def __init__(self, directory: Path, disk: Disk | None = None) -> None:
-        """Raises StartupError if there is no data, or nothing to recover."""
+        """Raises StartupError if `directory` has no cluster data, or if its node is a majority by itself and so needs
+        no recovery."""
         disk = disk or OwnersDisk()
         if not disk.exists(directory / "identity.json"):
             raise StartupError(f"{directory} holds no cluster data.")
@@ -141,8 +144,9 @@ class Recovery:
             raise
 
     def others(self) -> Iterator[dict[str, Any]]:
-        """Yield the status of each other running member. Raises StartupError if they have a majority."""
-        if self._is_quarantined:  # the node set this data aside and rejoined, so a running cluster is expected
+        """Yield the status of each other running member. Raises StartupError if one of them serves clients, because the
+        cluster then needs no recovery."""
+        if self._is_quarantined:  # the node set this data aside and rejoined, so the old cluster may well be running
             return
         for member in self.configuration.members:
             if member.id == self._data.identity.id:
@@ -158,7 +162,8 @@ class Recovery:
                 yield status
 
     def begin_cluster(self) -> None:
-        """Turn the data into that of a new cluster. Raises StartupError."""
+        """Make the node found a new cluster with this data at its next start. Raises StartupError if this machine's
+        clock is behind, because the new revisions are taken from it."""
         _begin_cluster(self._data, self.configuration, self.last)
 
     def close(self) -> None:

@@ -65,7 +65,8 @@ class Argument:
         self._kind = kind
 
     def convert(self, text: str) -> Any:
-        """Check the string that the user typed, and convert it to the argument's value. Raises UsageError."""
+        """Check the string that the user typed, and convert it to the argument's value. Raises UsageError if it is none
+        of the choices, or if `kind` refuses it."""
         try:
             if self.choices and text not in self.choices:
                 raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")
@@ -102,7 +103,7 @@ class Command:
 
     @property
     def name(self) -> str:
-        """The name that users type: the function's name without underscores, so `del_` is `del`."""
+        """The name that users type: the function's name without underscores at its ends, so `del_` is `del`."""
         return self.run.__name__.strip("_")
 
     @property
@@ -112,7 +113,7 @@ class Command:
 
     @property
     def summary(self) -> str:
-        """The first line of the help."""
+        """The first line of the help, which `ddb --help` shows next to the command's name."""
         return self.help.partition("\n")[0].rstrip(".")
 
     @property
@@ -209,7 +210,8 @@ def command(*arguments: Argument, **more: Any) -> Callable[[Run], Run]:
 
 
 def default_server() -> str:
-    """The servers that the environment names, or the default."""
+    """The servers to use without --server: those in $DDB_SERVER, or else those in the file $DDB_CREDENTIALS, or else
+    DEFAULT_SERVER."""
     return os.environ.get("DDB_SERVER") or servers_in(os.environ.get(VARIABLE)) or DEFAULT_SERVER
 
 
@@ -227,7 +229,7 @@ def switched_on(variable: str) -> Iterator[None]:
 
 def servers_in(credentials: str | None) -> str:
     """The comma-separated servers that the file `credentials` lists, or an empty string if no file is given. Raises
-    BadRequest."""
+    BadRequest if the file can't be read or holds no credentials."""
     return ",".join(Credentials.load(credentials).servers) if credentials else ""
 
 
@@ -267,7 +269,8 @@ QUIET: Final = Argument("-q, --quiet", "print only errors")
 
 
 def key_range(args: argparse.Namespace) -> dict[str, str]:
-    """Turn the arguments PREFIX, --start and --end into the fields of a scan request. Raises UsageError."""
+    """Turn the arguments PREFIX, --start and --end into the fields of a scan request. Raises UsageError if PREFIX is
+    combined with one of the other two."""
     if args.prefix is not None and (args.start is not None or args.end is not None):
         raise UsageError("Give a PREFIX, or --start and --end, not both.")
     return {name: getattr(args, name) for name in ("prefix", "start", "end") if getattr(args, name) is not None}
@@ -305,7 +308,8 @@ def _without_server(options: Sequence[str]) -> list[str]:
 
 
 def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
-    """Parse the `words` after the command's name. Options may stand anywhere before `--`. Raises UsageError.
+    """Parse the `words` after the command's name. Options may stand anywhere before `--`. Raises UsageError if an
+    option is unknown, or if an argument is missing, invalid or one too many.
 
     For a command that connects, `discover` in the result says whether it may use addresses that the user has not given.
     """
@@ -374,7 +378,8 @@ def _dashes(command: Command, word: str) -> str:
 
 
 def _place(command: Command, given: list[str], args: argparse.Namespace) -> None:
-    """Assign the `given` words to the command's positional arguments, and store them in `args`. Raises UsageError."""
+    """Assign the `given` words to the command's positional arguments, and store them in `args`. Raises UsageError if
+    there are too few or too many words, or if one is invalid."""
     for argument in command.positionals:
         if not given and not argument.is_optional:
             raise UsageError(f"{argument.value} is missing. Try: ddb {command.name} --help")

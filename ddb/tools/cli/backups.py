@@ -1,6 +1,6 @@
 """`ddb backup`, `ddb restore` and `ddb recover`: data that survives the loss of its nodes.
 
-A backup is the snapshot that a node keeps anyway (engine/backup_copy.py).
+A backup is a copy of the SQLite snapshot that a node keeps anyway (engine/backup_copy.py).
 
 Invariants:
 - FILE appears only when it is complete, verified and on disk. Until then the data is in FILE.part, and running the same
@@ -33,7 +33,9 @@ from ddb.util.plural import plural
 
 ANSWER_S: Final = 5.0
 PAUSE_S: Final = 0.1
-COPY_NUMBER_OFFSET: Final = 60  # of the four bytes of `user_version` in an SQLite file, which hold the copy's number
+# The byte offset of `user_version` in an SQLite file. The node stores the number of its snapshot copy in these four
+# bytes, so a partial download tells which copy to resume.
+COPY_NUMBER_OFFSET: Final = 60
 
 
 @command(
@@ -62,8 +64,9 @@ def backup(client: Client, args: argparse.Namespace) -> int:
 
 
 def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: Disk | None = None) -> dict[str, Any]:
-    """Download a backup, verify it, and rename it to `target`. Returns its revision, size and checksums. Raises
-    DdbError and OSError."""
+    """Download a backup, verify it, and rename it to `target`. Returns its revision, size and checksums. Raises a
+    DdbError if the node fails for `patience_s`, the download is damaged or the disk is full, and OSError for other disk
+    errors."""
     sqlite_snapshot.expect_version()
     disk = disk or Disk()
     part = target.with_name(f"{target.name}.part")
@@ -83,7 +86,7 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
             if sqlite_snapshot.size_and_hash(disk, part) == (reply["size"], reply["sha256"]):
                 break
             # The checksum is wrong. A power cut may have damaged the part that an earlier run wrote, so download the
-            # same copy once more from its start.
+            # same snapshot copy once more, from the first byte.
             number, offset = request["copy"], 0
         else:
             raise CorruptStore(f"{part} does not match what {node} sent. Check this disk and try again.")
@@ -98,7 +101,7 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
         if not disk.size(handle):
             disk.remove(part)
         disk.close(handle)
-    with contextlib.suppress(DdbError):  # if this fails, the node deletes its copy by itself later
+    with contextlib.suppress(DdbError):  # if this fails, the node deletes its snapshot copy later
         client.call({**request, "done": True}, at=node, timeout_s=ANSWER_S)
     about = {"cluster": meta.configuration.cluster if meta.configuration else None, "digest": f"{meta.digest:016x}"}
     return {"rev": meta.applied, "keys": meta.count, **about, "size": reply["size"], "sha256": reply["sha256"]}

@@ -5,8 +5,8 @@ disk. A `ping` needs no disk, so the difference between the two shows how fast t
 has more benchmarks.
 
 Invariants:
-- All keys have a new prefix and are deleted at the end, also after Ctrl-C.
-- Failed operations count only as errors, and make the exit code 1.
+- The benchmark writes only keys under a new random prefix, and deletes them at the end, also after Ctrl-C.
+- Failed operations are left out of the throughput and the latencies. They make the exit code 1.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from ddb.tools.cli.progress import Progress
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
 
-FILL_BYTES: Final = 1 << 20  # the keys are first written in batches of at most this size
+# Before it measures, the benchmark writes all its keys, in batches of up to FILL_BYTES and FILL_KEYS.
+FILL_BYTES: Final = 1 << 20
 FILL_KEYS: Final = 100
 REPLY_BYTES_MAX: Final = 32 << 20
 QUANTILES: Final = {"p50_ms": 0.5, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
@@ -53,7 +54,7 @@ VERDICTS: Final = (
 
 @dataclass(slots=True)
 class Figures:
-    """The outcome of one kind of load."""
+    """The measurements of one workload, such as `put` with 64 clients: its duration, latencies and errors."""
 
     name: str
     clients: int
@@ -122,7 +123,7 @@ def bench(client: Client, args: argparse.Namespace) -> int:
 
 
 def _nodes(client: Client, args: argparse.Namespace) -> tuple[cluster_status.View, list[str]]:
-    """The leader, and the addresses of all nodes that answer. Raises a DdbError."""
+    """The leader, and the addresses of all nodes that answer. Raises a DdbError if no node knows a leader."""
     views = cluster_status.ask_all_of(client, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
     leader = cluster_status.leader_of(views)
     for view in views:
@@ -146,7 +147,8 @@ class Load:
         self._random = random.Random(1)
 
     def run(self, is_over: Callable[[], bool], show: Callable[[str], None]) -> None:
-        """Write the keys, then measure each workload in turn. Stops early if `is_over()`. Raises a DdbError."""
+        """Write the keys, then measure each workload in turn. Stops early if `is_over()`. Raises a DdbError if the keys
+        can't be written, or if a node stops answering."""
         args, total_s = self._args, self._args.seconds
         value = "v" * args.value_size
         size = max(1, min(FILL_KEYS, FILL_BYTES // (args.value_size + 64)))
@@ -178,8 +180,8 @@ class Load:
     async def _measure(
         self, addresses: Sequence[str], request: dict[str, Any], seconds: float, is_over: Callable[[], bool]
     ) -> None:
-        """Measure one workload: all clients send `request` again and again for `seconds`. Raises Timeout and
-        Unreachable."""
+        """Measure one workload: all clients send `request` again and again for `seconds`. Raises Timeout if a node
+        stops answering, and Unreachable if a connection fails."""
         figures = self.figures[-1]
         began_at = time.perf_counter()
         end_at = began_at + seconds

@@ -45,8 +45,8 @@ def _request_after(request: Request, last: dict[str, Any]) -> Request:
 def first_answer(client: Client, request: Request, timeout_s: float | None) -> tuple[str, Reply]:
     """Send `request` to one node after the other, and return the address and the reply of the first that succeeds.
 
-    If all fail, it raises Compacted if any node answered with that, since it says that the data is gone and not just
-    out of reach. Otherwise it raises the first node's error.
+    If all fail, it raises the first node's error. But a Compacted from any node takes precedence, because it tells the
+    caller that the data is gone, and not just out of reach.
     """
     failures: list[DdbError] = []
     for address in client.servers:

@@ -38,7 +38,8 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.formats import ALL_FORMATS, sheet_for
 
 PAGE_CHANGES: Final = 1000
-VARIABLE_BYTES_MAX: Final = 100_000  # Linux limits an environment variable to 128 KiB
+# `watch --exec` leaves out an environment variable that is longer than this. Linux limits each to 128 KiB.
+VARIABLE_BYTES_MAX: Final = 100_000
 
 
 # -------------------------------------------------------------------- watch
@@ -201,7 +202,7 @@ def history_pages(
 
 def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
     """Send a request that needs old revisions. Each node trims its history by itself, so if one answers `compacted`,
-    try all the others. Raises a DdbError."""
+    try all the others. Raises Compacted if none of them can answer either."""
     try:
         return client.call(request, timeout_s=timeout_s)
     except Compacted:

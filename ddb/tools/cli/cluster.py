@@ -54,7 +54,8 @@ def status(client: Client, args: argparse.Namespace) -> int:
 
 
 def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
-    """Ask all members for their status. Raises UsageError if the user has named a registry."""
+    """Ask all members for their status. Raises UsageError if --server names a registry without `registry=` before its
+    address."""
     timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
     views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     has_registry = any(address.startswith(OF_REGISTRY) for address in client.given)
@@ -80,13 +81,14 @@ def _member_json(view: View) -> dict[str, Any]:
 
 
 def _members_json(views: Sequence[View]) -> list[dict[str, Any]]:
-    """Describe all members for the JSON output. Each has a `name` and an `id`, even if it did not answer."""
+    """Describe all members for the JSON output. Each has a `name` and an `id`, even if it did not answer. The id is
+    None if no answer lists the member."""
     ids = {m["address"]: m["id"] for view in views for m in (view.status or {}).get("members") or ()}
     return [{"name": view.name, "id": ids.get(view.address), **_member_json(view)} for view in views]
 
 
 def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
-    """Print a row for each member, with the indexes of its log."""
+    """Print a row for each member, with the last, committed and applied index of its log."""
     leader = cluster_status.leader_of(views)
     rows = []
     for view in views:

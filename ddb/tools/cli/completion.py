@@ -91,7 +91,8 @@ def completion(_: None, args: argparse.Namespace) -> int:
 
 
 def _say_keys(args: argparse.Namespace) -> None:
-    """Print the next level of keys. An error would disturb the line that the user types, so none is shown."""
+    """Print the completions of a key, each up to its next slash. An error would disturb the line that the user types,
+    so none is shown."""
     with _connected(args.server, args.credentials) as client, contextlib.suppress(DdbError):
         for level in levels(client, args.line or "", args.timeout):
             if "\n" not in level:
@@ -178,10 +179,10 @@ def _positional(one: Command, words: Sequence[str]) -> Argument | None:
 
 def levels(client: Client, prefix: str, timeout_s: float = COMPLETION_S) -> Iterator[str]:
     """Yield the completions of `prefix` in order, each up to the next slash: for `user/`, the keys `user/7/name` and
-    `user/7/age` both give `user/7/`. Raises DdbError.
+    `user/7/age` both give `user/7/`. Raises a DdbError if a scan fails, or `timeout_s` runs out.
 
-    If there are more than CANDIDATES_MAX, the rest is skipped except for the very last one. The shell inserts the start
-    that all candidates share, and without the last one it might insert too much.
+    If there are more than CANDIDATES_MAX, the rest is skipped except for the very last one. The shell inserts the
+    prefix that all candidates share, and without the last one it might insert too much.
     """
     deadline = time.monotonic() + timeout_s
     start, end = prefix, prefix_end(prefix)

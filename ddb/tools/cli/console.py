@@ -2,7 +2,7 @@
 
 Invariants:
 - Results go to standard output, everything else to standard error.
-- A failure is printed as one sentence after `ddb: `, never as a traceback. The exit code tells the kind of failure.
+- A failure is printed as a short message after `ddb: `, never as a traceback. The exit code tells the kind of failure.
 - In place of a key or a value, `-` reads standard input and `@FILE` reads a file. `@@x` stands for the string `@x`.
 - A key that was read this way loses one trailing newline, because editors add one. A value of text or bytes keeps every
   byte.
@@ -33,7 +33,7 @@ OK, ERROR, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE =
 
 INPUT_BYTES_MAX: Final = 256 << 20
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
-CELL_MAX: Final = 60  # a longer cell of a table is shortened, since tables are only for reading
+CELL_MAX: Final = 60  # `show_table` shortens a cell to this many characters, since its tables are only for people
 
 
 class UsageError(BadRequest):
@@ -96,7 +96,7 @@ def discard_output(stream: TextIO) -> None:
 
 
 def say(line: str) -> None:
-    """Print a line of the result."""
+    """Print a line of the command's result to standard output."""
     sys.stdout.write(f"{line}\n")
 
 
@@ -160,7 +160,7 @@ def new_file(args: argparse.Namespace) -> Path:
 
 
 def write(data: bytes) -> None:
-    """Write bytes to standard output."""
+    """Write bytes to standard output, after any text that is still buffered."""
     sys.stdout.flush()
     sys.stdout.buffer.write(data)
 
@@ -181,7 +181,7 @@ def show_rows(rows: Sequence[Sequence[str]]) -> None:
 
 
 def show_table(heading: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Print an aligned table."""
+    """Print `rows` in aligned columns under `heading`. Cells of more than CELL_MAX characters are shortened."""
     cells = [[text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…" for text in map(str, row)] for row in rows]
     say("\n".join(aligned([heading, *cells], heading=True, colour=wants_colour(sys.stdout))))
 
@@ -215,7 +215,8 @@ def printable_json(value: Any) -> str:
 
 
 def parse_json(text: str, what: str) -> Any:
-    """Decode the JSON `text`. Raises UsageError, whose message begins with `what`, such as "The value"."""
+    """Decode the JSON `text`. Raises UsageError if it is invalid. `what` names the text in that error, such as
+    "The value"."""
     try:
         return wire.decode_value(text.encode("utf-8", "surrogateescape"))
     except DdbError as error:
@@ -223,7 +224,7 @@ def parse_json(text: str, what: str) -> Any:
 
 
 def _all_of(stream: IO[bytes], name: str) -> bytes:
-    """Read all of `stream`. Raises UsageError if that is more than a request can have."""
+    """Read all of `stream`. Raises UsageError if it has more than INPUT_BYTES_MAX bytes."""
     content = stream.read(INPUT_BYTES_MAX + 1)
     if len(content) > INPUT_BYTES_MAX:
         raise UsageError(f"{name} is larger than {INPUT_BYTES_MAX >> 20} MiB. Send it in smaller parts.")
@@ -231,7 +232,9 @@ def _all_of(stream: IO[bytes], name: str) -> bytes:
 
 
 def value(argument: str, kind: str) -> Any:
-    """Return the value of an argument of the type `kind`. Raises UsageError, or OSError if a file can't be read."""
+    """Return the value that `argument` stands for, in the form that a request carries. `kind` is the --type: text,
+    json, bytes or base64. Raises UsageError if the input is too large or not of that type, and OSError if a file can't
+    be read."""
     if kind == "bytes":
         return {"$b64": base64.b64encode(_content(argument)).decode()}
     if kind == "base64":
@@ -247,13 +250,13 @@ def _from_base64(encoded: str) -> bytes:
 
 
 def key(argument: str) -> str:
-    """Return the key of an argument, which may be `-` or `@FILE`."""
+    """Return the key that `argument` stands for. `-` and `@FILE` are read, and lose one trailing newline."""
     found = text_to_parse(argument, keep_ends=True)
     return found.removesuffix("\n").removesuffix("\r") if _is_file_or_stdin(argument) else found
 
 
 def keys(arguments: Sequence[str]) -> list[str]:
-    """Return the keys of arguments. `-` and `@FILE` have one key in each line, as `one_key` writes it."""
+    """Return the keys that `arguments` stand for. `-` and `@FILE` have one key in each line, as `one_key` writes it."""
     found: list[str] = []
     for argument in arguments:
         if _is_file_or_stdin(argument):
@@ -296,7 +299,8 @@ def text_to_parse(argument: str, keep_ends: bool = False) -> str:
 
 
 def text(argument: str) -> str:
-    """Return the text of an argument, which may be `-` or `@FILE`."""
+    """Return the text that `argument` stands for: standard input for `-`, a file's content for `@FILE`, or else the
+    argument itself. Raises UsageError if it is not UTF-8."""
     if not _is_file_or_stdin(argument):
         if not is_utf8(argument):
             raise UsageError(

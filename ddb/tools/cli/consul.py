@@ -1,4 +1,4 @@
-"""The command consul."""
+"""`ddb consul`: reads the options, and starts the server in ddb/tools/consul/ that offers Consul's API."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ddb.tools.cli.console import OK, UsageError, complain, say
 from ddb.util import text
 
 PORT: Final = 8500
-TIMEOUT_S: Final = 7.0  # as long as Consul itself waits for a leader
+TIMEOUT_S: Final = 7.0  # the default --timeout, which is as long as Consul itself waits for a leader
 TOKEN: Final = re.compile(r"[!-~]{16,1000}")
 
 
@@ -76,7 +76,7 @@ def consul(client: Client, args: argparse.Namespace) -> int:
 
 def _token_in(path: Path) -> str:
     """Read the access token from the file `path`. If the file is missing, create it with a new token first. Raises
-    UsageError and OSError."""
+    UsageError if the file holds no valid token, and OSError if it can't be read or created."""
     if not path.exists():
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as file:
             file.write(f"{new_token()}\n")

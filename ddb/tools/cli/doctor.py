@@ -18,10 +18,10 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     The checks cover the majority, data, versions, clocks, disks, the last backup, access control, and the connections
     between all members.
     """
-    from ddb.tools.admin.doctor import examine  # only this command needs it
+    from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
 
     views = ask_members(client, args)
-    client.call({"op": "members", "forward": False})  # raises if nobody answers
+    client.call({"op": "members", "forward": False})  # only to raise the usual error if no node answers
     found = examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
     if args.json:

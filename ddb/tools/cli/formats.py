@@ -78,7 +78,8 @@ def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> She
 
 
 def show_row(args: argparse.Namespace, reply: dict[str, Any], plain: object, raw: str, **row: Any) -> int:
-    """Print a single result: the `reply` as JSON, the `row` in another format, or else the line `plain`. Returns OK."""
+    """Print a single result: the `reply` as JSON, the `row` in another format, or else the line `plain`. `raw` names
+    the column that `--output raw` prints. Returns OK."""
     sheet = sheet_for(args, list(row), raw)
     if sheet is None:
         return show(args, reply, plain)

@@ -1,4 +1,4 @@
-"""The command invite."""
+"""`ddb invite`: asks the registry, over its Unix socket, for a code that lets a node join a secured cluster."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Invariants:
 - If the lock may be lost, or this process is killed, COMMAND and all processes that it has started are killed
   (job_guard.py). That is not possible if COMMAND runs as another user, as with sudo.
-- Signals that this process receives are passed on to COMMAND.
+- If this process receives one of the signals in PASSED_ON, COMMAND gets it too.
 
 On a terminal, COMMAND stays in the foreground and gets Ctrl-C from the terminal itself. Otherwise it gets its own
 process group.
@@ -33,7 +33,8 @@ _GUARD: Final = "import sys; sys.path.append(sys.argv[1]); from ddb.tools.cli.jo
 
 
 def run(words: Sequence[str], lock: Lock) -> int:
-    """Run COMMAND while `lock` is held, and pass on all signals. Returns its exit code, as a shell would."""
+    """Run COMMAND while `lock` is held, and forward the signals in PASSED_ON. Returns its exit code, as a shell
+    would."""
     env = {**os.environ, "DDB_LOCK": lock.name, "DDB_TOKEN": str(lock.token), "DDB_LOCK_KEY": lock.key}
     at_terminal = sys.stdin.isatty()
     # Even if standard input is a pipe, this process may be the foreground job of a terminal.
@@ -107,7 +108,7 @@ def _guard() -> Iterator[tuple[int, int]]:
     """Start the guard process (job_guard.py), and yield its process id and the pipe to it.
 
     The guard has its own session, so signals for this process group don't reach it. If the `with` block ends normally,
-    the guard is stopped. After an exception, the pipe closes and the guard kills the job.
+    the guard is stopped. After an exception, the pipe closes and the guard kills COMMAND and its children.
     """
     theirs, ours = os.pipe()
     with open(theirs, "rb"), open(ours, "wb") as pipe:

@@ -100,8 +100,8 @@ def elect(client: Client, args: argparse.Namespace) -> int:
 
 
 def _named_lock(make: Callable[..., L], args: argparse.Namespace) -> L:
-    """Check the arguments, and create the lock or election that they name with `make`. Raises BadRequest or
-    TooLarge."""
+    """Create the lock or election that `args` name, by calling `make`. Raises BadRequest if the name or COMMAND is
+    invalid, and TooLarge if the name is too long."""
     name = args.election if "election" in args else args.lock
     if any("\0" in text for text in (name, *args.command)):
         raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
@@ -130,7 +130,7 @@ def _hold(lock: Lock, args: argparse.Namespace) -> int:
 
 
 def _wait(lock: Lock, args: argparse.Namespace) -> int:
-    """Hold the lock until Ctrl-C."""
+    """Print the lock's fencing token, and wait until Ctrl-C or until the lock may be lost."""
     verb = "leading" if isinstance(lock, Election) else "held"
     reply = {"ok": True, "name": lock.name, "token": lock.token, "key": lock.key}
     message = f"{verb}, token {lock.token}; press Ctrl-C to stop"

@@ -1,7 +1,7 @@
 """The command line: `python -m ddb` or `bin/ddb`.
 
-Each command is a function that gets a client and the arguments, and returns an exit code (arguments.py). All arguments
-are checked before anything is sent.
+Each command is a function that gets a client and the arguments, and returns an exit code (arguments.py). The command
+line is parsed before anything is sent.
 """
 
 from __future__ import annotations
@@ -108,8 +108,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def guarded(work: Callable[[], int]) -> int:
-    """Run `work` and return its exit code. Print an error as one sentence. Broken pipes and Ctrl-C are left to the
-    caller.
+    """Run `work` and return its exit code. A DdbError or an OSError is printed as a message, without a traceback.
+    Broken pipes and Ctrl-C are left to the caller.
     """
     try:
         code = work()
@@ -129,8 +129,8 @@ def guarded(work: Callable[[], int]) -> int:
 
 
 def run(argv: Sequence[str], client: Client | None = None) -> int:
-    """Run a command line and return its exit code. `client` is the shell's, which its commands share. Raises DdbError,
-    OSError and KeyboardInterrupt.
+    """Run a command line and return its exit code. `client` is the shell's, which its commands share. Errors of the
+    command are not caught here: `guarded` turns them into messages.
     """
     name, words = split(argv)
     if name == "help":
@@ -176,7 +176,8 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -
 
 
 def connected(servers: str, timeout_s: float, discover: bool) -> Client:
-    """A client of the nodes in `--server`, or of the cluster whose registry is named there. Raises a DdbError."""
+    """A client of the nodes in `--server`, or of the cluster whose registry is named there. Raises a DdbError if an
+    address is invalid, or if no node can be reached through that registry."""
     if not servers.startswith("registry="):
         return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=UNREACHABLE_S)
     client = connect(servers, timeout_s=timeout_s, discover=discover)
@@ -193,7 +194,8 @@ def _diagnosis_s(args: argparse.Namespace) -> float:
 
 
 def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
-    """Run a command. If the cluster does not answer, ask all its members why."""
+    """Run a command. If it times out or finds no leader, ask all members for their status, and put the cause into the
+    error."""
     try:
         return one.run(client, args)
     except DdbError as error:

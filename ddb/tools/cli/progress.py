@@ -11,10 +11,10 @@ from typing import Any, Final, TextIO
 from ddb.client.generated.client import Client
 from ddb.errors import DdbError
 
-LINES_S: Final = 10.0  # between two progress lines in a file or a pipe
-CHANGES_S: Final = 0.1  # between two updates of the progress line on a terminal
+LINES_S: Final = 10.0  # the least time between two progress lines in a file or a pipe
+CHANGES_S: Final = 0.1  # the least time between two updates of the progress line on a terminal
 COLUMNS: Final = 80  # the width to assume if the terminal reports none
-CALL_S: Final = 5.0  # the timeout of one attempt
+CALL_S: Final = 5.0  # `insist` gives up one attempt after this long, and tries again
 PAUSE_S: Final = 0.2
 # A request may have at most wire.VALUES_MAX JSON values, counted by commas, colons and opening brackets. The stored
 # values may use this many, and the rest is left for the operations around them.
@@ -35,7 +35,7 @@ class Progress:
         self._due_at = time.monotonic() + (0.0 if self._changing else LINES_S)
 
     def show(self, text: str) -> None:
-        """Show `text`, unless the last line was shown a moment ago."""
+        """Show `text`, unless an update is not due yet (CHANGES_S on a terminal, and otherwise LINES_S)."""
         if time.monotonic() < self._due_at:
             return
         self._due_at = time.monotonic() + (CHANGES_S if self._changing else LINES_S)
@@ -45,7 +45,7 @@ class Progress:
             self._write(f"{text}\n")
 
     def clear(self) -> None:
-        """Clear the changing line, so that something else can be printed."""
+        """On a terminal, erase the progress line, so that something else can be printed."""
         if self._changing:
             self._write(_CLEAR)
 

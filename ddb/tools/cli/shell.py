@@ -61,7 +61,7 @@ class Script:
         self._lines = ddb.util.text.stream(stream.buffer, "surrogateescape") if hasattr(stream, "buffer") else stream
 
     def readline(self) -> str:
-        """The next line. Raises UsageError."""
+        """Read the script's next line. Raises UsageError if the script is not valid in its encoding."""
         try:
             # Scripts that were joined with `cat` may have a byte order mark at the start of any line.
             return self._lines.readline().removeprefix("\ufeff")
@@ -181,7 +181,7 @@ class Shell:
             time.sleep(pause_s)
 
     def _greet(self) -> None:
-        """Show the cluster and how to get help."""
+        """On a terminal, print the cluster's version, size and leader, and how to get help."""
         if not self.interactive:
             return
         try:
@@ -204,7 +204,7 @@ class Shell:
         return self._candidates[state] if state < len(self._candidates) else None
 
     def candidates(self, line: str, begin: int, length: int) -> list[str]:
-        """The completions for the word of `line` that starts at `begin` and has this `length`. Raises DdbError.
+        """The completions for the word of `line` that starts at `begin` and has this `length`.
 
         readline splits words at every space, even inside quotes. So this completes the whole quoted word, and then cuts
         off the part before `begin`, which readline does not replace.
@@ -223,7 +223,7 @@ class Shell:
     # ------------------------------------------------------------- history
 
     def _prepare_editing(self) -> None:
-        """Prepare readline, and load the history."""
+        """On a terminal, bind Tab to completion, and load the history of typed lines into readline."""
         if readline is None or not self.interactive:
             return
         readline.set_completer(self.complete)
@@ -238,7 +238,7 @@ class Shell:
                 readline.add_history(line)
 
     def _keep(self, line: str) -> None:
-        """Add a line to the history, unless it begins with a blank or repeats the last one."""
+        """Add a line to the history, unless it begins with a blank, spans several lines or repeats the last one."""
         if readline is None or not self.interactive or line[0].isspace() or "\n" in line:
             return
         if line != self._last_kept:
@@ -249,7 +249,8 @@ class Shell:
 
 
 def _read(line: str) -> tuple[list[str], list[str]]:
-    """Split `line` into the words of the shell's own backslash command, and the remaining words. Raises Unfinished."""
+    """Split `line` into the words of the shell's own backslash command, and the remaining words. Raises Unfinished if
+    the command continues on the next line."""
     _, own, rest = _OWN.split(line, 1)
     return own.split(), words_of(rest)
 

@@ -30,7 +30,8 @@ class Unfinished(Exception):
 
 
 def words_of(line: str) -> list[str]:
-    """The words of `line`. Raises Unfinished."""
+    """Split `line` into words, without its comments. Raises Unfinished if a quote or a JSON bracket is still open, or
+    if the line ends with a backslash."""
     line = _without_comments(line)
     with contextlib.suppress(Unfinished):  # an unmatched quote may be inside JSON, so try that below
         words = _split(line)

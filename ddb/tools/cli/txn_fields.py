@@ -3,7 +3,8 @@
 A server ignores fields that it does not know, so that newer clients can talk to it. But in a hand-written transaction
 an unknown field is a typo, and a mistyped `if` would make the writes unconditional.
 
-Invariant: each field that is sent has an effect. Stored values are not inspected, and types are left to the server.
+Invariant: a transaction is refused if it has a field that the server would not know. Stored values are not inspected,
+and types are left to the server.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ SYNONYMS: Final = {
     "by": ("amount", "delta"),
 }
 """For each of our fields, the names that users may try instead, in lower case and without underscores. They are used
-for "Did you mean …?". `ddb_word` knows more such names."""
+for "Did you mean …?". `ddb_word` knows more names for `if`, `then` and `else`."""
 CONDITIONAL: Final = ("if", "rev", "version", "value", "prevvalue", "exists")
 
 
@@ -49,7 +50,10 @@ class _Fields(tuple[tuple[str, Any], ...]):
 
 
 def request_in(text: str) -> dict[str, Any]:
-    """The request for the transaction in `text`. Raises UsageError."""
+    """Turn the JSON `text` into a `txn` request.
+
+    Raises UsageError if it is no JSON object with `if`, `then` or `else`, or if a field is unknown or appears twice.
+    """
     request = parse_json(text, "The transaction")
     if isinstance(request, dict):
         _check_transaction(json.loads(text, object_pairs_hook=_Fields))

@@ -1,4 +1,4 @@
-"""The commands user and secure."""
+"""`ddb user` manages the users of a secured cluster, and `ddb secure` makes their credentials mandatory."""
 
 from __future__ import annotations
 

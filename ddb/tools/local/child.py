@@ -56,8 +56,8 @@ class Child:
     join: str = field(default="", repr=False)  # the join code, in a secured cluster
     process: subprocess.Popen[bytes] = field(init=False, repr=False, compare=False)  # the most recently started process
     address: str = ""
-    log_start: int = 0  # the size of the log when the process was last started
-    faults: Path | None = None  # with this file, a node offers the operation `fault` (tracing/faults.py)
+    log_start: int = 0  # the byte offset in the log at which the output of the latest process begins
+    faults: Path | None = None  # if set, a node appends requested faults to this file (tracing/faults.py)
     cwd: Path | None = None
     inherited: tuple[int, ...] = ()  # descriptors that the server keeps open until it ends
 
@@ -136,12 +136,13 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """The process id of the last start."""
+        """The id of the most recently started process."""
         return self.process.pid
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code of the last start, or the negative number of the signal that ended it. None while it runs."""
+        """The exit code of the most recently started process, or the negative number of the signal that ended it. None
+        while it runs."""
         return self.process.poll()
 
     def output(self) -> bytes:
@@ -152,7 +153,8 @@ class Child:
         return b""
 
     def last_message(self) -> str:
-        """The last warning or error in the log, or else the last message, with its indented continuation lines."""
+        """The last message in the log that is not at level INFO, or else the last one of all, with its indented
+        continuation lines."""
         found = _MESSAGE.findall(self.output().decode(errors="replace"))
         messages = [text for level, text in found if level != "INFO"] or [text for _, text in found]
         return str(messages[-1]) if messages else "it logged nothing"
@@ -181,11 +183,11 @@ class Child:
                 time.sleep(POLL_S / 10)
 
     def resume(self) -> None:
-        """Let a frozen process go on."""
+        """Undo `freeze` with SIGCONT."""
         self.send_signal(signal.SIGCONT)
 
     def terminate(self) -> None:
-        """Tell the server to leave gracefully, even if it is frozen, and return at once."""
+        """Send SIGTERM, so that the server shuts down gracefully even if it is frozen. Returns at once."""
         self.send_signal(signal.SIGTERM)
         self.resume()
 
@@ -202,7 +204,7 @@ class Child:
         self.wait(SIGNAL_TIMEOUT_S)
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Let the server leave gracefully. Kill it after `timeout_s`, or if the wait is interrupted."""
+        """Shut the server down gracefully, and wait. Kill it after `timeout_s`, or if the wait is interrupted."""
         try:
             self.terminate()
             self.wait(timeout_s)

@@ -4,7 +4,7 @@ A node is a process and not a thread, so a busy program can't delay its heartbea
 
 Invariants:
 - A server ends with its program (process/parent.py). A fork of the program never stops it.
-- A start that fails or is interrupted leaves no process behind.
+- If starting a server fails or is interrupted, no process is left behind.
 """
 
 from __future__ import annotations
@@ -346,7 +346,7 @@ def _start(child: Child, deadline: float, timeout_s: float) -> str:
 @atexit.register
 def _stop_all() -> None:
     """Stop all servers when the program exits. The nodes get SIGTERM at the same time: if they left one by one, the
-    remaining ones would take away their votes (cluster/departure.py)."""
+    remaining ones would demote each from voter to learner (cluster/departure.py)."""
     for kind in (NodeProcess, RegistryProcess):  # nodes first, because each signs off at the registry
         servers = [one for one in _started.copy() if isinstance(one, kind) and one._is_own_and_running()]
         for server in servers:

@@ -38,7 +38,8 @@ class FaultInjector:
         self._read_bytes = file.stat().st_size if file.exists() else 0  # skip the requests of earlier runs
 
     def poll(self) -> None:
-        """Inject the newly requested faults, report exits, and heal the faults that have lasted long enough."""
+        """Inject the newly requested faults, report servers that have exited, and bring back those whose `heal_s` is
+        over."""
         requests = self._file.read_bytes()[self._read_bytes :] if self._file.exists() else b""
         self._read_bytes += len(requests)
         for request in requests.decode().splitlines():

@@ -19,7 +19,7 @@ class Interrupts:
 
     def __init__(self) -> None:
         self.requested = False
-        """Whether a deferred signal has come."""
+        """Whether a signal has arrived within `deferred()`. The code in that block should poll this, and stop."""
         self._deferring = False
         self._before: dict[int, signal._HANDLER] = {}
 

@@ -44,12 +44,12 @@ class Settings:
     directory: Path
     nodes: int | None = None  # None: as many as the directory holds, or else NODES
     host: str = "127.0.0.1"
-    port: int = 8050  # the first node's port, which the others follow; 0 picks free ports
+    port: int = 8050  # the nodes listen on this port and the next higher ones; 0 picks free ports
     election: str | None = None
-    throwaway: bool = False  # kill the servers at the end, because nobody needs their data
+    throwaway: bool = False  # end the servers with SIGKILL, which is faster, because nobody needs their data
     secure: bool = False
-    registry_port: int | None = None  # None: the port below `port`
-    ready_timeout_s: float = 30.0  # how long to wait until all nodes know a leader
+    registry_port: int | None = None  # None means `port` - 1
+    ready_timeout_s: float = 30.0  # how long to wait for the servers to listen, and again for them to form a cluster
     node_flags: tuple[str, ...] = ()  # more options for each node
 
     @property
@@ -164,7 +164,8 @@ def _server_lock(directory: Path) -> Iterator[int]:
 
 
 def _node_count(settings: Settings) -> int:
-    """How many nodes to start. A node whose directory was removed still counts, because its log remains."""
+    """How many nodes to start. A node whose directory was removed still counts, because its log file, such as n3.out,
+    remains."""
     places = [path for path in settings.directory.iterdir() if path.is_dir() or path.suffix == ".out"]
     found = [_NODE_NAME.fullmatch(path.stem) for path in places]
     held = max((int(match[1]) for match in found if match), default=0)
@@ -183,8 +184,8 @@ def _start_all(settings: Settings, ports: list[int], lock: int, children: list[C
     """Start the registry, then the nodes; `children` grows as they start. The first leader of a new cluster is n1."""
     is_new = not any(settings.directory.glob("*/*"))
     if is_new:
-        # A registry that starts without a grant file first waits for nodes of a cluster that it may have forgotten. A
-        # new directory has no such cluster, so write an empty grant to skip that wait.
+        # A registry that starts without its registry.json first waits for nodes of a cluster that it may have
+        # forgotten. A new directory has no such cluster, so write an empty record to skip that wait.
         with contextlib.closing(GrantFile(settings.directory / "registry")) as file:
             file.save(Grant())
     deadline = time.monotonic() + settings.ready_timeout_s
@@ -197,8 +198,8 @@ def _start_all(settings: Settings, ports: list[int], lock: int, children: list[C
         flags = ["-ra", registry.address, "--name", name, *settings.node_flags]
         if settings.election:
             flags += ["--election", settings.election]
-        # A node founds a cluster only when --expect nodes have registered. That never happens with NODES_MAX, so n1 is
-        # the founder.
+        # A node founds a cluster only when --expect nodes have registered. All nodes but n1 get a number so high that
+        # n1 founds it first.
         if is_new and position > 1:
             flags += ["--expect", str(NODES_MAX)]
         node = _child(settings, name, port, lock, flags)

@@ -22,7 +22,8 @@ SWITCHES: Final = ("insecure", "repair", "accept_outdated")
 
 
 class Tuning(TypedDict, total=False):
-    """The options that all nodes of a cluster may share. `ddb node --help` explains them. None is the default."""
+    """The options that all nodes of a cluster may share. `ddb node --help` explains them. None selects an option's
+    default."""
 
     election: Literal["bully", "raft"] | None
     election_timeout_s: float | None
@@ -36,7 +37,8 @@ class Tuning(TypedDict, total=False):
 
 
 def flags_of(tuning: Tuning, **others: object) -> list[str]:
-    """The command line for these options. The node's own parser checks it here, before any file is created.
+    """Turn these keyword options into command-line flags. The node's own parser checks their values here, before any
+    file is created.
 
     Raises TypeError for an unknown keyword, and StartupError for a wrong value.
     """

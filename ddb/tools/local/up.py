@@ -23,7 +23,8 @@ POLL_S: Final = 0.1
 def run(settings: Settings, say: Say, announce: Callable[[list[Child]], None]) -> int:
     """Run the cluster until Ctrl-C or SIGTERM, and return the exit code. `say` gets each line for the user.
 
-    `announce` gets the registry and the nodes when they are ready. Raises the errors of `cluster`.
+    `announce` gets the registry and the nodes when they are ready. Raises StartupError or BadRequest if the cluster
+    can't start, as `cluster` describes.
     """
     with Interrupts() as interrupts, contextlib.suppress(KeyboardInterrupt):
         with contextlib.suppress(KeyboardInterrupt), cluster(settings, say) as children:

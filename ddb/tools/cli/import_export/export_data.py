@@ -1,7 +1,7 @@
 """`ddb export`: write a range of keys to a file or to standard output, in the format that `ddb import` reads.
 
 Invariants:
-- Only one page is in memory at a time.
+- Only one page of keys is in memory at a time.
 - FILE appears when it is complete and on disk. Until then it is FILE.part, from which the same command resumes.
 - The changes made during the export are appended, so that it is a consistent snapshot. If the nodes no longer have
   those changes, both the file's last line and a message report that it is not consistent.
@@ -75,7 +75,8 @@ def export(client: Client, args: argparse.Namespace) -> int:
 
 
 def _to_file(work: Exporter, target: Path, restart: bool) -> str:
-    """Write FILE.part, and rename it when it is complete."""
+    """Write the export to FILE.part, and rename that to `target` when it is complete. Returns a summary for the
+    user."""
     part = target.with_name(f"{target.name}.part")
     with part.open("a+b") as out:
         if not _lock(out):
@@ -135,8 +136,9 @@ class Exporter:
         self._last_key: str | None = None
 
     def to_stream(self, out: BinaryIO) -> str:
-        """Write all lines, or those after what `resume` has read. Returns a message about the result. Raises DdbError,
-        OSError.
+        """Write the export to `out`, or only the rest of it after `resume`. Returns a summary for the user.
+
+        Raises a DdbError if the cluster refuses a request or stays unreachable, and OSError if `out` can't be written.
         """
         sums, rev, began_at, before = self.sums, self._from_rev, time.monotonic(), self.sums.keys
         for page in self._pages():
@@ -225,7 +227,7 @@ class Exporter:
         self.sums.add([head], about_keys=False)
         last = b""
         for line in iter(lambda: file.readline(LINE_BYTES_MAX), b""):
-            # Stop at a half-written line, or where the keys end. The changes and the last line are written again.
+            # Stop at a half-written line, or where the keys end. The changes and the end line will be written anew.
             if not line.endswith(b"\n") or not line.startswith(b'{"key":'):
                 break
             self.sums.add([line])
@@ -242,7 +244,8 @@ def _line(value: dict[str, Any]) -> bytes:
 
 @dataclass(slots=True)
 class Sums:
-    """The counts and checksums of the lines so far."""
+    """The counts and checksums of an export's lines so far. `crc` covers all lines. `pages` is the SHA-256 of the
+    scanned keys alone, without the metadata and the appended changes."""
 
     keys: int = 0
     changes: int = 0
@@ -252,7 +255,8 @@ class Sums:
     pages: Any = field(default_factory=hashlib.sha256, repr=False)
 
     def add(self, lines: list[bytes], about_keys: bool = True) -> None:
-        """Add complete lines."""
+        """Add complete `lines` to the sums. Pass `about_keys=False` for metadata lines, which count only towards
+        `size_bytes` and `crc`."""
         text = b"".join(lines)
         self.size_bytes += len(text)
         self.crc = zlib.crc32(text, self.crc)
@@ -266,22 +270,23 @@ class Sums:
 
 
 def put(key: str, value: Any) -> bytes:
-    """The line of a key with its value."""
+    """The line of an export that sets `key` to `value`."""
     return b'{"key":%b,"value":%b}\n' % (wire.encode_string(key), wire.encode(value))
 
 
 def deleted(key: str) -> bytes:
-    """The line of a deleted key."""
+    """The line of an export that records the deletion of `key`."""
     return b'{"key":%b,"deleted":true}\n' % wire.encode_string(key)
 
 
 def read(line: bytes, into: str = "") -> dict[str, Any]:
-    """Decode and check a line of an export, and prepend `into` to its key. Raises BadRequest."""
+    """Decode a line of an export, and prepend `into` to its key. Raises BadRequest if `decoded` or `checked` refuses
+    the line."""
     return checked(decoded(line), into)
 
 
 def decoded(line: bytes) -> dict[str, Any]:
-    """Parse a line, which must be a JSON object. Raises BadRequest."""
+    """Parse a line of an export. Raises BadRequest if it is no JSON object, or is longer than LINE_BYTES_MAX."""
     if len(line) > LINE_BYTES_MAX:
         raise BadRequest(f"The line is longer than {LINE_BYTES_MAX >> 20} MiB.")
     try:
@@ -299,7 +304,11 @@ def is_about_export(record: dict[str, Any]) -> bool:
 
 
 def checked(record: dict[str, Any], into: str = "") -> dict[str, Any]:
-    """Check a decoded line, and prepend `into` to its key. Raises BadRequest."""
+    """Prepend `into` to the key of a decoded line, and return the line.
+
+    Raises BadRequest if the key is missing or too long, if the line has both or neither of "value" and "deleted", or if
+    it begins an export of an unknown version.
+    """
     if is_about_export(record):
         if record[MARK] == "export" and record.get("version") != VERSION:
             raise BadRequest(

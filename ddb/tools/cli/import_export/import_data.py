@@ -83,7 +83,7 @@ def import_(client: Client, args: argparse.Namespace) -> int:
 
 
 def _show(source: Source) -> str:
-    """Print what an import would do. Returns a message about the result."""
+    """Print the puts and deletes that an import would make, for --dry-run. Returns a summary for the user."""
     count = 0
     for record, _ in source.lines():
         key = one_key(record["key"])
@@ -93,7 +93,8 @@ def _show(source: Source) -> str:
 
 
 def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
-    """Do the import. Returns a message about the result."""
+    """Write the keys of `source` to the cluster, resuming if there is saved progress. Returns a summary for the
+    user."""
     state = args.state or (None if args.file == "-" else Path(f"{args.file}.import"))
     with (
         Progress(sys.stderr) as progress,
@@ -140,7 +141,11 @@ class Importer:
             self._client.call({"op": "session_close", "client": self._session}, timeout_s=1.0)
 
     def run(self) -> None:
-        """Import everything. Raises DdbError and OSError; the progress is kept."""
+        """Store the rest of the input, and delete the state file.
+
+        Raises a DdbError if a line is invalid or the cluster stays unreachable, and OSError if the input can't be read.
+        The state file then stays, so that the import can resume.
+        """
         ops: list[dict[str, Any]] = []
         size, first = 0, self._done.lines + 1
         lines = self._source.lines()
@@ -170,7 +175,7 @@ class Importer:
     def _write(self, ops: list[dict[str, Any]], first: int, end: Place) -> None:
         """Send `ops` as one batch, and record the progress. They come from the input between line `first` and `end`."""
         if ops:
-            # A slow pipe has left the session idle, so it may expire.
+            # If the input is a slow pipe, the session may have been idle long enough to expire soon.
             if time.monotonic() - self._session_used_at > SESSION_IDLE_S:
                 self._open_session()
             self._number += 1

@@ -28,7 +28,7 @@ from ddb.tools.cli.import_export.import_formats.documents import Document, Entry
 from ddb.tools.cli.import_export.import_formats.records import Records
 from ddb.util import text
 
-WHOLE_BYTES_MAX: Final = 256 << 20  # the size limit for a file that must be parsed as a whole
+WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
 
 
 class Place(NamedTuple):
@@ -86,7 +86,7 @@ class Source:
         return f"{self.name} {fault}" if (fault := self._export.fault()) else ""
 
     def span(self, first: int, last: int) -> str:
-        """Name the lines from `first` to `last`, for an error."""
+        """Describe a part of the input for an error message, such as `all.jsonl:1-1000`."""
         return f"{self.name}:{first}-{last}" if self._document is None else f"{self.name}, keys {first} to {last}"
 
     def skip(self, place: Place) -> None:
@@ -104,18 +104,18 @@ class Source:
             raise UsageError(f"{self.name} differs from the input of the interrupted import.")
 
     def lines(self) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """Yield each line that has a key, both decoded and as bytes. Raises UsageError."""
+        """Yield each line that has a key, both decoded and as bytes. Raises UsageError, with the line's number, at the
+        first invalid line."""
         while (line := self._next()) is not None:
             if not line:
                 continue
             try:
                 record = export_data.decoded(line)
+                # An export from a newer version may have unknown metadata lines, which are skipped.
                 is_unknown_metadata = (
                     self._export.is_open and record.get(MARK, "export") != "export" and "key" not in record
                 )
-                if (
-                    not is_unknown_metadata
-                ):  # an export from a newer version may have unknown metadata lines, which are skipped
+                if not is_unknown_metadata:
                     record = export_data.checked(self._records.plain(record), self.into)
             except (BadRequest, Refused) as error:
                 raise self._error(error.message, self.place.lines) from None
@@ -146,7 +146,7 @@ class Source:
 
     def _format_of_lines(self, asked: str | None) -> str | None:
         """Return the format if the file has one record per line, and otherwise None. The lines that this reads are put
-        back into `_lines`. Raises Refused."""
+        back into `_lines`. Raises Refused if it is unclear whether the records are in base64."""
         taken = []
 
         def first_lines() -> Iterator[bytes]:
@@ -159,7 +159,7 @@ class Source:
         return found
 
     def _whole(self) -> str:
-        """All lines as one text. Raises Refused."""
+        """Read all lines into one string. Raises Refused if they exceed WHOLE_BYTES_MAX."""
         whole = bytearray()
         for line in self._lines:
             whole += line

@@ -156,14 +156,14 @@ class Mirror:
         return self._target.count(prefix=place) - position_keys
 
     def run(self, once: bool = False, anew: bool = False) -> None:
-        """Copy the keys, and then follow the source for ever. With `once`, return as soon as the copy is up to date.
-        With `anew`, ignore the stored position and copy everything.
+        """Copy the keys, and then replay the source's changes for ever. With `once`, return as soon as the copy is up
+        to date. With `anew`, ignore the progress that is stored in the target, and copy everything.
 
         Raises a DdbError if a cluster is unreachable at the start. After that, it waits and retries.
         """
         while (position := self._read()) is not None:
             with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
-                self._write([], position)  # take over: the older mirror's next step fails, and it stops
+                self._write([], position)  # take over: the older mirror's next write fails, and it stops
                 break
         position, known, pause_s = None if anew else position, True, 0.1
         while True:
@@ -262,8 +262,8 @@ class Mirror:
         return position
 
     def _revisions(self, changed: list[dict[str, Any]]) -> Iterator[tuple[list[Op], int]]:
-        """Turn changes into operations, grouped into steps that never split a revision. Yields each step with its last
-        revision."""
+        """Turn changes into operations, grouped into transactions that never split a revision. Yields the operations of
+        each transaction with its last revision."""
         revisions = itertools.groupby(changed, lambda change: int(change["rev"]))
         return _steps((list(self._ops(group)), rev) for rev, group in revisions)
 
@@ -292,7 +292,8 @@ class Mirror:
     # ------------------------------------------------------------ position
 
     def _read(self) -> Position | None:
-        """Read the stored position from the target. Returns None if there is no valid one."""
+        """Read how far the mirror has got from its key in the target. Returns None if that key is missing or
+        invalid."""
         item = self._target.get(self._key)
         self._rev = 0 if item is None else item.rev
         self._last = {}
@@ -305,7 +306,8 @@ class Mirror:
         return Position(rev, after)
 
     def _write(self, ops: Iterable[Op], position: Position) -> None:
-        """Apply `ops` in the target, and store `position` together with the last of them. Raises Overtaken."""
+        """Apply `ops` in the target, and store `position` together with the last of them. Raises Overtaken if another
+        mirror has written the position meanwhile."""
         steps = _steps(([op], 0) for op in ops)
         step, _ = next(steps, ([], 0))
         # If `ops` need several transactions, only the last one advances the position. An interrupted mirror then
@@ -336,7 +338,7 @@ class Mirror:
                 answered = False
             item = self._target.get(self._key)
             stored = item.value if item is not None and isinstance(item.value, dict) else {}
-            # Our random mark is there, so an attempt whose reply was lost has succeeded.
+            # The stored position has this call's random `mark`, so an attempt whose reply was lost has succeeded.
             if item is not None and stored.get("mark") == mark:
                 self._rev = item.rev
                 break

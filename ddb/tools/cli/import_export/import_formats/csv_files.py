@@ -49,7 +49,8 @@ def heading_of(text: str) -> Heading | None:
 
 
 def read(text: str) -> Document:
-    """Parse a CSV file. `text` must have its original line endings, since a cell may contain some. Raises Refused."""
+    """Parse a CSV file. `text` must have its original line endings, since a cell may contain some. Raises Refused if
+    the header is missing, a row is malformed, or a key has two different values."""
     heading = heading_of(text)
     if heading is None:
         raise Refused(f"No header row names the key and value columns. {EXAMPLE}")

@@ -1,6 +1,7 @@
 """The results and errors of the readers of all formats, and the checks that they share.
 
-Invariant: a reader never drops data silently. It refuses the file, or adds a note that says what it has left out.
+Invariant: a reader never drops data silently. It refuses the file, or adds a warning to `Document.notes` that says what
+it has left out.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from ddb.tools.cli.console import printable_json
 
-SHOWN_MAX: Final = 60  # characters of a key or a value in a message
+SHOWN_MAX: Final = 60  # a message shortens a key or a value to this many characters
 LISTED_MAX: Final = 10
 
 
@@ -36,7 +37,8 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True)
 class Document:
-    """A file that was read as a whole. `form` is its `--format`."""
+    """A file that was parsed as a whole. `form` is its `--format`, and `notes` are warnings for the user about anything
+    that was left out or changed."""
 
     form: str
     entries: list[Entry]
@@ -72,6 +74,6 @@ def shown(value: Any) -> str:
 
 
 def listed(names: Iterable[str]) -> str:
-    """The first few of `names`, for a message."""
+    """Join `names` for a message. After the first LISTED_MAX, "…" stands for the rest."""
     all_names = list(names)
     return ", ".join(map(shown, all_names[:LISTED_MAX])) + (", …" if len(all_names) > LISTED_MAX else "")

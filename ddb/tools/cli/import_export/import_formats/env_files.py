@@ -23,7 +23,8 @@ _VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
 
 
 def read(text: str) -> Document:
-    """Read `text`. Raises Refused."""
+    """Parse a `.env` file. Raises Refused if a line sets no variable or has mismatched quotes, or if a name has two
+    different values."""
     document = Document("env", [])
     with_variables = []
     at, line = 0, 1

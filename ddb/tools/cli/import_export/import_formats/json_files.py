@@ -1,11 +1,12 @@
-"""JSON that is not one record in each line.
+"""JSON files that must be parsed as a whole, because they don't have one record per line. A record is an object with
+one key and its value (records.py).
 
 | the file has | it gives |
 |---|---|
 | an array of records | their keys (`consul kv export`) |
 | replies with a list of records | their keys (`etcdctl get -w json`, `ddb scan --json`) |
 | records, one after the other | what the same lines would give (`jq .`) |
-| any other single object | a key for each of its names. What is nested stays in the value |
+| any other single object | a key for each of its names. Nested objects stay in the value |
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ _NOT_BLANK: Final = re.compile(r"[^ \t\n\ufeff]")
 
 
 def read(text: str, asked: str | None) -> Document:
-    """Parse a JSON file. `asked` is the user's --format (json, etcd or consul), or None to detect it. Raises
-    Refused."""
+    """Parse a JSON file. `asked` is the user's --format (json, etcd or consul), or None to detect it. Raises Refused if
+    the JSON is invalid, has none of the shapes that this module reads, or could be read in two ways."""
     values = list(_values(text))
     first = values[0][0] if values else []
     if values and asked in (None, "etcd") and all(_is_etcd_reply(value) for value, _ in values):

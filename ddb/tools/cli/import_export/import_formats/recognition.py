@@ -41,7 +41,8 @@ _LIKE_TOML: Final = re.compile(r"(?m)^[ \t]*\[.*\][ \t]*(?:#.*)?$")
 
 def of_lines(lines: Iterator[bytes], asked: str | None) -> str | None:
     """Detect whether a file has one JSON record per line, so that it can be streamed. Returns its format if so, and
-    otherwise None. `lines` yields the file's non-empty lines, of which this consumes the first few. Raises Refused."""
+    otherwise None. `lines` yields the file's non-empty lines, of which this consumes the first few. Raises Refused if
+    it is unclear whether the records are in base64."""
     first = next(lines, b"")
     if asked == "jsonl" or not first:
         return asked or "jsonl"
@@ -69,7 +70,8 @@ def _object_in(line: bytes) -> dict[str, Any]:
 
 def read(saved: str, name: str, asked: str | None) -> Document:
     """Parse the whole file `name`, whose content is `saved`. That string has the file's original line endings, and
-    surrogate escapes for bytes that are not UTF-8. Raises Refused."""
+    surrogate escapes for bytes that are not UTF-8. Raises Refused if the file is not UTF-8 text, if its format is
+    unknown or ambiguous, or if it is invalid in that format."""
     text = saved.replace("\r\n", "\n").replace("\r", "\n")
     _refuse_other_bytes(text)
     form = asked or _by_name(name)

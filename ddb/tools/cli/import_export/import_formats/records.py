@@ -37,7 +37,7 @@ def fields_of(record: dict[str, Any]) -> set[str]:
 
 
 def is_record(value: Any) -> bool:
-    """Whether `value` is a record of any format, or a line about an export."""
+    """Whether `value` is a record of any format, or a metadata line of `ddb export`."""
     if not isinstance(value, dict):
         return False
     names = fields_of(value)
@@ -71,8 +71,8 @@ def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
 
 
 def lacks_text(sample: Iterable[dict[str, Any]]) -> bool:
-    """Whether none of these Consul-like records decodes to valid UTF-8. Then their values are probably plain words like
-    "Oslo" that only happen to be valid base64."""
+    """Whether the non-empty values of these Consul-like records are all base64, but none decodes to valid UTF-8. Then
+    they are probably plain words like "Oslo" that only happen to be valid base64."""
     return {_kind("consul", record) for record in sample} - {"nothing"} == {"bytes"}
 
 
@@ -88,7 +88,7 @@ def _kind(origin: str, record: dict[str, Any]) -> str:
 
 
 class Records:
-    """Converts the records of one file to ddb's own form, and collects notes on the fields that it drops.
+    """Converts the records of one file to ddb's own form, and collects warnings about the fields that it drops.
 
     `form` is the file's format. `is_guessed` means that it was detected, not given by the user. Then a record that
     looks like base64 among plain ones is refused, because the guess may be wrong.
@@ -103,8 +103,8 @@ class Records:
         self._leased = 0
 
     def plain(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Convert `record` to {"key":…,"value":…} or {"key":…,"deleted":true}, and decode its base64. Raises
-        Refused."""
+        """Convert `record` to {"key":…,"value":…} or {"key":…,"deleted":true}, and decode its base64. Raises Refused if
+        base64 is invalid or unexpected, or if a decoded key is not UTF-8."""
         if self._is_first:
             self._is_first, self._first_origin = False, origin_of(record)
         if self._form not in ENCODED:
@@ -125,7 +125,8 @@ class Records:
 
     @property
     def notes(self) -> list[str]:
-        """The notes on things that were left out so far."""
+        """Warnings for the user about the records so far: dropped fields, dropped leases, and values that may be
+        undecoded base64."""
         notes = [f"These fields were left out: {listed(self._left_out)}."] if self._left_out else []
         if self._is_guessed and self._first_origin and self._form not in ENCODED:
             origin = self._first_origin

@@ -12,7 +12,7 @@ from ddb.tools.cli.import_export.import_formats.documents import Document, Entry
 
 
 def read(text: str) -> Document:
-    """Read `text`. Raises Refused."""
+    """Parse a TOML file. Raises Refused if it is invalid, or has a number or a time that would lose digits."""
     dated: list[str] = []
 
     def as_json(value: Any, name: str) -> Any:
