@@ -1,8 +1,8 @@
 """Elections: who campaigns, and who gets a vote.
 
 A member that hears no leader for `election_timeout_s` holds a *pre-vote*: it asks the others whether it may campaign.
-That changes no term and no vote (Raft dissertation, "diss.", §9.6). One of two strategies decides when to hold a
-pre-vote, how to answer one, and when to campaign:
+Asking raises nobody's term, and uses up no vote (Raft dissertation, "diss.", §9.6). One of two strategies decides when
+to hold a pre-vote, how to answer one, and when to campaign:
 
 - `Bully` (Garcia-Molina 1982): the highest-ranking member that is alive goes first.
 - `RandomTimeouts` (Raft §5.2): the member whose random timeout ends first goes first.
@@ -42,8 +42,9 @@ def decide_vote(
     """
     if request.term > term and hears_leader and not request.transfer:
         # Ignore candidates while the leader is alive (diss. §4.2.3). Say C was removed, and never learnt of it. It gets
-        # no more heartbeats, and could unseat the leader again and again by asking for votes in ever higher terms. A
-        # transfer is the exception, because the leader itself has asked for that election.
+        # no more heartbeats. Without pre-votes, it would unseat the leader again and again by asking for votes in ever
+        # higher terms. With them, this rule still stops a candidate that won its pre-vote just before the leader was
+        # heard again. A transfer is the exception, because the leader itself has asked for that election.
         return Vote.IGNORE
     if request.term < term:
         # The candidate's term is over (§5.1). This member no longer knows whom it voted for in that term.
@@ -110,7 +111,8 @@ class Election(ABC):
 
     OUTCOME_STEPS: Final = 5
     """How many steps to allow for an election, where a step is one save plus one round trip. The election itself takes
-    two. The rest lets the random waits of rivals differ by more than a step, so that they don't campaign together."""
+    two: the candidate saves its vote and asks, then each voter saves its vote and answers. The rest lets the random
+    waits of rivals differ by more than a step, so that they don't campaign together."""
 
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self.due_at = 0.0  # `tick` does nothing before this time

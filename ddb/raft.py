@@ -13,8 +13,9 @@ Invariants:
 - A leader has every committed entry, because voters refuse a candidate that may lack one (§5.4).
 - A vote, a term and an acknowledgement are on disk before they are sent (Figure 2).
 
-Unlike in the paper, entries are appended, sent and committed in whole batches (`protocol/messages.py`). Other additions
-are marked "beyond the paper", and a first reading can skip them. The largest one is in `raft_losses.py`.
+Unlike in the paper, entries are appended, sent and committed in whole batches (`protocol/messages.py`). A first reading
+can skip all that is marked "beyond the paper", and all that deals with slow disks or corrupt data. The largest addition
+is in `raft_losses.py`.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ NOTHING: Final = Ready()
 _FROM_LEADERS: Final = (Append, InstallSnapshot, TimeoutNow)
 
 UNSAVED_BATCHES_MAX: Final = 1000
-"""A leader takes no more writes when this many committed batches are not on its own disk yet (`Raft.unsaved`). The
+"""A leader takes no more writes when its own disk lags this many batches behind (`Raft.unsaved`). The
 followers can commit without that disk, so unsaved batches would otherwise fill the leader's memory."""
 
 TERM_LEAP_MAX: Final = 1 << 40
@@ -142,8 +143,8 @@ class Raft(RaftState):
 
     @property
     def unsaved(self) -> int:
-        """How far this member's disk is behind the commit index, in batches. A batch counts once, and once more for
-        each 128 KiB of its size. A high number suggests that the disk hangs."""
+        """How many batches this member has not saved yet, or 0 if it has saved all committed ones. A batch counts once,
+        and once more for each 128 KiB of its size. A high number suggests that the disk hangs."""
         if self.durable >= self.commit:
             return 0
         return sum([1 + (len(batch.data) >> 17) for batch in self.log.batches(self.durable)])
@@ -183,7 +184,7 @@ class Raft(RaftState):
 
         Raises BadRequest, and changes nothing, if no correct member could have sent the message.
         """
-        if type(m) is ElectionRequest:  # a pre-vote is only a question, so it changes no term (diss. §9.6)
+        if type(m) is ElectionRequest:  # a pre-vote is only a question: don't adopt its term (diss. §9.6)
             self._on_election_request(m, now)
             return
         if (m.term > self.term or type(m) in _FROM_LEADERS) and not self._admits(m, now):  # beyond the paper
@@ -198,7 +199,8 @@ class Raft(RaftState):
             self._enter_term(m.term, now)
         elif m.term < self.term and type(m) is not ElectionReply:
             # A message of an older term is dropped (§5.1). If C still obeyed A, A could overwrite the entries that B
-            # and C have committed since. Answers to a pre-vote are exempt: their senders never adopted this term.
+            # and C have committed since. An answer to a pre-vote counts whatever its term: a pre-vote does
+            # not spread the asker's term, so a voter in an older one could never be heard.
             if type(m) is Append or type(m) is InstallSnapshot:  # tell the old leader the term, so that it steps down
                 self.send(AppendReply(self.id, m.src, self.term, False, 0, 0), durable=True)
             return
@@ -255,7 +257,7 @@ class Raft(RaftState):
         self.term = term
         self.vote = None
         # The new leader may overwrite the old leader's last entries before they are saved. If their acknowledgement
-        # still left, the old leader could commit entries that no disk but its own has.
+        # were still sent, the old leader could commit entries that no disk but its own has.
         self._pending_ack = None
         self._step_down()
         if was_leader:
@@ -621,10 +623,15 @@ class Raft(RaftState):
         """
         if self.role is not Role.LEADER or self.transfer_to is not None:
             raise NoLeader("This node does not lead (any more); ask the leader.")
-        # The previous change must be committed, or two changes of one voter would act like one change of two (diss.
-        # §4.1). An entry of this term must be committed, too (Ongaro on the raft-dev list, July 2015). Say the voters
-        # are A to D, and A has begun to add E, which only E knows. B is elected, adds F, and commits that with C and F.
-        # A could still be elected by D and E, and overwrite it. Once B, C and D have B's no-op, they all refuse A.
+        # The previous change must be committed (diss. §4.1). Otherwise two changes of one voter each would act like one
+        # change of two voters, which the next rule forbids.
+        #
+        # An entry of this term must be committed, too, because an earlier leader may have begun a change that this one
+        # has never seen (Ongaro on the raft-dev list, July 2015). With the voters A, B, C and D, this could happen:
+        # 1. Leader A adds E, but only E receives that entry.
+        # 2. B is elected and adds F. B, C and F are three of those five voters, so the entry is committed.
+        # 3. A is elected by A, D and E, which are three of its own five voters, and overwrites B's entry.
+        # With the rule, B first commits an entry on B, C and D. Then D refuses A in step 3.
         if not self.has_committed_in_term or self.config_index > self.commit:
             raise Overloaded("Another change of membership is under way; try again in a moment.")
         old = set(self.config.voters)
@@ -642,8 +649,9 @@ class Raft(RaftState):
     def bootstrap(self, config: Configuration, at_ms: int, last: int = 1) -> None:
         """Found a cluster: append its first configuration, `config`, without an election.
 
-        After `ddb restore` or `ddb recover`, the new cluster continues this member's old log in a new term. The entry
-        then spans all indexes up to `last`, so that no revision is used twice (`codec.begins_cluster`).
+        After `ddb restore` or `ddb recover`, the new cluster continues this member's old log in a new term. The old
+        cluster may have gone on beyond that log, and its clients may remember later revisions. So this one entry skips
+        all indexes up to `last`, and no revision is used twice (`codec.begins_cluster`).
         """
         log = self.log
         term = 1

@@ -1,14 +1,14 @@
 """Replication: what a leader knows and does for as long as it leads.
 
-The leader sends its log to every other member and counts how far each has it on disk. An entry is committed when a
-majority has it. This is the leader's half, and `Raft._on_append` in `raft.py` is the follower's. Read `send_appends`
-first, then `on_append_reply` and `advance_commit`.
+The leader sends its log to every other member and counts how far each has it on disk. An entry of the leader's own term
+is committed when a majority has it, and so are all entries before it. This is the leader's half, and `Raft._on_append`
+in `raft.py` is the follower's. Read `send_appends` first, then `on_append_reply` and `advance_commit`.
 
 For each member the leader keeps a `Progress`, as etcd does. First it *probes*, with one append at a time, until it
 knows up to which index the two logs are equal. Then it *replicates*: several appends are under way at once. If the log
 no longer reaches back to what the member needs, the member must install a *snapshot* first.
 
-Appends also confirm that the leader still leads, which linearizable reads wait for (`ReadIndex`).
+Appends also confirm that the leader still leads, which linearizable reads wait for (read_index.py).
 
 On a slow link, entries can take minutes to arrive. So each member regularly gets an *urgent* heartbeat, which overtakes
 them (net/peers.py). Its previous index is one that the member has acknowledged, so it passes the consistency check
@@ -32,6 +32,7 @@ from typing import Final
 from ddb.errors import BadRequest
 from ddb.protocol.messages import Append, AppendReply, Batch, ReadReply, TimeoutNow
 from ddb.raft_state import RaftState
+from ddb.read_index import ReadIndex
 
 LARGE_BYTES: Final = 1 << 20  # a follower may miss heartbeats while it decodes a batch larger than this
 DECODED_BYTES_PER_S: Final = 8 << 20
@@ -59,11 +60,12 @@ class Progress:
     sending: Sending = Sending.PROBE
     in_flight: deque[int] = field(default_factory=deque)  # the last index of each append that is not acknowledged yet
     commit_sent: int = 0  # the commit index that was last sent with entries or with a regular heartbeat
-    round: int = 0  # the latest round of read confirmations that the member has answered (`ReadIndex`)
+    round: int = 0  # the latest round of read confirmations that the member has answered (read_index.py)
     round_sent: int = 0  # the latest such round that it was sent
     sent_at: float = float("-inf")  # when it was last sent entries or a regular heartbeat
 
-    # The other fields go beyond the paper. They tell a slow member from a dead one, and a healthy one from a sick one.
+    # The fields below are about the member's health. They tell a slow member from a dead one, and a healthy one from a
+    # sick one.
     urgent_sent_at: float = 0.0  # when the member was last sent an urgent heartbeat, or when this record was made
     heard_at: float = 0.0  # when it last answered, or when this record was made
     saved_at: float = 0.0  # when it last acknowledged new entries or the whole log, which shows that its disk works
@@ -93,45 +95,6 @@ class Progress:
             self.large_bytes = 0
         if m.match > self.match or m.match == last_index:
             self.saved_at = now
-
-
-class ReadIndex:
-    """The reads that wait for the leader to confirm that it still leads (diss. §6.4; step 2 in replica/reads.py).
-
-    A leader can't simply answer from its own state. Say A is cut off, and B and C have elected B and committed a write.
-    A still believes that it leads, and its answer would miss that write.
-
-    So the leader confirms its leadership in numbered *rounds*. Each append carries the number of the latest round, and
-    each reply repeats it. A reply thus shows that its sender still followed this leader after the round began.
-
-    One round is under way at a time. A read that arrives meanwhile waits for the next one, because the replies to this
-    round may be older than the read, and a new leader may have committed a write in between.
-    """
-
-    def __init__(self, waiting_max: int) -> None:
-        self.round = 0
-        self.index = 0  # the commit index when the round began
-        self.waiting: list[tuple[str, int]] = []  # (member id, request id) of the requests for the next round
-        self.confirming: list[tuple[str, int]] = []  # the same for the round that is under way
-        self._waiting_max = waiting_max
-
-    def ask(self, member: str, request_id: int) -> None:
-        """Queue the request of `member` for the next round. If too many are waiting, the request is dropped."""
-        if len(self.waiting) < self._waiting_max:
-            self.waiting.append((member, request_id))
-
-    def start_round(self, commit: int) -> None:
-        """Begin a round for all waiting requests. If a majority confirms it, their read index is `commit`."""
-        self.round += 1
-        self.index = commit
-        self.confirming = self.waiting
-        self.waiting = []
-
-    def finish_round(self) -> list[tuple[str, int]]:
-        """A majority has confirmed the round. Returns the requests that it answers."""
-        confirmed = self.confirming
-        self.confirming = []
-        return confirmed
 
 
 class Leadership:
@@ -210,9 +173,10 @@ class Leadership:
         return self.is_majority(lambda _, progress: progress.excused_until > since)
 
     def advance_commit(self) -> None:
-        """Commit the entries that a majority of the voters has on disk (§5.3).
+        """Commit up to the latest entry of this term that a majority of the voters has on disk (§5.3).
 
-        Every later leader needs the vote of one member of that majority, and so must have the entries, too (§5.4.1).
+        Every later leader needs the vote of one member of that majority. That member refuses a candidate that lacks the
+        entry, so the entry is never overwritten (§5.4.1).
         """
         raft = self._raft
         voters = raft.config.voters
@@ -314,7 +278,8 @@ class Leadership:
         """Build AppendEntries (Figure 2) for `peer`, with the fields that ddb adds to it."""
         raft = self._raft
         progress.round_sent = self.reads.round
-        # A heartbeat that follows only acknowledged entries may overtake the entries that are still on their way.
+        # If the member has acknowledged the entry `prev`, this heartbeat passes its consistency check whenever it
+        # arrives. So it may overtake the entries that are still on their way.
         urgent = not batches and prev <= progress.match
         if urgent:
             progress.urgent_sent_at = self._now
@@ -344,7 +309,10 @@ class Leadership:
     def _loss_evidence(self, peer: str, progress: Progress, prev: int) -> tuple[int, bool, int | None]:
         """Beyond the paper: the fields `acknowledged`, `dispensable` and `prev_at_ms` of an append, with which `peer`
         can notice that a disk has lost entries (raft_losses.py). Entries get lost across a restart, and a new
-        connection begins with a probe. So appends need not carry these fields during normal replication."""
+        connection begins with a probe. So appends need not carry these fields during normal replication.
+
+        `dispensable` says that this leader has a majority without `peer`, which may therefore give up its data.
+        """
         raft = self._raft
         dispensable = progress.match > 0 and self.is_followed(self._now - raft.timing.election_timeout_s, without=peer)
         is_probe = progress.sending is Sending.PROBE and prev > raft.log.base_index

@@ -6,7 +6,7 @@ elected a new leader and committed x=3 without A noticing. So each read takes th
 
 1. The member that received the read asks the leader for a *read index* (`ask_leader`).
 2. The leader notes its commit index. Then it asks the others whether they still follow it. When a majority has said so,
-   it replies with that index (`ReadIndex` in replication.py).
+   it replies with that index (read_index.py).
 3. The member waits until it has applied the log up to that index. Then it answers from its own state (`answer`).
 
 This costs no log entry and no disk write, and one exchange serves all reads that wait. A *stale* read skips the three
@@ -37,10 +37,12 @@ LookUp = Callable[[Table, Command, int], bytes]
 TURN_S: Final = 0.01
 """One turn of the event loop answers reads for at most this long, so that heartbeats and writes are not held up."""
 GETS_PER_TIME_CHECK: Final = 16
+"""A small get is too quick to be worth reading the clock each time, so TURN_S is checked once in this many gets."""
 LARGE_REPLY_BYTES: Final = 1 << 16
-"""A small get is too quick to be worth reading the clock each time. A get with a larger reply than this is timed."""
+"""After a get with a larger reply than this, TURN_S is checked at once."""
 CONFIRMED_MAX: Final = 1000
-"""If more groups than this wait for the log to be applied, some of those that hold no reads are dropped."""
+"""Reads that share one confirmation by the leader form a group. If more groups than this wait for the log to be
+applied, half of the empty ones are dropped."""
 BYTES_BEFORE_BACKPRESSURE: Final = 1 << 20
 """After this many bytes of replies in one turn, a read is deferred if its client is not taking its earlier replies."""
 
@@ -127,7 +129,7 @@ class Reads:
             oldest.index = index
             self._confirmed.append(oldest)
         # If this member applies nothing for a long time, the empty groups of `tick` pile up. They only serve to update
-        # `lag_s`, so every second one can go.
+        # `lag_s`, so half of them can go.
         if len(self._confirmed) > CONFIRMED_MAX:
             self._confirmed = deque([group for n, group in enumerate(self._confirmed) if group.reads or n % 2])
 
@@ -173,8 +175,8 @@ class Reads:
             waiter.fail(NoLeader("This node's data is being replaced by the leader's; ask another node."))
             return 0
         try:
-            # A user's rights are checked against the same state that answers the read. `asked` is the user's original
-            # request. It differs from `command` only for a count over many keys (service/reading.py).
+            # A user's rights are checked against the same state that answers the read. `asked` is what the user
+            # asked for. It is `command` itself, unless a worker thread does the real read later (service/reading.py).
             if command[0] == "as":
                 _, user, asked, command = command
                 machine.users.require(user).rights.check(asked)
@@ -272,7 +274,8 @@ class Reads:
         """A snapshot was installed, and `machine` is the new state machine. The age of its data is unknown."""
         self._machine = machine
         self._fresh_at = float("-inf")
-        # The snapshot may be older than the read index of the deferred reads, so they start again at step 1.
+        # A snapshot that replaces corrupt data may be older than the state that it replaces, and so older than the read
+        # index of the deferred reads. They start again at step 1.
         self.waiting += self._deferred
         self._deferred = []
 

@@ -15,8 +15,8 @@ Invariants:
   find out which of the two happened, the answer is a `Timeout`.
 - The writes that one member received take effect in the order of their arrival. After a leader change, the member sends
   no new write until each earlier one is answered, or is back in the queue. This goes beyond the paper.
-- No write is proposed after its deadline, and a forwarded write only in the term that it was forwarded for. It carries
-  its deadline as a time on the leader's own clock. This goes beyond the paper, too.
+- No write is proposed after its deadline, which a forwarded write carries as a time on the leader's own clock. A
+  forwarded write is proposed only in the term that it was forwarded for. This goes beyond the paper, too.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Writes:
         self._proposed: deque[_Proposal] = deque()  # the oldest first
         self._forwarded: dict[int, _Forwarded] = {}  # by request id
         self._request_id = first_request_id
-        # True from a leader change until no write from before the change is proposed or forwarded any more.
+        # Set by a leader change. `send` clears it when it has a new write, and no earlier one is undecided any more.
         self._settling = False
 
     @property
@@ -163,7 +163,7 @@ class Writes:
         raft = self._raft
         if state.is_leader:
             if state.corrupt:
-                return  # it can't compute replies, and leads only to pass on its log (replica.py)
+                return  # it can't compute replies, and leads only for a moment (`Replica._lead_as_last_resort`)
             # During a leadership transfer, nothing is refused for lack of space: the next leader may have some.
             if raft.transfer_to is None and state.space_for_writes is not FreeSpace.EVERYTHING:
                 self._refuse_for_full_disks(state.space_for_writes)
@@ -497,11 +497,11 @@ def _user_of(command: Command) -> int | None:
 
 
 def _size(entry: bytes) -> int:
-    """The bytes that a write with decoded values counts towards the queue's limit: about half of its memory.
+    """The bytes that a write counts towards the queue's limit, unless it is a plain put.
 
-    A write is held twice, as `entry` and as a decoded command, and usually both take about the same. But a command with
-    many small operations or conditions takes ten times as much as its JSON. The commas estimate the number of its
-    values.
+    That is the length of its JSON, plus an allowance for each value in it, which the commas estimate. Without the
+    allowance, a transaction of many tiny operations would count too little: decoded, it takes ten times more memory
+    than its JSON.
     """
     if len(entry) < SMALL_BYTES:
         return len(entry)

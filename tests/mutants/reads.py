@@ -6,7 +6,7 @@ from tests.mutants.planting import Mutant, mutant
 
 LEAD = "ddb.replication:Leadership."
 MEMBER = "ddb.replica.reads:Reads."
-INDEX = "ddb.replication:ReadIndex."
+INDEX = "ddb.read_index:ReadIndex."
 
 READS: list[Mutant] = [
     mutant(
