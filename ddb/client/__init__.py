@@ -3,12 +3,12 @@
 - aio/: the client for asyncio, written by hand. Begin there.
 - generated/: the blocking client, which is the same files without `await`. Never edit them.
 - transport/: failover and connections.
-- runtime/: threads for one client, and tasks for the other.
+- runtime/: background work, with threads for the blocking client and tasks for asyncio.
 - replicated/: a program's own class as a state machine.
 
 Both clients share the files in this folder. For example, `db.lock("printer").acquire()` takes this path:
 
-- aio/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the first one.
+- aio/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the lock's oldest key.
 - aio/core.py: `Core.call` sends each request, with a sequence number if it is a write in a session.
 - transport/failover.py: `Call.run` chooses the node, and asks another one if that fails.
 - transport/aio_connections.py: `Connections._exchange` sends the bytes.

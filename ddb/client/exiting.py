@@ -24,21 +24,22 @@ from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView
 from ddb.client.undo import Request, Undo, pending
 
-FORGOTTEN_MAX: Final = 100  # the most unclosed clients to remember; the sessions of older ones are left to expire
+# At most this many unclosed clients get their sessions closed at exit. The sessions of older ones are left to expire.
+FORGOTTEN_MAX: Final = 100
 
 
 class Pool(Protocol):
     """The sessions of a client."""
 
     def _forget(self) -> None:
-        """Pass the sessions to `close_later`."""
+        """Stop using the sessions, and pass the requests that close them to `close_later`."""
 
 
 class Cleanup(Protocol):
     """The interface of the module generated/cleanup.py, which sends the requests."""
 
     def finish_undos(self, connections: Connections, undos: Sequence[Undo]) -> None:
-        """Give the `undos` a last try."""
+        """Send the `undos` a last time, and log a warning for each that fails."""
 
     def send_last(self, connections: Connections, requests: Sequence[Request]) -> object:
         """Send the `requests`, unless no node answers."""

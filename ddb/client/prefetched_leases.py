@@ -1,6 +1,6 @@
 """Prefetched leases: a client that takes one lock after another asks for the next lease while it releases a lock.
 
-That saves a round trip, and each hold still has a lease of its own. Nothing here does I/O or reads a clock.
+That saves a round trip, and each acquisition still has its own lease. Nothing here does I/O or reads a clock.
 
 Invariants:
 - A prefetched lease is used once, and only by the process that asked for it.
@@ -19,9 +19,10 @@ from typing import Final
 from ddb.client.runtime.owner import Owner
 from ddb.client.runtime.threads import Monitor
 
-SERIES_MIN: Final = 3  # after this many locks in quick succession, the client expects another
-PREFETCHED_MAX: Final = 16
-YOUNG_SHARE: Final = 0.1  # a prefetched lease may be used during this share of its time to live
+SERIES_MIN: Final = 3  # a client starts to prefetch leases once it has taken this many locks in quick succession
+PREFETCHED_MAX: Final = 16  # a client that keeps this many unused leases prefetches no more
+# A prefetched lease may be used only during this first fraction of its time to live, and for at most YOUNG_MAX_S.
+YOUNG_SHARE: Final = 0.1
 YOUNG_MAX_S: Final = 1.0
 
 
@@ -47,7 +48,7 @@ def prefetched_in(cluster_id: object) -> set[int]:
 
 
 class PrefetchedLeases:
-    """The prefetched leases of one client. The caller must hold a lock, because this class has none."""
+    """The prefetched leases of one client. The class is not thread-safe, so the caller must hold a mutex."""
 
     def __init__(self) -> None:
         self._leases: list[PrefetchedLease] = []
@@ -56,7 +57,8 @@ class PrefetchedLeases:
         self._series = 0  # how many locks in a row were requested soon after a release
 
     def take(self, ttl_s: float, now: float) -> PrefetchedLease | None:
-        """Record that a lock needs a lease, and return a suitable prefetched one if there is any."""
+        """Record that a lock needs a lease, and return a prefetched one with this `ttl_s` that is still fresh enough to
+        use, or None."""
         follows = ttl_s == self._ttl_s and _is_young(ttl_s, now - self._released_at)
         self._series = self._series + 1 if follows else 1
         for prefetched in self._own():
@@ -72,7 +74,7 @@ class PrefetchedLeases:
         return self._series >= SERIES_MIN and len(self._leases) < PREFETCHED_MAX
 
     def add(self, lease: int, cluster_id: object, ttl_s: float, asked_at: float) -> None:
-        """Keep a lease that was granted."""
+        """Store a newly granted lease for a later `take`, and hide it from `leases()`."""
         prefetched = PrefetchedLease(lease, cluster_id, ttl_s, asked_at, Owner())
         self._leases.append(prefetched)
         with _of_program_lock.lock:

@@ -1,7 +1,7 @@
 """The keys of locks, barriers, queues, counters and replicated objects, all below `ddb/`.
 
-To get a lock, a program puts a key below `ddb/lock/NAME/` with a lease. The key's name ends with the lease's id. The
-revision that created it is its place in the line and its fencing token.
+To get a lock, a program puts a key below `ddb/lock/NAME/` with a lease. The key's name ends with the lease's id.
+Programs get the lock in the order of the revisions that created their keys. That revision is also the fencing token.
 
 Clients of all releases must see each other's keys, or two would hold one lock. So the names of keys never change:
 - A client of 4.0.0 sees only keys whose last part is just the lease's id. So a semaphore's key is named that way, and
@@ -24,7 +24,7 @@ from ddb.state.commands import KEY_BYTES_MAX
 from ddb.util.plural import plural
 
 ROOT: Final = "ddb/"
-PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # leaves room for the longest suffix
+PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # so that a recipe's longest key still fits
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 _HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
@@ -41,8 +41,8 @@ class Leader:
 
 
 def prefix_of(kind: str, name: str) -> str:
-    """Return the key prefix of the recipe of this `kind`, such as "lock", called `name`. Raises BadRequest or TooLarge
-    if the name is invalid."""
+    """Return the key prefix of the recipe of this `kind`, such as "lock", called `name`. Raises BadRequest if the
+    name is empty or not a valid string, and TooLarge if it is too long for a key."""
     whose = {"double": "double barrier", "rwlock": "lock"}.get(kind, kind)
     if not isinstance(name, str):
         raise BadRequest(f"The {whose}'s name must be a string, not of type {type(name).__name__}.")
@@ -59,13 +59,13 @@ def prefix_of(kind: str, name: str) -> str:
 
 
 def is_numbered(key: str, prefix: str) -> bool:
-    """Whether the part of `key` after `prefix` has the form that recipes use, 16 hex digits with an optional mark.
-    Recipes ignore any other key."""
+    """Whether the part of `key` after `prefix` has the form that recipes use, 16 hex digits, perhaps after "r", "w" or
+    a limit such as "2-". Any other key is not counted as a holder, a waiter or an item."""
     return _NUMBERED.fullmatch(key, len(prefix)) is not None
 
 
 def line_of(items: Iterable[Item], prefix: str) -> list[Item]:
-    """Return the holders and waiters among `items`, in the order in which they joined the line at `prefix`."""
+    """Pick from `items` the keys of the holders and waiters of the recipe at `prefix`. Returns them oldest first."""
     return sorted((item for item in items if is_numbered(item.key, prefix)), key=lambda item: item.created)
 
 
@@ -95,8 +95,8 @@ def value_to_copy(item: Mapping[str, Any]) -> Any:
     """The value that an export or a mirror writes for an `item` of a scan or of the history.
 
     The calls of a replicated object are ordered by their revisions, but copied keys get new revisions. So each copy of
-    a call appends the old revision to its value: `[text]` becomes `[text, rev]`. An object's head from a scan gets the
-    mark `log_follows`, which `replaced_log` reads.
+    a call appends the old revision to its value: `[text]` becomes `[text, rev]`. If the item is an object's key
+    `info/head` and comes from a scan, its value gets the field `log_follows`, which `replaced_log` reads.
     """
     value = item["value"]
     if isinstance(value, list) and _CALL.fullmatch(item["key"]):
@@ -109,8 +109,8 @@ def value_to_copy(item: Mapping[str, Any]) -> Any:
 def replaced_log(key: str, value: Any) -> str | None:
     """Return the prefix that an import must delete before it puts `key`, or None.
 
-    In an export, the head of a replicated object is followed by the object's whole log. Those calls must not mix with
-    calls that the target cluster already has for the object.
+    In an export, a replicated object's key `info/head` is followed by the object's whole log. Those calls must not mix
+    with calls that the target cluster already has for the object.
     """
     head = _HEAD.fullmatch(key) if isinstance(value, dict) and "log_follows" in value else None
     return None if head is None else f"{head[1]}log/"

@@ -18,7 +18,7 @@ IN_PYTHON: Final = {
     "`ttl`": "`ttl_s`",
     "lease_grant": "`db.lease`",
 }
-"""The client's names for the terms that appear in a server's errors."""
+"""Maps the protocol's names in a server's error messages to the Python client's names. `explain` replaces them."""
 BEFORE_UPGRADE: Final = {
     "where a session keeps": "a session takes replies of any size",
     "The ranges in these conditions have": "the two conditions that `tx.items` puts on a range count its keys once",
@@ -71,7 +71,7 @@ class HasId(Protocol):
 
 
 def put(key: str, value: Any, if_: Conditions | None = None, lease: int | HasId | None = None) -> dict[str, Any]:
-    """Build the request that sets a key."""
+    """Build the request that sets a key. With `if_`, the put is applied only if all those conditions hold."""
     request = {"op": "put", "key": key, "value": to_wire(value), **leased(lease)}
     if if_ is not None:
         request["if"] = _conditions(if_)

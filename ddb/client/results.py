@@ -19,8 +19,8 @@ KINDS: Final[Mapping[str, Kind]] = {"put": "put", "delete": "delete"}
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key and its value. `rev` is the revision of the last change, `created` that of the first, and `version` counts
-    the changes from 1."""
+    """A key and its value. `rev` is the revision of the key's last put, and `created` that of the put which created
+    it. `version` is 1 when the key is created, and grows by one with each put."""
 
     key: str
     value: Any
@@ -46,7 +46,7 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of a delete. It is true if a key was `deleted`. The rest is as in PutResult."""
+    """The result of a delete. It is true if a key was `deleted`. The other fields are as in PutResult."""
 
     deleted: int
     rev: int
@@ -59,7 +59,8 @@ class DeleteResult:
 
 
 class IncrResult(int):
-    """The new value. It prints and compares as an integer. `value` is the plain integer, and `rev` its revision."""
+    """A key's value after `incr`. It prints and compares as an integer. `value` is the plain integer, and `rev` its
+    revision."""
 
     # It is not a dataclass, or `asdict` would turn it into a dictionary in a program's own records.
     __match_args__ = ("value", "rev")
@@ -110,8 +111,8 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Change(Event):
-    """A past change. Besides what an Event has: `at_ms` (the leader's time, in milliseconds since 1970), `term`, and
-    the session `client` that wrote it, if any."""
+    """A past change. Besides what an Event has: `at_ms` (the leader's time, in milliseconds since 1970), the leader's
+    `term`, and `client`, the id of the session that wrote it, if any."""
 
     created: int | None
     term: int
@@ -121,8 +122,8 @@ class Change(Event):
 
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
-    """A page of past changes. `more` tells whether there are more of them, `oldest` is the first revision kept, and
-    `rev` the revision at which the page was read."""
+    """A page of past changes. `more` tells whether there are more of them, `oldest` is the first revision that the
+    cluster's history still has, and `rev` the revision at which the page was read."""
 
     changes: tuple[Change, ...]
     more: bool
@@ -146,8 +147,8 @@ class LeaseInfo:
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
-    """A member of the cluster. Only the leader knows `alive`, `match` (the last index at which the logs agree) and
-    `last_heard_s`."""
+    """A member of the cluster. Only the leader knows `alive`, `match` (the last index at which the member's log agrees
+    with the leader's) and `last_heard_s`."""
 
     name: str
     id: str

@@ -43,7 +43,7 @@ class Undo:
 
     @property
     def is_pending(self) -> bool:
-        """Whether this process still has to finish it."""
+        """Whether this process still has to finish the undo. It is False in a forked child."""
         return self._key in _undos and not self._owner.is_inherited
 
     def requests(self) -> Iterator[Request]:
@@ -51,7 +51,7 @@ class Undo:
         return (request for request in self._requests if self.is_pending)
 
     def answered(self, request: Request, reply: Mapping[str, Any]) -> None:
-        """Note the `reply` to one of the requests."""
+        """Record the `reply` to a request. The undo ends after its last request, or after one that did not succeed."""
         if request is self._requests[-1] or not reply["succeeded"]:
             _undos.pop(self._key, None)
 

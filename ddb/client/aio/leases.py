@@ -46,7 +46,7 @@ class Closable(Protocol):
     """A lease or a watch: it has a task that must end with the client."""
 
     def close(self) -> Closing:
-        """End the task."""
+        """End its background task. The client calls this when it closes."""
 
 
 class LeaseOwner(Operations):
@@ -131,8 +131,8 @@ class LeaseOwner(Operations):
             self._closables.add(closable)
 
     def _begin_closing(self) -> list[Closable]:
-        """Make `enter` refuse from now on. Returns the leases and watches that are registered, for the caller to
-        close."""
+        """Make `enter` raise BadRequest from now on. Returns the leases and watches that are registered, for the caller
+        to close."""
         with self._state.lock:
             self._closing = True
             closables = list(self._closables)
@@ -279,7 +279,8 @@ class Lease:
         return f"<Lease {self.id} {state}>"
 
     def _taken(self) -> object:
-        """Return None unless the lease is being kept alive. `interrupt_safe_exit` asks this."""
+        """Return the task that renews the lease, or None if there is none or the lease has ended.
+        `interrupt_safe_exit` uses this to tell whether the block's exit still has to run."""
         return self._background if self.until_s else None
 
     async def _keep(self, background: Background) -> None:
@@ -299,15 +300,16 @@ class Lease:
             raise
 
     async def _renew(self, background: Background) -> float | None:
-        """Send a keep-alive if it is due. Returns when to call this again, in seconds, or None after the end."""
+        """Send a keep-alive if it is due. Returns when to call this again, in seconds, or None if the renewals must
+        stop."""
         with self._state.lock:
             if self._background is not background:
                 return None  # `keep` was interrupted before it recorded this task, so nobody could stop it later
         if not self.lost and now() >= self._due_at:
             left_s = self.remaining_s
             try:
-                # A call waits longer for a silent node in each round. So give this one only half of the remaining time,
-                # and a second call can start again with short attempts.
+                # With each retry, a call waits longer for a silent node. So give this call only half of the lease's
+                # remaining time, and a second call can start again with short waits.
                 await self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
             except DdbError as error:
                 _log.debug("lease %d is not kept alive: %s", self.id, error)

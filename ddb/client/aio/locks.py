@@ -1,19 +1,21 @@
 """Locks, semaphores, elections and parties. docs/recipes.md shows how to use them.
 
-A contender joins a line by putting a key with a lease. It holds the lock when fewer than `limit` keys are ahead of it.
-A free lock takes two round trips: one transaction puts the key and reads the line, and the release revokes the lease.
-The lease takes a third, unless it came with the previous release (prefetched_leases.py).
+Each program that holds a lock or waits for it (a *contender*) has a key with a lease. These keys, oldest first, are the
+lock's *waiting line*. A contender holds the lock when fewer than `limit` keys are ahead of its own.
+
+A free lock takes two round trips: one transaction puts the key and reads the others, and the release revokes the lease.
+Getting the lease takes a third, unless it came with the previous release (prefetched_leases.py).
 
 Invariants:
 - The log alone decides who holds what. Tokens grow from holder to holder.
 - A contender's key is named after its lease, so nobody else ever creates it. That makes its put safe to retry.
-- A waiter watches only the key before its own. So one program wakes up when a holder leaves, not all.
-- Each task that acquires a lock has its own place in the line, even if tasks share the object.
+- With a `limit` of 1, a waiter watches only the nearest key that blocks it. So a release does not wake all waiters.
+- Each task that acquires a lock has its own key, even if tasks share the object.
 - `release` ends the caller's own hold. If the caller has none, it ends another task's, unless that task is still inside
   its `async with` block.
 - An interrupt leaves nothing held: a background task gives back what was taken.
-- A waiter whose lease is lost joins the line again with a new lease. `acquire` never succeeds with a lease that is
-  known to be lost.
+- A waiter whose lease is lost starts again behind all others, with a new lease. `acquire` never succeeds with a lease
+  that is known to be lost.
 - `wait_s` limits only the wait for other programs. Each request has the client's `timeout_s`.
 """
 
@@ -61,14 +63,16 @@ from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime, Tim
 from ddb.util.clock import now
 
 T = TypeVar("T")
-POLL_S: Final = 15.0  # a waiter rereads the keys this often, even if its watch reports nothing
-OUTAGE_S: Final = 15.0  # a waiter survives an outage of this length, which is longer than the default `ttl_s`
+POLL_S: Final = 15.0  # a waiter rereads the recipe's keys this often, even if its watch reports nothing
+# A waiter retries for this long while the cluster does not answer, and then raises. It exceeds the default `ttl_s`.
+OUTAGE_S: Final = 15.0
 OUTAGE_PAUSE_S: Final = 0.1
-# `acquire` gives up after losing LOSSES_MAX leases in a row, each within about SOON_TTLS times its `ttl_s`.
+# `acquire` raises LockLost after LOSSES_MAX leases in a row were lost early. A loss is early if it comes within
+# SOON_TTLS times `ttl_s`, plus the client's `timeout_s`, of the request for the lease.
 LOSSES_MAX: Final = 10
 SOON_TTLS: Final = 5
-# The most keys that the transaction which joins a line reads. It is small, because every node executes that
-# transaction.
+# The transaction that puts a contender's key also reads up to this many keys of the lock's holders and waiters. If
+# there are more, a separate scan reads them. The limit is small, because every node executes that transaction.
 SHORT_LINE: Final = 100
 
 
@@ -111,7 +115,7 @@ class Recipe:
         self._waiting: dict[Deadline, Watch | None] = {}  # the waits in progress, which `cancel` ends
 
     async def _line(self, below: str = "") -> tuple[list[Item], int]:
-        """Return the items of all holders and waiters, in order, and the revision of that state."""
+        """Return the items of all holders and waiters, oldest first, and the revision of that state."""
         prefix = self.prefix + below
         items, rev = await self._db._read(prefix, self._db.timeout_s)  # a watch from `rev` on reports later changes
         return line_of(items, prefix), rev
@@ -189,8 +193,8 @@ class Recipe:
     async def _until_left(
         self, keys: Iterable[str], rev: int, deadline: Deadline, count: int = 0, lease: Lease | None = None
     ) -> bool:
-        """Wait until at most `count` of the `keys` that existed at `rev` are left. Returns whether that is so. Like
-        `_until`, it may end early."""
+        """Wait until at most `count` of the `keys` that existed at `rev` are left. Returns whether that is so. It
+        also returns after POLL_S, at the `deadline`, or when the `lease` ends."""
         left = set(keys)
 
         def enough(event: Event) -> bool:
@@ -215,7 +219,8 @@ class Hold:
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may hold it now."""
+        """Whether another program may hold the lock now, because the lease is lost or this process is a forked
+        child."""
         return self.owner.is_inherited or (self.lease is not None and self.lease.lost)
 
 
@@ -240,7 +245,7 @@ class Holdable(Recipe):
         return self._acts_for.get(task, task)
 
     def _taken(self, holder: object = None) -> Hold | None:
-        """Return the latest hold of `holder`, which defaults to the current task, or None."""
+        """Return the latest `Hold` of `holder`, or None if it has none. `holder` defaults to the current task."""
         holder = holder or self._holder()
         return next((hold for hold in reversed(self._holds) if hold.holder is holder), None)
 
@@ -275,8 +280,8 @@ class Holdable(Recipe):
         return hold
 
     def _take(self, hold: Hold, lost: Hold | None) -> bool:
-        """Record the new `hold`, which replaces the `lost` one if there is any. Returns False if the lost hold has been
-        released or replaced meanwhile, because nobody would then release the new one."""
+        """Record the new `hold`, which replaces the `lost` one if there is any. Returns False, and records nothing, if
+        the lost hold has been released or replaced meanwhile, because nobody would then release the new one."""
         with self._state.lock:
             if lost is not None and lost not in self._holds:
                 return False
@@ -285,7 +290,7 @@ class Holdable(Recipe):
 
     def _releasable(self, holder: object) -> Hold | None:
         """Return the hold that a `release` by `holder` should end: its own, or else one that it takes over from another
-        task. Raises BadRequest if all holds belong to tasks that are still inside their blocks."""
+        task. Raises BadRequest if all holds belong to tasks that are still inside their `async with` blocks."""
         with self._state.lock:
             free = [hold for hold in self._holds if hold.holder not in self._blocks or has_ended(hold.holder)]
             hold = self._taken(holder) or self._take_over(holder, free)
@@ -310,9 +315,9 @@ class Holdable(Recipe):
             self._blocks.append(self._holder())
 
     def _end_block(self) -> Hold | None:
-        """Record that a block ends, and return the hold to release, if any. The program may have released the lock
-        within the block, and acquired it again in a helper task that has ended since. That hold then counts as the
-        block's."""
+        """Record that an `async with` block ends, and return the hold to release, if any. The program may have released
+        the lock within the block, and acquired it again in a helper task that has ended since. That hold then counts as
+        the block's."""
         holder = self._holder()
         with self._state.lock:
             if holder not in self._blocks and self._taken(holder) is None and self._blocks:
@@ -324,9 +329,9 @@ class Holdable(Recipe):
             )
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release it to the next waiter. If no node can be reached, it is released when its lease expires. Any task may
-        release what another one acquired through this object. Raises BadRequest if the other task holds it in a
-        block."""
+        """Release the lock or barrier. If no node can be reached, it is released when its lease expires, if it has one.
+        Any task may release what another one acquired through this object. Raises BadRequest if that other task is
+        still inside its `async with` block."""
         return self._release(self._holder())
 
     async def _release(self, holder: object) -> None:
@@ -362,7 +367,7 @@ class Holdable(Recipe):
         return self._db._undo([requests.delete(key)], risk)
 
     async def _end(self, lease: Lease) -> None:
-        """End the lease of a hold that is released."""
+        """Revoke the `lease` of a released lock or barrier, which deletes its key."""
         await end_all(self._db, [lease], None)
 
     def _forget(self, hold: Hold) -> None:
@@ -403,7 +408,7 @@ class Semaphore(Holdable):
         self._on_lost = on_lost
 
     def acquire(self, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
-        """Wait up to `wait_s` seconds to acquire it. None means the object's own `wait_s`. Returns whether this call
+        """Wait up to `wait_s` seconds for the lock. None means the object's own `wait_s`. Returns whether this call
         acquired it."""
         return self._acquire(wait_s, self._holder())
 
@@ -431,7 +436,7 @@ class Semaphore(Holdable):
         return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
 
     async def _join(self, lease: Lease, deadline: Deadline, holder: object, lost: Hold | None) -> bool:
-        """Join the line with `lease`, and wait until it is this contender's turn. Returns False if the `deadline`
+        """Put this contender's key with `lease`, and wait until it holds the lock. Returns False if the `deadline`
         passes first."""
         lease._on_lost = lambda: self._lost(lease)
         lease.keep()
@@ -440,8 +445,8 @@ class Semaphore(Holdable):
         return token is not None and self._take(Hold(holder, key, token, lease), lost)
 
     async def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
-        """Put `key`, and wait until fewer than `limit` keys are ahead of it. Returns the fencing token, or None if the
-        `deadline` passes first. Raises LockLost if the lease has ended."""
+        """Put `key`, and wait until fewer than `limit` older keys conflict with it. Returns the fencing token, or None
+        if the `deadline` passes first. Raises LockLost if the lease has ended."""
         items, rev = await self._stand_in_line(key, lease) or await self._read_keys()
         while True:
             line = line_of(items, self.prefix)
@@ -464,8 +469,9 @@ class Semaphore(Holdable):
             items, rev = stale or await self._read_keys()
 
     async def _stand_in_line(self, key: str, lease: Lease) -> tuple[list[Item], int] | None:
-        """Put `key`, and read the line in the same transaction, which saves a round trip. Returns what `_read_keys`
-        would. Returns None if the line is too long for that, or if an earlier attempt has already put the key."""
+        """Put `key`, and read the keys of all holders and waiters in the same transaction, which saves a round trip.
+        Returns what `_read_keys` would. Returns None if there are more than SHORT_LINE keys, or if an earlier attempt
+        has already put the key."""
         puts = [requests.put(key, whoami() if self.value is None else self.value, lease=lease)]
         scans = [requests.ranged("scan", self.prefix, limit=SHORT_LINE, keys_only=True)]
         if self.kind == Semaphore.kind:  # a semaphore stores its limit, so that others can detect a mismatch
@@ -489,11 +495,13 @@ class Semaphore(Holdable):
         return await self._db._read(self.prefix, self._db.timeout_s, keys_only=self.kind != Semaphore.kind)
 
     async def _read_keys_stale(self, last: str, after: int) -> tuple[list[Item], int] | None:
-        """Like `_read_keys`, but with a stale read at the leader, which saves the round in which the leader confirms
-        itself. Returns None if that fails, or if the leader's state is not newer than the revision `after`.
+        """Like `_read_keys`, but with a stale read at the leader, so the leader need not first ask a
+        majority whether it still leads. Returns None if that fails, or if the leader's state is not newer than the
+        revision `after`.
 
-        A stale read is safe here, because nobody can get ahead of a key that is already in line. An old state can only
-        show too many keys ahead, never too few. For the same reason, the keys after `last` don't matter.
+        A stale read is safe here, because a new contender always waits behind the existing ones. An old state can only
+        show too many keys ahead of this one, never too few. For the same reason, the scan may stop at `last`, the
+        greatest key among this contender's and those ahead of it.
         """
         leader = self._db._cluster.leader
         if leader not in self._db.servers:  # a call to an unlisted address would skip the check of the cluster's id
@@ -532,35 +540,35 @@ class Semaphore(Holdable):
 
     @property
     def held(self) -> bool:
-        """Whether it is certainly held through this object now."""
+        """Whether the lock was acquired through this object, and its lease is certainly still alive."""
         hold = self._own()
         return hold is not None and not hold.lost
 
     @property
     def lost(self) -> bool:
-        """Whether it was acquired through this object, but another client may hold it now."""
+        """Whether the lock was acquired through this object, but another client may hold it now."""
         hold = self._own()
         return hold is not None and hold.lost
 
     @property
     def lease(self) -> Lease:
-        """The lease that backs it. Raises BadRequest if it is not held."""
+        """The lease of this holder's key. Raises BadRequest if the lock is not held."""
         lease = self._hold.lease
         assert lease is not None, "only a barrier is held without one"
         return lease
 
     @property
     def key(self) -> str:
-        """The key that exists while it is held here."""
+        """This holder's key, which exists as long as it holds the lock. Raises BadRequest if the lock is not held."""
         return self._hold.key
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_`. A write with it is applied only while this is still held."""
+        """A condition for `if_`. A write with it is applied only while this holder still has the lock."""
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:
-        """Raise LockLost if it may have been lost."""
+        """Raise LockLost if the lock's lease may have expired, so that another client may hold the lock."""
         if self.lost:
             raise LockLost(f"The {self.kind} {self.name!r} may be held by somebody else by now.")
 
@@ -582,8 +590,8 @@ class Semaphore(Holdable):
             raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
 
     async def _lost(self, lease: Lease) -> None:
-        """Call the program's `on_lost` if `lease` backed a hold. A lease that is lost while it waits in line is just
-        replaced. The callback may acquire the lock again, on behalf of the task that lost it."""
+        """Call the program's `on_lost` if the lock was held with `lease`. A waiter that loses its lease just gets a
+        new one. The callback may acquire the lock again, on behalf of the task that lost it."""
         hold = next((hold for hold in self._holds if hold.lease is lease), None)
         if hold is not None and self._on_lost is not None:
             self._acts_for[this_task()] = hold.holder
@@ -673,7 +681,7 @@ class Election(Lock):
         return self.release()
 
     async def leader(self) -> Leader | None:
-        """Return the leader, or None."""
+        """Return the leader's value and fencing token, or None if there is no candidate."""
         return next(iter(await self.holders()), None)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
@@ -749,7 +757,7 @@ class Party(Semaphore):
 
 
 async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:
-    """Yield the list of all holders and waiters, in order: once now, and again after each change."""
+    """Yield the list of all holders and waiters, oldest first: once now, and again after each change."""
     while True:
         line, rev = await recipe._line()
         standing = {item.key: leader_of(item) for item in line}
@@ -768,4 +776,4 @@ async def _lines(recipe: Semaphore) -> AsyncIterator[list[Leader]]:
                     yield list(standing.values())
             return
         except Compacted:
-            continue  # the watch has fallen too far behind, so read the whole line again
+            continue  # the watch has fallen too far behind, so read all holders and waiters again

@@ -24,6 +24,8 @@ from ddb.errors import BadRequest, Overloaded, Unreachable
 from ddb.protocol.operations import Retry, properties
 from ddb.util.clock import now
 
+# The cluster keeps this many of a session's latest replies. So a write waits if its sequence number would be this far
+# above that of the oldest unanswered write.
 WINDOW: Final = 64
 OF_LEASES: Final = ("lease_grant", "lease_revoke")
 
@@ -50,10 +52,11 @@ class Window:
         # The writes without an outcome, by sequence number, lowest first.
         self.under_way: weakref.WeakValueDictionary[int, Numbered] = weakref.WeakValueDictionary()
         self._next = 1
-        self._alone = False  # True if the write under way may get a large reply, so that no other may join it
+        self._alone = False  # True if the write under way may get a large reply, so that no other may be sent
 
     def admits(self, write: Request) -> bool:
-        """Whether `write` may be sent now."""
+        """Whether `write` may be sent now: its number must be less than WINDOW above the oldest unanswered one. A write
+        whose reply may be large must be the only one under way."""
         if not self.under_way:
             return True
         if self._alone or _may_reply_much(write):
@@ -61,7 +64,7 @@ class Window:
         return self._next - next(iter(self.under_way), self._next) < WINDOW
 
     def number(self, write: Request) -> Numbered:
-        """Give `write` the next number."""
+        """Return a copy of `write` with the session's next sequence number, and count it as under way."""
         numbered = Numbered(write, client=self.client, seq=self._next)
         numbered.window = self
         self._next += 1
@@ -71,7 +74,7 @@ class Window:
 
 
 class Numbering(ABC):
-    """Gives numbers to the writes of one process. Any number of tasks may share it."""
+    """Gives sequence numbers to the writes of one process. Any number of tasks may share it."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
@@ -85,8 +88,8 @@ class Numbering(ABC):
         """Return as many of the first `requests` as may be sent now. The first one must be a write. Each write gets a
         sequence number, and counts as under way until it is passed to `end`.
 
-        Raises Overloaded if none can begin within `timeout_s`. If that is None, it waits as long as other writes are
-        being served, and raises only when none was for the client's timeout.
+        Raises Overloaded if none can begin within `timeout_s`, or Unreachable if the client is not connected by then.
+        If `timeout_s` is None, it raises only when no write has been served for the client's default timeout.
         """
 
     def _note(self, begun: Request, outcome: Outcome) -> bool:
@@ -108,13 +111,13 @@ class Numbering(ABC):
         return self._wait_s(began_at, timeout_s)
 
     def _wait_s(self, began_at: float, timeout_s: float | None) -> float:
-        """How much longer a call may wait for a number."""
+        """Return how many more seconds a call that began at `began_at` may wait for a sequence number."""
         if timeout_s is None:
             return max(max(began_at, self._served_at) + self._connections.timeout_s - now(), 0.0)
         return max(began_at + seconds(timeout_s, "timeout_s") - now(), 0.0)
 
     async def _wait_for(self, ready: Callable[[], object], began_at: float, timeout_s: float | None) -> None:
-        """Wait in line until `ready()` is true. Call it with the lock."""
+        """Wait until `ready()` is true. Waiters are woken in order of arrival. The caller must hold `_state.lock`."""
 
         def is_ready() -> object:
             # Check this each time, because a waiting green thread survives a fork and continues in the child.
@@ -138,9 +141,9 @@ class Numbering(ABC):
 
 
 def take(requests: Sequence[Request], windows: Iterable[Window], begun: list[Request]) -> bool:
-    """Move the first `requests` into `begun`: as many writes as the `windows` admit, and then the reads that follow
-    them. Returns whether `begun` has any. It stops at a write that follows a read, because a retry of that read would
-    see the later write."""
+    """Append the first `requests` to `begun`: as many writes as the sessions in `windows` have room for, each with a
+    sequence number, and then the reads that follow them. Returns whether `begun` has any. It stops at a write that
+    follows a read, because a retry of that read would see the later write."""
     for window in windows:
         while (write := next_write(requests, begun)) is not None and window.admits(write):
             begun.append(window.number(write))
@@ -157,8 +160,8 @@ def next_write(requests: Sequence[Request], begun: Sequence[Request]) -> Request
 
 
 def end(begun: Iterable[Request]) -> None:
-    """Free the places in the window of the requests that `begin` returned. Call it when they have an outcome, or were
-    given up."""
+    """Stop counting the writes that `begin` returned as under way, so that their sessions have room for more. Call it
+    when they have an outcome, or were given up."""
     for request in begun:
         if isinstance(request, Numbered):
             with request.window.monitor.lock:
@@ -173,5 +176,5 @@ def is_write(request: Request) -> bool:
 
 
 def _may_reply_much(write: Request) -> bool:
-    """Whether the reply to a write contains values, so that it may be large."""
+    """Whether the reply to a write may contain stored values, so that it may be large."""
     return write.get("op") == "txn" or "if" in write

@@ -30,13 +30,14 @@ from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
 
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
-PAGE: Final = 16  # how many free items a consumer reads at a time, at least
+# A consumer asks for this many items in one scan, plus two for each item that another consumer has claimed.
+PAGE: Final = 16
 PRIORITY: Final = 100  # the default priority of an item
 
 
 class ExactlyOnceRecipe(Recipe):
-    """A recipe whose writes are applied exactly once, in the session of the block around it or in one of the client's.
-    Tasks may share it. It works in an `async with` statement, but needs no closing."""
+    """A recipe whose writes are applied exactly once, in the caller's `session` block if there is one, or else in a
+    session that the client opens. Tasks may share it. It works in an `async with` statement, but needs no closing."""
 
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
@@ -64,8 +65,8 @@ class ExactlyOnceRecipe(Recipe):
 @dataclass(slots=True, eq=False)
 class _Removal:
     """The progress of `Queue.get` in deleting `item`, so that an interrupted call can be undone. `begun` holds the
-    numbered deletes that may have been sent, and `reply` the answer, if it has come. `put` is the write that restores
-    the item."""
+    deletes that have a sequence number and may have been sent, and `reply` the answer, if it has come. `put` is the
+    write that restores the item."""
 
     item: Item | None = None
     begun: list[Request] = field(default_factory=list)
@@ -92,7 +93,7 @@ class Queue(ExactlyOnceRecipe):
         return await self.put_all([value], priority=priority)
 
     async def put_all(self, values: Sequence[Any], *, priority: int = PRIORITY) -> int:
-        """Append all `values` atomically. Returns the number of the last one."""
+        """Append all `values` atomically. Returns the last one's number, which grows from item to item."""
         if not isinstance(priority, int) or not 0 <= priority <= 255:
             raise BadRequest("`priority` must be a whole number from 0 to 255. Lower ones come first.")
         values = requests.listed(values, "`values` must be a list")
@@ -150,7 +151,8 @@ class Queue(ExactlyOnceRecipe):
         return putting
 
     def _put_back(self, removal: _Removal) -> Background | None:
-        """Put back the item that `removal` may have deleted, in a background task. Returns None if there is none."""
+        """Put back the item that `removal` may have deleted, in a background task. Returns None if nothing was deleted,
+        or if there is no session to undo the delete in."""
         item = removal.item
         if item is None or not removal.begun or (removal.reply and not removal.reply["succeeded"]):
             return None
@@ -215,7 +217,8 @@ class Queue(ExactlyOnceRecipe):
                 await self._until(offers, rev, deadline)
 
     async def _unclaimed(self) -> tuple[list[Item], int]:
-        """Return the first free items, and the revision from which to wait if there are none."""
+        """Return the first items that no consumer has claimed, and the revision from which to watch if there are
+        none."""
         claims, rev = await self._line("claim/")
         claimed = {claim.key[-16:] for claim in claims}
         prefix = f"{self.prefix}item/"
@@ -228,7 +231,7 @@ class Queue(ExactlyOnceRecipe):
         return [], rev
 
     def _claim(self, item: Item) -> str:
-        """The key that exists while somebody works on `item`."""
+        """Return the key with which a consumer claims `item`. Other consumers skip the item while that key exists."""
         return f"{self.prefix}claim/{item.key[-16:]}"
 
 
@@ -335,13 +338,14 @@ class Task:
             raise LockLost(f"The lease for an item of the queue {self._queue.name!r} ran out; give it more `ttl_s`.")
 
     def _lost(self, lease: Lease) -> None:
-        """Log the loss of a claim. A lease that is lost while it waits for an item is just replaced."""
+        """Log the loss of a claim. A consumer that loses its lease while it waits for an item just gets a new one."""
         claimed = self._claimed
         if claimed is not None and claimed.lease is lease:
             _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed.item.key)
 
     def _taken(self) -> object:
-        """Return the claim that the block holds, or None. `interrupt_safe_exit` asks this."""
+        """Return the claim that the block holds, or None. `interrupt_safe_exit` uses this to tell whether the block's
+        exit still has to run."""
         return self._claimed
 
     @interrupt_safe_exit
@@ -370,7 +374,7 @@ class Counter(ExactlyOnceRecipe):
         return f"{self.prefix}value"
 
     async def get(self) -> int:
-        """Return the value."""
+        """Return the counter's value, which is 0 before the first increment."""
         return int(await self._db.get(self.key, 0))
 
     async def incr(self, by: int = 1) -> int:

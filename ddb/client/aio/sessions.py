@@ -41,7 +41,7 @@ class Session(Numbering):
         return self._window is not None and not self._owner.is_inherited
 
     async def open(self) -> Session:
-        """Open the session in the cluster."""
+        """Open the session in the cluster, unless it is open already. An `async with` statement calls this."""
         if not self.is_open:
             client = int((await self.db.call({"op": "session_open"}, timeout_s=self._timeout_s))["client"])
             with self._state.lock:
@@ -51,7 +51,8 @@ class Session(Numbering):
         return self
 
     async def close(self) -> None:
-        """Close the session in the cluster, which otherwise expires it after an hour. Safe to call more than once."""
+        """Close the session in the cluster, which otherwise expires it after an idle hour. Safe to call more than
+        once."""
         with self._state.lock:
             window = self._window if self.is_open else None
             self._window = None
@@ -66,7 +67,7 @@ class Session(Numbering):
             _log.debug("session %d is left to run out: %s", window.client, error)
 
     async def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
-        """See `Numbering.begin`. Returns none if the session was closed meanwhile."""
+        """See `Numbering.begin`. Returns an empty list if the session was closed meanwhile."""
         begun: list[Request] = []
         try:
             with self._state.lock:

@@ -35,10 +35,14 @@ from ddb.client.transport.timeouts import BACKOFF_FIRST_S, BACKOFF_MAX_S, PROBE_
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
-FAR_S: Final = 0.5  # the round trip that a client allows for, until it has measured one
-FIRST_REPLY_S: Final = 1.0  # how long a node may take to accept a watch; it doubles with each failed round
+FAR_S: Final = 0.5  # a watch assumes that a round trip takes this long, until the client has measured one
+# A node gets this long to accept a watch. The time doubles whenever all nodes have failed, up to FIRST_REPLY_MAX_S.
+FIRST_REPLY_S: Final = 1.0
 FIRST_REPLY_MAX_S: Final = 8.0
-SILENCE_S: Final = 8.0  # a node sends a message every 5 s, or every second if it sends heartbeats
+# A watch reconnects if its node is silent for this long. A healthy node sends a message at least every 5 s. If the node
+# sends heartbeats and there is another to switch to, `ClusterView.silence_s` applies instead.
+SILENCE_S: Final = 8.0
+# The watch stops reading from its node while this many bytes of changes wait for the program to take them.
 BUFFER_BYTES_MAX: Final = 8 << 20
 
 
@@ -78,8 +82,8 @@ class Watch:
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed. In a forked child, a watch with a callback counts as closed, because nothing would
-        call it."""
+        """Whether the watch was closed. In a forked child, a watch with a callback counts as closed, because nothing
+        would call it."""
         if self._callbacks is not None and self._callbacks.gone:
             self._feed.end()
         return self._feed.closed
@@ -254,12 +258,12 @@ class Feed:
         self._waiting_bytes = 0
 
     def start(self) -> None:
-        """Start following, or resume after a fork or in another event loop."""
+        """Start the background task that receives the changes, or restart it after a fork or in another event loop."""
         self._stream = None  # an earlier stream belongs to the parent process, or to a closed event loop
         self.background = Background(self._run, "ddb-watch")
 
     def end(self) -> None:
-        """End the watch."""
+        """Mark the watch as closed, wake its waiters, and tell the background task to stop. Does not wait for that."""
         with self.state.lock:
             self.closed = True
             self.state.notify()
@@ -269,7 +273,8 @@ class Feed:
             self.background.end()
 
     def take(self) -> Event | None:
-        """Return the next change, if there is one and the watch is open."""
+        """Remove the next change from the buffer and return it. Returns None if there is none or the watch is
+        closed."""
         if not self.events or self.closed:
             return None
         event, size = self.events[0]
@@ -335,7 +340,8 @@ class Feed:
                 self.cluster.learn_due = self.cluster.discover
 
     async def _learn(self, first_reply_s: float, is_retry: bool) -> None:
-        """Ask any node, or the registry, for the addresses of the others, if that seems useful."""
+        """Ask any node, or the registry, for the nodes' addresses. It asks only if the client's list is due for a
+        refresh, or if there is a registry and the watch is retrying or knows no node."""
         cluster = self.cluster
         if cluster.learn_due or (cluster.registry is not None and (is_retry or not cluster.servers)):
             round_trip_s = cluster.round_trip_s() if cluster.round_trips_s else FAR_S
@@ -445,7 +451,7 @@ class Reader:
 
     @property
     def silence_s(self) -> float:
-        """How long the node may be silent before the watch leaves it."""
+        """How many seconds the node may be silent before the watch drops the connection and looks for a node again."""
         cluster = self._feed.cluster
         return cluster.silence_s if self.stream.handshake.has_heartbeats and cluster.has_choice else SILENCE_S
 

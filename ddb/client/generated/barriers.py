@@ -43,7 +43,7 @@ class Barrier(Holdable):
             self._with_lease(self.ttl_s, Deadline(0), lambda lease: self._hold_with(lease, holder, lost))
 
     def _hold_with(self, lease: Lease, holder: object, lost: Hold | None) -> bool:
-        """Put a key with `lease`. Raises LockLost if the lease has ended."""
+        """Hold the barrier with a key that is attached to `lease`. Raises LockLost if the lease has ended."""
         key = f"{self.prefix}{lease.id:016x}"
         done = self._put_own(key, whoami(), lease.keep())
         if lease.lost:
@@ -114,7 +114,7 @@ class DoubleBarrier(Semaphore):
 
     @property
     def count(self) -> int:
-        """How many enter and leave together."""
+        """How many participants must arrive before any of them may enter."""
         return self.limit
 
     def enter(self, wait_s: float | None = None) -> bool:
@@ -122,7 +122,8 @@ class DoubleBarrier(Semaphore):
         return self.acquire(wait_s)
 
     def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
-        """Put `key`, and wait until `count` keys exist at the same moment.
+        """Put `key`, and wait until the keys of `count` participants exist at the same moment. Returns the revision of
+        the put, or None if the `deadline` passes first.
 
         It replays all changes since before its own put. Reading only the current keys could miss that moment, because a
         fast participant may have entered and left again.

@@ -19,13 +19,14 @@ from ddb.client.undo import Request, Undo
 from ddb.errors import DdbError
 from ddb.util.clock import now
 
-# The least timeout for a request of an undo. The client's own `timeout_s` may be too short: the call that needs the
-# undo has probably just run into it.
+# Each request of an undo gets at least this timeout. The client's own `timeout_s` may be too short, because the call
+# that needs the undo has probably just timed out.
 UNDO_MIN_S: Final = 30.0
 
 
 def send_last(connections: Connections, requests: Sequence[Request], optional: int = 0) -> list[Outcome]:
-    """Like `call_many`, but gives up after about two seconds if no node answers. Each request must be repeatable."""
+    """Like `call_many`, but gives up after about two seconds if no node answers. Each request must be safe to repeat.
+    The first `optional` ones are never retried."""
     step_s = brief_s(connections.cluster.round_trip_s())
     end_at = now() + 2 * step_s
     outcomes = connections.call_many(requests, None, len(requests))  # first a single attempt, without retries

@@ -6,7 +6,7 @@
 Invariants:
 - A write is never sent twice, unless the first attempt certainly had no effect, or repeating it is harmless.
 - Every call ends within its `timeout_s`. An interrupt ends it at once and leaves the client usable.
-- The only threads are those that keep leases alive, follow watches and run callbacks. `close` ends them.
+- Background threads only renew or revoke leases, follow watches, run callbacks and undo failed calls. `close` ends them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ __all__ = ["TIMEOUT_S", "Client", "connect", "next_page"]
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 5.0
-MEMBERS_MAX: Final = 1 << 62  # a party has no limit
+MEMBERS_MAX: Final = 1 << 62  # a party is a semaphore whose limit is so high that no member ever waits
 
 
 def connect(
@@ -226,8 +226,8 @@ class Client(Core):
         return Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
 
     def barrier(self, name: str, ttl_s: float | None = None) -> Barrier:
-        """Return a barrier. While any program holds it, the others wait. With `ttl_s`, it is released if its holder
-        dies.
+        """Return a barrier. While any program holds it, the others wait. With `ttl_s`, it is released that many
+        seconds after its holder dies. Without, it stays held until a program calls `clear`.
 
         >>> with db.barrier("release"):
         ...     db.barrier("release").wait(wait_s=0)

@@ -36,8 +36,9 @@ from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
 exiting.clean_up_with(blocking_cleanup)  # the cleanup at exit blocks, because the event loop is gone by then
-UNDO_PAUSE_S: Final = 0.5  # between two tries at an undo
-UNDO_MAX_S: Final = 3600.0  # by then the cluster has expired the session that an undo depends on
+UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an undo that the cluster has not served
+# The client gives an undo up after this time. By then the cluster has expired the session that an undo depends on.
+UNDO_MAX_S: Final = 3600.0
 
 
 class Core(LeaseOwner):
@@ -134,7 +135,8 @@ class Core(LeaseOwner):
         return self._pool
 
     def _call_many(self, wanted: Sequence[Request], timeout_s: float | None) -> list[Outcome]:
-        """Send the requests of a pipeline. If its writes get numbers, send as many at a time as the sessions allow."""
+        """Send the requests of a pipeline. If its writes need sequence numbers, send as many at a time as the sessions
+        allow."""
         self._warn_of_lost_callbacks()
         if not self._exactly_once and current(self) is None:
             return self._connections.call_many(wanted, timeout_s)
@@ -143,13 +145,13 @@ class Core(LeaseOwner):
         while len(outcomes) < len(wanted):
             try:
                 outcomes += self._call_some(wanted[len(outcomes) :], left_s)
-            except DdbError as error:  # no more of them can begin
+            except DdbError as error:  # no sequence number is to be had, so all remaining requests fail
                 outcomes += [error] * (len(wanted) - len(outcomes))
         return outcomes
 
     def _call_some(self, wanted: Sequence[Request], left_s: Callable[[], float | None]) -> list[Outcome]:
-        """Send as many of the first requests of a pipeline as can go together. Returns the outcomes of those that are
-        finished. The caller sends the rest again, including writes that an expired session has refused."""
+        """Send the first requests of a pipeline, as many as the sessions have room for. Returns the outcomes of those
+        that are finished. The caller sends the rest again, including writes that an expired session has refused."""
         numbering = self._numbering(wanted[0], self._exactly_once)
         if numbering is None:
             plain = itertools.takewhile(lambda request: not self._numbering(request, self._exactly_once), wanted)
@@ -337,7 +339,7 @@ class Core(LeaseOwner):
     def close(self) -> None:
         """Close this client's watches, threads and connections. Also revoke its leases, so that its locks are released at
         once. It waits for a slow cluster as any call does, but gives up after about two seconds if no node answers.
-        Safe to call more than once.
+        It waits longer if a failed call still has to be undone. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> other.lock("printer").acquire()

@@ -282,7 +282,8 @@ class Operations(Dictionary):
         """Return a page of past changes to `key`, to all keys with `prefix`, or to all keys.
 
         It covers the revisions from `from_rev` to `to_rev`, inclusive. With `reverse`, the newest change comes first.
-        If the page's `more` is true, continue after its last change. Raises Compacted if `from_rev` is no longer kept.
+        If the page's `more` is true, continue after its last change. Raises Compacted if the cluster no longer has the
+        changes since `from_rev`.
 
         >>> _ = db.put("city", "Oslo"), db.put("city", "Rome"), db.delete("city")
         >>> [(change.kind, change.value) for change in db.history(key="city")][-3:]

@@ -48,15 +48,15 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 FRESH_S: Final = 1.0
-"""A copy that was last synchronized longer ago than this catches up before a call. That keeps the gap between the copy
-and the new call small, so the cluster's history still has the calls in it."""
+"""Before a call, a program updates its copy of the state if the last update is older than this. So few calls come
+between the copy and the new call, and the cluster's history still has them."""
 LARGE_BYTES: Final = 1 << 20
-"""A state of this size is slow to copy. So a new command gets one trial run instead of two, and its first call does not
-have to carry a `Check`."""
+"""A state whose JSON is at least this long is slow to copy. So a program's first call of each command gets one trial
+run instead of two, and need not carry a digest of the state (`Check`)."""
 SMALL_BYTES: Final = 100_000
 CHECKED_CALLS: Final = 5
-"""If the state is smaller than SMALL_BYTES, this many of a program's first calls carry a `Check`, so that divergence
-shows early. After that, the larger the state, the fewer calls carry one."""
+"""If the state is smaller than SMALL_BYTES, this many of a program's first calls carry a digest of the state (`Check`),
+so that copies which differ are noticed early. After that, the larger the state, the fewer calls carry one."""
 
 
 class Replicated(Generic[S]):
@@ -75,7 +75,7 @@ class Replicated(Generic[S]):
         self._follower = Follower(self._log, self._kind, version, _by_version(migrations, version), self._keep_outcome)
         # The outcomes of this program's calls that are under way, by the call's key. None means not applied yet.
         self._outcomes: dict[str, Outcome | None] = {}
-        self._tried: set[str] = set()  # the commands that have passed a trial
+        self._tried: set[str] = set()  # the commands that have passed a trial run on a scratch copy of the state
         self._calls = 0  # how many calls this program has prepared
         self._monitor = Monitor()
         self._user: Owner | None = None  # set while a thread uses the follower
@@ -146,17 +146,17 @@ class Replicated(Generic[S]):
     # --- the steps of a call ------------------------------------------------------------------------------------
 
     def _prepare(self, name: str, text: str, cutoff_at: float) -> tuple[Head, View, Call] | None:
-        """Create the object if necessary, and test the encoded call `text` on a scratch copy if that is due. Returns
-        the object's head and view, and the call to append. Returns None if the head had to be changed first, and the
-        caller must try again."""
+        """Create the object if necessary, and test the encoded call `text` on a scratch copy if this program has not
+        tried its command yet. Returns the object's `Head` and `View`, and the call to append. Returns None if the
+        object first had to be marked as holding types beyond JSON's. The caller must then try again."""
         copy = self._follower.sync(cutoff_at, create=True)
         view = self._follower.view
         assert view.head is not None, "it was created"
         if view.head.is_from_5_1:
             text = self._kind.for_object_of_5_1(text)
         after = None
-        # A state that can't be stored gets no snapshots, so its log would grow for ever. Then every call gets a trial,
-        # which refuses it unless it repairs the state.
+        # A state that can't be stored gets no snapshots, so its log would grow for ever. Then every call gets a trial
+        # run, which refuses it unless it repairs the state.
         if name not in self._tried or not copy.is_storable:
             after = self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
         if not self._follower.admit(text):
@@ -177,7 +177,8 @@ class Replicated(Generic[S]):
         return Check(copy.calls, self._follower.last_id, before or "", predicted)
 
     def _append(self, head: Head, view: View, call: Call) -> Outcome | None:
-        """Append `call`, and return its outcome. Returns None if the log has refused it."""
+        """Append `call`, and return its outcome. Returns None, and appends nothing, if the object is paused for a
+        migration or its `Head` has changed."""
         self._outcomes[call.key] = None  # another thread may apply it before this one gets the reply
         try:
             sent_at = now()
@@ -201,8 +202,8 @@ class Replicated(Generic[S]):
         return outcome
 
     def _apply(self, head: Head, call: Call, previous_rev: int, end: End, sent_at: float) -> bool:
-        """Apply the log up to `call`. Returns True if the state after this call is a checkpoint. The program that made
-        the call must then store the snapshot."""
+        """Apply the log up to `call`. Returns True if a snapshot is due after this call (a checkpoint). The program
+        that made the call must then store it."""
         if self._outcomes[call.key] is None:
             self._follower.sync_to(head, call, previous_rev, end, sent_at)
         copy = self._follower.copy
@@ -227,7 +228,7 @@ class Replicated(Generic[S]):
             return _copied(function(copy.state))
 
     def _exclusively(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Do `work` while no other thread uses the follower. Raises Overloaded if one keeps it for too long."""
+        """Do `work` while no other thread uses the follower. Raises Overloaded if it is not free within `timeout_s`."""
         mine = Owner()
         try:
             with self._monitor.lock:
@@ -249,7 +250,7 @@ class Replicated(Generic[S]):
 
 
 def _copied(result: T) -> T:
-    """A deep copy of `result`. Raises BadRequest."""
+    """Return a deep copy of `result`. Raises BadRequest if it can't be copied."""
     try:
         return deepcopy(result)
     except Exception as error:
@@ -258,7 +259,8 @@ def _copied(result: T) -> T:
 
 
 def _by_version(migrations: Sequence[Migration], version: int) -> dict[int, Migration]:
-    """Check the argument `migrations`. Raises BadRequest."""
+    """Index `migrations` by the version that each converts from. Raises BadRequest unless each is a `Migration` from
+    a version before `version`."""
     migrations = listed(migrations, "`migrations` must be a list of ddb.Migration")
     if not all(isinstance(one, Migration) and one.version in range(1, version) for one in migrations):
         raise BadRequest(f"Each of `migrations` must be a ddb.Migration from a version before {version}.")

@@ -27,15 +27,20 @@ from ddb.util.clock import now
 
 S = TypeVar("S")
 
-PROMPT_ATTEMPTS: Final = 3  # this many attempts are made without a pause between them
+# If another program changes the object's `Head`, a call or a read starts again. It makes this many attempts at once,
+# and waits PAUSE_S before each further one.
+PROMPT_ATTEMPTS: Final = 3
 PAUSE_S: Final = 0.02
-COMPARED_MAX: Final = 2  # the most digests to verify in one catch-up, because each needs the state encoded
-SPIED_MAX: Final = 10  # a program that loads the object runs this many of the last calls under `InputSpy`
+# While a program catches up with the log, it compares its state with only this many of the callers' digests, the latest
+# ones. Each comparison must encode the whole state.
+COMPARED_MAX: Final = 2
+# A program that loads the object checks this many of the log's last calls for nondeterminism, with `InputSpy`.
+SPIED_MAX: Final = 10
 
 
 class Follower(Generic[S]):
-    """A copy of the object in `log`, whose class is `kind` at `version`. `on_applied` gets the key and the outcome of
-    each call that it applies."""
+    """A program's local copy of the replicated object in `log`, whose class is `kind` at `version`. `on_applied` gets
+    the key and the outcome of each call that it applies."""
 
     def __init__(
         self,
@@ -90,7 +95,8 @@ class Follower(Generic[S]):
             self._apply(copy, calls, self.view._replace(end=end), sent_at)
 
     def _catch_up(self, head: Head, view: View, asked_at: float) -> Copy[S] | None:
-        """Bring the copy up to `view`, or load a new one. Returns None if the head has changed meanwhile."""
+        """Bring the copy up to `view`, or load a new one. Returns None if another program has changed the object's
+        `Head` meanwhile."""
         self._check_class(head)
         copy = self._copy_of(head)
         calls = None if copy is None else self._log.between(head, self.view.end, view.end)
@@ -107,7 +113,8 @@ class Follower(Generic[S]):
         return copy
 
     def _copy_of(self, head: Head) -> Copy[S] | None:
-        """The copy, if it belongs to the epoch of `head`."""
+        """Return the local copy, or None if there is none or the object was reset or migrated since (`head` has another
+        epoch)."""
         own = self.view.head
         return self.copy if own is not None and own.epoch == head.epoch else None
 
@@ -183,9 +190,9 @@ class Follower(Generic[S]):
             )
 
     def admit(self, text: str) -> bool:
-        """Return whether the call `text` may be appended under the current head. A call with types that 5.1.0 can't
-        read needs a typed head. If the head is not typed yet, change it and return False, so that the caller starts
-        again."""
+        """Return whether the call `text` may be appended now. If it holds types that 5.1.0 can't read, the
+        object's `Head` must be marked as typed, which locks that release out. If the mark is missing, add it and return
+        False, so that the caller starts again."""
         head = self.view.head
         if head is None or (typed := head.admitting(text)) is head:
             return True
@@ -193,7 +200,8 @@ class Follower(Generic[S]):
         return False
 
     def _set_up(self, view: View, typed: Head | None = None) -> None:
-        """Create the object of `view`, give it a `typed` head, or migrate it, unless another program is faster."""
+        """Create the object of `view`, replace its `Head` by `typed`, or migrate it, unless another program is
+        faster."""
         try:
             if typed is not None:
                 self._log.replace_head(view, typed)
@@ -216,7 +224,7 @@ class Follower(Generic[S]):
             raise Unreachable(f"Setting up {self._log.name!r} got no answer, so nothing was called.") from error
 
     def _migrate(self, head: Head, view: View) -> None:
-        """Replay the log with the old class, convert the state, and begin an epoch with it."""
+        """Replay the log with the old class, convert the state, and store it as the object's new state."""
         migration = self._migrations.get(head.version)
         if migration is None:
             is_newer = head.version > self._version
@@ -258,8 +266,8 @@ def _missing(head: Head, kind: ReplicatedClass[Any]) -> set[str]:
 
 
 def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reported: int) -> dict[int, str]:
-    """Return the digests that this copy should have while it applies `calls`, according to their callers' checks. The
-    result maps a number of applied calls to a digest, and has only the last COMPARED_MAX entries.
+    """Return the digests that this copy should have while it applies `calls`, according to the `Check` of each call.
+    The result maps a number of applied calls to a digest, and has only the last COMPARED_MAX entries.
 
     The copy has `applied` calls so far, and the last of them has `last_id`. Checks in the first `reported` calls of the
     log are ignored.
@@ -281,7 +289,8 @@ def _expected_digests(calls: Sequence[Call], applied: int, last_id: str, reporte
 
 
 class Attempts:
-    """Limits the attempts at something that fails if another program changes the head of `log` meanwhile."""
+    """Paces the retries of a call or a read, which must start again if another program changes the object's `Head`.
+    They may go on for the `timeout_s` of `log`."""
 
     def __init__(self, log: CallLog) -> None:
         self._name = log.name

@@ -42,20 +42,24 @@ from ddb.errors import BadRequest, Compacted, DdbError, Diverged, OutcomeUnknown
 
 S = TypeVar("S")
 
-PAGE_CHANGES: Final = 1000
-PAUSE_TTL_S: Final = 3.0  # calls wait this long for a migration whose program has died
-PAUSE_ROUND_TRIPS: Final = 20  # a pause lasts at least this many round trips, so that its lease can be renewed
+PAGE_CHANGES: Final = 1000  # one request to the cluster's history asks for at most this many changes
+# A migration blocks calls with a key whose lease has this time to live. So calls resume if the migrating program dies.
+PAUSE_TTL_S: Final = 3.0
+# On a slow link, that time to live is raised to this many round trips, so that the lease can be renewed in time.
+PAUSE_ROUND_TRIPS: Final = 20
 COVERED_MAX: Final = 9000
-"""A new snapshot covers at most this many more calls, because its transaction must delete each."""
+"""A new snapshot covers at most this many calls beyond the previous snapshot, because one transaction must delete the
+keys of them all."""
 TYPED: Final = "types that need ddb 5.2.0"
-"""A typed head lists this text as if it were an attribute of the class. A program of 5.1.0 finds no such attribute and
-raises WrongVersion, whose message then shows these words to the user."""
-RANDOM_DIGITS: Final = 24
+"""If an object may hold types beyond JSON's, its `Head` lists this text as if it were an attribute of the class. A
+program of 5.1.0 finds no such attribute and raises WrongVersion, whose message then shows these words to the user."""
+RANDOM_DIGITS: Final = 24  # the last part of a call's key starts with this many random hex digits
 NO_CALL: Final = "0" * 12  # stands for the last call's id if a copy has applied none since its snapshot
 
 
 class Head(NamedTuple):
-    """The value of `info/head`. The snapshot is the state after the first `calls` calls, and has this `digest`."""
+    """A replicated object's metadata, stored in its key `info/head`. The snapshot is the state after the first `calls`
+    calls, and has this `digest`."""
 
     epoch: str
     version: int
@@ -76,8 +80,8 @@ class Head(NamedTuple):
         return len(self.epoch) <= 12
 
     def admitting(self, text: str) -> Head:
-        """Return a head under which the call or snapshot `text` may be stored: this one, marked as typed if
-        necessary."""
+        """Return the `Head` that must be stored before the call or snapshot `text`: this one, with the mark TYPED added
+        if `text` holds types that 5.1.0 can't read."""
         return self._replace(attributes=[*self.attributes, TYPED]) if is_typed(text) and not self.is_typed else self
 
 
@@ -100,8 +104,9 @@ class View(NamedTuple):
 class Check(NamedTuple):
     """A fingerprint of the caller's copy, stored with a call so that other programs can detect divergence.
 
-    The copy had applied `calls` calls, and `last` is the id of the last one. `before` is the start of the state's
-    digest at that point, and `after` that of the state after a trial of the new call. `after` may be empty, or both.
+    The copy had applied `calls` calls, and `last` is the id of the last one. `before` is the state's digest at
+    that point, and `after` its digest after a trial run of the new call. The call's key stores their first 12 digits.
+    `after` is empty if there was no trial run, and both are empty if the caller computed no digest.
     """
 
     calls: int
@@ -171,7 +176,8 @@ class CallLog:
     # --- read ---------------------------------------------------------------------------------------------------
 
     def view(self) -> View:
-        """Read the head and the end of the log. Raises Diverged if they are damaged."""
+        """Read the object's `Head` and its count of calls. Raises Diverged if only one of the two keys exists, or if
+        one is malformed."""
         page = self._db.scan(f"{self.prefix}info/", timeout_s=self.timeout_s)
         items = {item.key: item for item in page}
         head = items.get(self._head_key)
@@ -187,8 +193,8 @@ class CallLog:
             raise self._damaged() from None
 
     def load(self, head: Head, view: View) -> Contents | None:
-        """Read the snapshot of `view`, and the calls after it. Returns None if the head has changed meanwhile. Raises
-        Diverged if something is missing."""
+        """Read the snapshot of `view`, and the calls after it. Returns None if the object's `Head` has changed
+        meanwhile. Raises Diverged if the snapshot or the number of calls does not match it."""
         text = self._db.get(self._state_key, "", timeout_s=self.timeout_s)
         snapshot = Snapshot(head.calls, str(text))
         items, _ = self._db._read(self._calls_prefix(head.epoch), self.timeout_s)
@@ -235,13 +241,13 @@ class CallLog:
         return self._calls_prefix(head.epoch) + os.urandom(RANDOM_DIGITS // 2).hex() + digits
 
     def replace_head(self, view: View, head: Head) -> None:
-        """Put `head` in place of that of `view`, unless that has changed."""
+        """Store `head` as the object's `Head`, unless another program has changed it since `view` was read."""
         self._write([self._has_head(view)], [requests.put(self._head_key, head._asdict())])
 
     def append(self, view: View, call: Call) -> tuple[int, End] | None:
         """Append `call`, exactly once. Returns the revision of the call before it, and the new end of the log. Returns
-        None, and does nothing, if the head is not that of `view` any more, or the object is paused. Raises
-        OutcomeUnknown, or a `definite` error."""
+        None, and does nothing, if the object's `Head` has changed since `view`, or a migration has paused the
+        object. Raises OutcomeUnknown if the call may have been appended. Any other DdbError means that it was not."""
         is_open: list[Condition] = [self._has_head(view), {"key": self._pause_key, "exists": False}]
         writes = [requests.get(self.count_key), requests.incr(self.count_key), requests.put(call.key, [call.text])]
         try:
@@ -256,8 +262,8 @@ class CallLog:
         return before["rev"], End(count["value"], reply["rev"], reply["rev"])
 
     def compact(self, epoch: str, kind: ReplicatedClass[Any]) -> None:
-        """Replay the log of `epoch`, store its last checkpoint, and delete the calls that this covers. Does nothing if
-        the head changes meanwhile."""
+        """Replay the log of `epoch`, store the state at its last checkpoint as the snapshot, and delete the calls
+        that this covers. Does nothing if the object's `Head` changes meanwhile."""
         view = self.view()
         head = view.head
         if head is None or head.epoch != epoch or (contents := self.load(head, view)) is None:
@@ -273,8 +279,8 @@ class CallLog:
         return self._db.lease(ttl_s, timeout_s=self.timeout_s).keep()
 
     def pause(self, view: View, lease: Lease) -> None:
-        """Make the log refuse new calls. Does nothing if the head is no longer that of `view`. The pause ends with
-        `lease`, or with the epoch."""
+        """Make the log refuse new calls. Does nothing if the object's `Head` has changed since `view`. The pause
+        ends with `lease`, or when the object is migrated, reset or deleted."""
         try:
             self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
         except BadRequest as error:
@@ -286,8 +292,8 @@ class CallLog:
     def begin_epoch(
         self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None, is_from_5_1: bool = False
     ) -> None:
-        """Begin a new epoch whose state is `text`. With a `view`, do so only if the object has not changed since
-        then."""
+        """Replace the object's state by `text`, and start an empty log (a new epoch). With a `view`, do so only if the
+        object has not changed since then."""
         snapshot = Snapshot(0, text)
         head = Head(
             os.urandom(6 if is_from_5_1 else 7).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest
@@ -298,11 +304,12 @@ class CallLog:
         self._end_epoch(unchanged, [*self._puts(head, snapshot), requests.put(self.count_key, 0)])
 
     def delete(self) -> None:
-        """Delete the object."""
+        """Delete the object's metadata and snapshot atomically, and then its calls."""
         self._end_epoch([], [requests.delete(key) for key in (self._head_key, self.count_key, self._state_key)])
 
     def _end_epoch(self, conditions: list[Condition], writes: list[dict[str, Any]]) -> None:
-        """Replace or delete the head with `writes`. Then delete the old calls, which may be too many for one step."""
+        """Apply `writes`, which replace or delete the object's `Head`, if the `conditions` hold. Then delete the old
+        calls separately, because they may be too many for one transaction."""
         reply = self._write(conditions, [requests.get(self._head_key), requests.delete(self._pause_key), *writes])
         old = reply["results"][0]["value"] if reply["succeeded"] else None
         if isinstance(old, dict) and "epoch" in old:

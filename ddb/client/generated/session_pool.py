@@ -3,8 +3,8 @@
 # fmt: off
 """The sessions that a client opens, renews and closes by itself. All its threads share them.
 
-A write takes a sequence number from the first session whose window has room. If none has, one thread at a time opens more
-sessions, up to SESSIONS_MAX. The other threads wait for a new session or for room in an old one.
+A write takes a sequence number from the first session that has room for another unanswered write. If none has, one thread
+at a time opens more sessions, up to SESSIONS_MAX. The other threads wait for a new session or for room in an old one.
 
 Invariants:
 - A write is resent in another session only if it was certainly not applied in the first.
@@ -27,8 +27,9 @@ from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.errors import BadRequest, DdbError, Forbidden, ReadOnly, SessionExpired
 from ddb.util.clock import now
 
-SESSIONS_MAX: Final = 32
-PIPELINE_SESSIONS_MAX: Final = 16  # the most that one pipeline uses at a time, so that some are left for other writes
+SESSIONS_MAX: Final = 32  # a client with this many usable sessions opens no more; further writes wait for room in one
+# One pipeline uses at most this many sessions at a time, so that some are left for other writes.
+PIPELINE_SESSIONS_MAX: Final = 16
 PIPELINE_WRITES_MAX: Final = PIPELINE_SESSIONS_MAX * WINDOW
 # A session that was idle for this long is replaced. A cluster that is short of sessions may expire one after twice this
 # time.
@@ -67,7 +68,7 @@ class SessionPool(Numbering):
                 self._open(requests, begun, self._wait_s(began_at, timeout_s))
         except (ReadOnly, Forbidden):
             # The cluster opens no session, but the request itself may still be allowed. A full disk accepts deletes,
-            # and a read-only user can read in a transaction. So send the request without a number. It is then never
+            # and a read-only user can read in a transaction. So send the request without a session. It is then never
             # retried after an unknown outcome.
             return begun or list(requests)
         except BaseException:
@@ -77,7 +78,7 @@ class SessionPool(Numbering):
         return begun
 
     def _usable(self) -> list[Window]:
-        """The sessions that take new writes."""
+        """Return the sessions that may take new writes: those not known to have expired, and used within UNUSED_S."""
         oldest_at = now() - UNUSED_S
         return [window for window in self._windows if window.used_at > oldest_at and not window.expired]
 
@@ -91,7 +92,7 @@ class SessionPool(Numbering):
 
     def _open(self, requests: Sequence[Request], begun: list[Request], timeout_s: float) -> None:
         """Open as many sessions as `requests` need, and close those that are no longer usable. The requests that are
-        not in `begun` yet get the first numbers of the new sessions."""
+        not in `begun` yet get the first sequence numbers of the new sessions."""
         with self._state.lock:
             usable = self._usable()
             old = [window for window in self._windows if window not in usable and not window.under_way]
@@ -138,7 +139,7 @@ class SessionPool(Numbering):
         return outcome.definite
 
     def close(self) -> None:
-        """Close the sessions together. Writes that have no number yet raise BadRequest."""
+        """Close all sessions in one round trip. Writes that still wait for a sequence number raise BadRequest."""
         with self._state.lock:
             self._closed = True
             self._state.notify()
@@ -147,8 +148,8 @@ class SessionPool(Numbering):
                 send_last(self._connections, requests)
 
     def _give_up(self) -> list[Request]:
-        """Forget all sessions, and return the requests that close them. Returns none if the client is not connected,
-        because sending them would only delay the caller. The cluster then expires the sessions by itself."""
+        """Forget all sessions, and return the requests that close them. Returns an empty list if the client is not
+        connected, because sending them would only delay the caller. The cluster then expires the sessions by itself."""
         windows = self._windows
         self._windows = []
         return (

@@ -44,7 +44,7 @@ class Session(Numbering):
         return self._window is not None and not self._owner.is_inherited
 
     def open(self) -> Session:
-        """Open the session in the cluster."""
+        """Open the session in the cluster, unless it is open already. A `with` statement calls this."""
         if not self.is_open:
             client = int(self.db.call({"op": "session_open"}, timeout_s=self._timeout_s)["client"])
             with self._state.lock:
@@ -54,7 +54,8 @@ class Session(Numbering):
         return self
 
     def close(self) -> None:
-        """Close the session in the cluster, which otherwise expires it after an hour. Safe to call more than once."""
+        """Close the session in the cluster, which otherwise expires it after an idle hour. Safe to call more than
+        once."""
         with self._state.lock:
             window = self._window if self.is_open else None
             self._window = None
@@ -69,7 +70,7 @@ class Session(Numbering):
             _log.debug("session %d is left to run out: %s", window.client, error)
 
     def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
-        """See `Numbering.begin`. Returns none if the session was closed meanwhile."""
+        """See `Numbering.begin`. Returns an empty list if the session was closed meanwhile."""
         begun: list[Request] = []
         try:
             with self._state.lock:

@@ -37,6 +37,8 @@ from ddb.util.plural import plural
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
 
+# After its first conflict, a transaction is retried at once. Later retries wait a random time, whose upper bound starts
+# at PAUSE_FIRST_S and doubles up to PAUSE_MAX_S.
 PAUSE_FIRST_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.25
 MISSING: Final = object()
@@ -44,7 +46,7 @@ MISSING: Final = object()
 
 
 class Later(Generic[T]):
-    """The result of a call in a pipeline, once it is known."""
+    """A placeholder for the result of a call in a pipeline. It is filled in when the pipeline is sent."""
 
     def __init__(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> None:
         self.request = request
@@ -62,7 +64,7 @@ class Later(Generic[T]):
 
     @property
     def error(self) -> DdbError | None:
-        """The error, if the call failed."""
+        """The call's error, or None if it succeeded or has not been sent yet."""
         return self._outcome if isinstance(self._outcome, DdbError) else None
 
 
@@ -204,8 +206,9 @@ class Attempt(Subscripts):
     def put(self, key: str, value: Any, *, lease: int | HasId | None = None, anew: bool = False) -> None:
         """Set `key` when the block ends.
 
-        Only the last write to a key is sent, so a `delete` and a `put` merely change it. With `anew`, the key is
-        deleted and created again. Its `created` and `version` then start over, and watchers see both changes.
+        Only the last write to a key is sent, so a `delete` followed by a `put` counts as just the `put`. With `anew`,
+        the key is deleted and created again. Its `created` and `version` then start over, and watchers see both
+        changes.
 
         >>> for attempt in db.transaction():
         ...     with attempt as tx:
