@@ -144,7 +144,7 @@ class _Link:
             then(answer)
 
     def close(self) -> None:
-        """Close the connection without an answer."""
+        """Close the connection, without calling the `answer` callback of a pending request."""
         self.is_closed = True
         self._channel.on_close = None
         self._channel.close()
@@ -174,7 +174,8 @@ class Client:
         self._record = record
         self._count = 0
         self._retries = rng.random() < 0.5
-        self._is_sticky = rng.random() < 0.3  # discovers no other nodes, and sometimes picks the node itself
+        # A sticky client discovers no other nodes, and sends half of its requests to a node that it picks at random.
+        self._is_sticky = rng.random() < 0.3
         self._timeout_s = rng.choice([0.3, 1.0, 5.0])
         first = rng.sample(addresses, len(addresses))
         self._caller = Caller(host, ClusterView(first[:2], discover=not self._is_sticky), rng)

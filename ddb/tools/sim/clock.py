@@ -14,7 +14,8 @@ from typing import Any, Protocol
 class Actor(Protocol):
     """A simulated host that events can belong to. Its pending events are dropped when its program ends."""
 
-    life: int  # counts how often the host's program has ended
+    # Counts how often the host's program has ended. An event that was scheduled under an older count is dropped.
+    life: int
 
     def happens(self, fn: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Call `fn(*args)` on this host, now or as soon as it can."""
@@ -40,8 +41,8 @@ class Clock:
         self.at(self.now + delay_s, actor, fn, *args)
 
     def run(self, until: float, steps: int) -> bool:
-        """Run up to `steps` events that are due before the time `until`. Returns False if there were fewer, and then
-        advances the time to `until`."""
+        """Run up to `steps` events that are due before the time `until`. If fewer are due, advance the time to `until`
+        and return False."""
         heap = self._heap
         while steps > 0:
             if not heap or heap[0][0] >= until:

@@ -41,8 +41,11 @@ from ddb.tracing.observer import observe
 
 NODES_MAX: Final = 7
 JOINING_MAX: Final = 2  # how many nodes the fault `join` may add during a run
-TICK_S_MAX: Final = 0.2  # must stay below lease_expiry.LATE_S, or the leader would think that it had been paused
-REGISTRY_TICK_S: Final = 0.3  # production uses 0.1, which would only slow the simulation down
+# The longest interval between a node's ticks. It must stay below lease_expiry.LATE_S, or the leader would think that it
+# had been paused.
+TICK_S_MAX: Final = 0.2
+# The interval between the registry's ticks. Production uses 0.1 s, which would only slow the simulation down.
+REGISTRY_TICK_S: Final = 0.3
 RESTART_S: Final = 1.0  # how soon the operator starts a program again, unless a fault says otherwise
 LEADER_SHARE: Final = 0.6  # this fraction of the single-node faults is aimed at the leader
 NO_FALSE_ALARM: Final = "no node says that writes are lost while all disks keep their promises (raft_losses.py)"
@@ -64,7 +67,7 @@ class Plan:
     policy: CheckpointPolicy
     segment_bytes_max: int
     replace_after_s: float
-    skew: bool  # whether the clocks run at different rates
+    skew: bool  # whether the nodes' clocks run up to 3 % fast or slow
     sessions: int = 0  # how many of the clients use a session
     lease_clients: int = 0
     session_unused_s: float = 3600.0
@@ -173,11 +176,15 @@ class Cluster:
         # Set once a fault has made a disk lose acknowledged entries undetectably. Only then may a node report lost
         # writes.
         self.may_lose_writes = False
-        self.corrupted: set[str] = set()  # hosts with a flipped bit on their disk
-        self._damaged: dict[str, Loss] = {}  # by host
-        self._copies: dict[str, tuple[SimDisk, tuple[str, ...]]] = {}  # host -> a disk copy, and the voters back then
-        self._old_voters: dict[str, tuple[str, ...]] = {}  # host -> the voters in the copy that was restored there
-        self._starting: set[str] = set()  # hosts whose start is scheduled
+        self.corrupted: set[str] = set()  # hosts on whose disk a fault has flipped a bit or cut off the log's end
+        # The hosts that a fault has made lose data. `damaged` removes those that have recovered.
+        self._damaged: dict[str, Loss] = {}
+        # For each host, an old copy of its disk that a fault may restore, and the voters at the time of that copy.
+        self._copies: dict[str, tuple[SimDisk, tuple[str, ...]]] = {}
+        # For each host whose disk was replaced by an old copy, the voters at the time of that copy.
+        self._old_voters: dict[str, tuple[str, ...]] = {}
+        # The hosts whose program is already scheduled to start again.
+        self._starting: set[str] = set()
         self._temporary: Host | None = None
         registry = self._host("registry")
         registry.boot = lambda system: RegistryProgram(system, plan.registry_ttl_s)
@@ -194,7 +201,8 @@ class Cluster:
     # --- nodes
 
     def join(self) -> None:
-        """Start another node, unless there are too many."""
+        """Start another node. Does nothing if NODES_MAX or JOINING_MAX is reached, or if the run is under way and the
+        registry does not know the cluster, because the node could then found a second one."""
         most = min(NODES_MAX, self.plan.nodes + JOINING_MAX)
         if len(self.nodes) >= most or (self.clock.now and not self.registry_knows):
             return
@@ -272,12 +280,13 @@ class Cluster:
 
     @property
     def running(self) -> list[Node]:
-        """The nodes that run."""
+        """The nodes whose process exists, including paused ones."""
         return [host.program for host in self.hosts.values() if isinstance(host.program, Node)]
 
     @property
     def leader(self) -> str | None:
-        """The host of the leader of the highest term."""
+        """The name of the leader's host, or None if no node leads. If several think that they lead, the highest term
+        wins."""
         leading = [node for node in self.running if node.engine.replica.state.is_leader]
         return max(leading, key=lambda node: node.engine.replica.raft.term).identity.name if leading else None
 
@@ -339,10 +348,10 @@ class Cluster:
         node = self.node(name)
         if node is None:
             # The node is down, so allow the fault only if this host already counts as damaged, and no other member has
-            # lived on it since. A new member there may be a voter while the lost one still is one, too.
+            # run on it since. A new member there may be a voter while the lost one still is one, too.
             configs = [config for other in self.running for _, config in other.engine.replica.raft._configs]
             ids = {member.id for config in configs for member in config.members if member.name == name}
-            # A second member's data would be a second loss.
+            # Destroying the data of such a new member would cost the cluster a second voter.
             return name in self._damaged and ids <= {self._damaged[name].id}
         if name in self._damaged and self._damaged[name].id != node.identity.id:
             return False
@@ -379,9 +388,9 @@ class Cluster:
         """Whether a fault may replace the disk of `name` by its older copy, without exceeding what ddb promises to
         survive.
 
-        All other running nodes must have seen a later start of that node, so that they recognize its data as old. And
-        the nodes with old data must not be a majority of the voters that they knew back then, or they could form a
-        second cluster.
+        All other running nodes must know that this node has restarted since the copy was made, so that they recognize
+        its data as old. And the nodes with old data must not be a majority of the voters that they knew back then, or
+        they could form a second cluster.
         """
         node = self.node(name)
         if node is None or name not in self._copies:
@@ -432,7 +441,8 @@ class Cluster:
             host.happens(node.leave, ())
 
     def heal(self) -> None:
-        """End all faults on all hosts and links. From now on, a program that exits is restarted within RESTART_S."""
+        """End the message faults, planned crashes, disk errors and pauses. The caller undoes the rest, such as blocked
+        links. From now on, a program that exits is restarted within RESTART_S."""
         self.healed = True
         self.network.chances.loss = self.network.chances.repeat = self.network.chances.reorder = 0.0
         for host in list(self.hosts.values()):
@@ -455,7 +465,8 @@ class Cluster:
             host.die(power=host.rng.random() < 0.6)
             self.count("crash between two effects")
         elif isinstance(error, Removed):
-            # Wipe the node only if the registry knows the cluster. If not, it restarts as it is, and gets here again.
+            # Wipe the node only if the registry knows the cluster. Otherwise it might found a second cluster. Until
+            # then, it restarts with its data and exits with the same error.
             if self.registry_knows:
                 self.wipe(name)
                 self.count("removed node joined as a new one")
@@ -500,7 +511,7 @@ class Cluster:
     # --- clients
 
     def start_clients(self, rng: random.Random) -> None:
-        """Start all clients."""
+        """Create the plan's clients and watchers, each on a host of its own."""
         addresses = [f"{name}:{PORT}" for name in self.nodes]
         keys = list(hostile_values.KEYS[: self.plan.keys])
         plan, leases = self.plan, self.lease_invariants

@@ -76,7 +76,7 @@ class File:
         self.version += 1
 
     def sync(self) -> None:
-        """Make the visible content durable."""
+        """Make the writes since the last fdatasync durable. Data that a failed fdatasync has lost stays lost."""
         now = self.now
         durable = self.durable
         size = len(now)
@@ -242,7 +242,8 @@ class SimDisk(Disk):
 
     def flip(self, path: Path, rng: random.Random, below: int | None = None) -> int | None:
         """Flip one durable bit of the file at `path`, before the offset `below`. Returns the offset of its byte, or
-        None if there is no byte. A byte that was written since the last fdatasync still looks right."""
+        None if there is no byte. If the byte was written since the last fdatasync, reads still return it undamaged, as
+        they would from the page cache."""
         file = self.names[path]
         end = len(file.durable) if below is None else min(below, len(file.durable))
         if not end:
@@ -454,7 +455,8 @@ class SimDisk(Disk):
         yield
 
     def commit(self, file: File, content: bytes, durable: bool) -> None:
-        """A connection commits `content`. Raises sqlite3.OperationalError if the disk refuses it."""
+        """Replace the database in `file` by `content`, for a SQLite commit. Raises sqlite3.OperationalError if the disk
+        is full or a planned fault strikes."""
         try:
             self._called("commit", file.path)
             grows = len(content) - len(file.now)
@@ -495,7 +497,8 @@ class SimDisk(Disk):
             raise OSError(struck[0].errno, f"simulated failure of {operation}", str(path))
 
     def _changes(self, operation: str, path: Path) -> None:
-        """Called before each change. Raises Crash if the disk goes down before it."""
+        """Count a change that is about to happen. Raises Crash instead if `crash_at` or `on_change` has planned a crash
+        here."""
         self.changes += 1
         try:
             if self.on_change is not None:

@@ -110,7 +110,7 @@ def _ring(fault: Fault, cluster: Cluster) -> Undo:
 
 
 def _split(fault: Fault, cluster: Cluster) -> Undo:
-    """A minority and a majority can't reach each other."""
+    """The nodes are split into two groups that can't reach each other."""
     order = cluster.nodes_from(fault.where)
     size = max(1, int(fault.how * (len(order) + 1) / 2))
     return _block(cluster, _between(order[:size], order[size:]))
@@ -218,7 +218,8 @@ def _restart(fault: Fault, cluster: Cluster) -> None:
 
 
 def _clock_jump(fault: Fault, cluster: Cluster) -> None:
-    """The time of day jumps by hours. The monotonic clock jumps by less, and only forward."""
+    """One host's time of day jumps by up to 5 hours either way. If it jumps forward, so does the monotonic clock, by up
+    to 2 s."""
     host = cluster.hosts[cluster.victim(fault.where)]
     host.wall_ahead_ms += int((fault.how - 0.5) * 10 * 3_600_000)
     jump_s = max(0.0, (fault.how - 0.5) * 4)
@@ -230,7 +231,7 @@ def _clock_jump(fault: Fault, cluster: Cluster) -> None:
 
 
 def _slow_disk(fault: Fault, cluster: Cluster) -> Undo:
-    """Each fsync of one disk takes long."""
+    """Each fsync of one disk takes up to about half a second, instead of about a millisecond."""
     host = cluster.hosts[cluster.victim(fault.where)]
     before = host.fsync_s
     host.fsync_s = 0.02 + fault.how * 0.5
@@ -245,14 +246,15 @@ def _stalled_disk(fault: Fault, cluster: Cluster) -> Undo:
 
 
 def _full_disk(fault: Fault, cluster: Cluster) -> Undo:
-    """One disk is full, or will be soon."""
+    """One disk is full, or has less than 3,000 bytes left."""
     disk = cluster.hosts[cluster.victim(fault.where)].disk
     disk.room_bytes = int(fault.how * 3000) if fault.how > 0.3 else 0
     return lambda: setattr(disk, "room_bytes", None)
 
 
 def _failing_fsync(fault: Fault, cluster: Cluster) -> Undo:
-    """An fsync fails once."""
+    """One of a node's next ten fdatasyncs fails. That loses data, so it happens only if the cluster can survive the
+    loss."""
     host = cluster.hosts[cluster.victim(fault.where)]
     if not cluster.may_lose_data(host.name):
         return None
@@ -305,7 +307,8 @@ def _wipe(fault: Fault, cluster: Cluster) -> None:
 
 
 def _restore(fault: Fault, cluster: Cluster) -> None:
-    """Somebody copies the disk of a machine that is off, or restores an older copy."""
+    """Somebody copies the disk of a machine that is off, or restores such a copy from earlier, which takes the node
+    back to an old state."""
     name = cluster.victim(fault.where)
     node = cluster.node(name)
     restores = cluster.may_restore(name)
@@ -346,7 +349,7 @@ def _registry_slow(fault: Fault, cluster: Cluster) -> Undo:
 
 
 def _join(fault: Fault, cluster: Cluster) -> None:
-    """Another node starts."""
+    """A new node starts and joins the cluster."""
     cluster.join()
 
 

@@ -34,10 +34,15 @@ WALL_MS: Final = 1_700_000_000_000  # the time of day when a simulation begins
 FSYNC_S: Final = 0.001
 VERY_SLOW_FSYNC_S: Final = 0.6
 BACKGROUND_S: Final = 0.005
-SLOW_S: Final = 0.1  # a job of a program's second worker takes this long, so that writes overlap with a checkpoint
-BUSY_S: Final = 0.002  # how long an event waits at most for a busy host
-SWITCH_S: Final = 0.00005  # the delay until the event loop learns a thread's result
-EFFECTS_CUT_SHORT: Final = 6  # how many effects a thread may still have when its program is killed
+# A job takes about this long on any background worker but a program's first, so that writes overlap with a checkpoint.
+SLOW_S: Final = 0.1
+# A busy host (`Host.busy`) delays an event by at most this long.
+BUSY_S: Final = 0.002
+# The event loop learns a thread's result this long after the thread has finished.
+SWITCH_S: Final = 0.00005
+# When a program is killed, each of its threads may still attempt up to this many disk changes, so that its work is left
+# half done.
+EFFECTS_CUT_SHORT: Final = 6
 
 Event = tuple[Callable[..., None], tuple[Any, ...]]
 
@@ -50,9 +55,9 @@ class Program(Protocol):
 
 
 class Host:
-    """One machine. `boot(system)` starts its program. `on_turn_done(host)` is called after each turn of the program's
-    loop. `on_exit(host, error)` is called when the program has ended by itself. `error` is a `Crash` if it reached
-    `crash_in` effects, and None if it stopped its loop."""
+    """One machine. `boot(system)` starts its program. `on_turn_done(host)` is called after each iteration of the
+    program's event loop. `on_exit(host, error)` is called when the program has ended by itself. `error` is a `Crash` if
+    it reached the crash that `crash_in` had planned, and None if it stopped its loop."""
 
     def __init__(self, name: str, clock: Clock, network: Network, rng: random.Random) -> None:
         self.name = name
@@ -72,19 +77,22 @@ class Host:
         self.dirty: list[Connection] = []
         self.ends: dict[int, Connection] = {}
         self.listener: Listener | None = None
-        self.crash_in: int | None = None  # the program crashes after this many more effects
-        self.crash_only: str | None = None  # if set, only effects of this kind count for `crash_in`
+        # If set, the program crashes after this many more effects (disk changes and sends).
+        self.crash_in: int | None = None
+        # If set, only operations of this kind, such as "send" or "fdatasync", count for `crash_in`.
+        self.crash_only: str | None = None
         self.program: Program | None = None
         self.boot: Callable[[SimOperatingSystem], Program] | None = None
         self.on_turn_done: Callable[[Host], None] = lambda host: None
         self.on_exit: Callable[[Host, BaseException | None], None] = lambda host, error: None
         self.superseded: Superseded | None = None  # the error, if the last program ended because its data was outdated
         self.paused = False
-        # The probability that an event is delayed. It is then handled in one turn with all events that arrive
-        # meanwhile.
+        # The probability that an event is delayed. It is then handled in one iteration of the event loop, together with
+        # all events that arrive meanwhile.
         self.busy = 0.0
         self.threads: list[SimWriter | SimBackground] = []
-        self._cut_off: list[Connection] = []  # connections that the last loss of power ended silently
+        # The connections that this host had when it lost power. The other sides were not told.
+        self._cut_off: list[Connection] = []
         self._waiting: list[Event] = []
         # When the first waiting event arrived, by this host's clock. It stays set while those events are being handled.
         self._waiting_since: float | None = None
@@ -106,7 +114,7 @@ class Host:
         return self.now() if self._waiting_since is None else self._waiting_since
 
     def start(self) -> None:
-        """Start the program."""
+        """Power the host on if it was off, and start its program."""
         self.down = False
         cut_off, self._cut_off = self._cut_off, []
         self.network.power_returned(cut_off)
@@ -118,10 +126,10 @@ class Host:
         if self.boot is not None:
             self.program = self.boot(system)
 
-    # --- turns of the loop
+    # --- iterations of the event loop
 
     def happens(self, fn: Callable[..., None], args: tuple[Any, ...]) -> None:
-        """Call `fn(*args)` in a turn of the loop, now or later."""
+        """Call `fn(*args)` on this host's event loop: at once, or later if the host is paused or busy."""
         if self.paused or self._waiting:
             self._wait(fn, args)
         elif self.busy and self.rng.random() < self.busy:
@@ -136,15 +144,15 @@ class Host:
         self._waiting.append((fn, args))
 
     def _catch_up(self, life: int) -> None:
-        """Handle all waiting events in one turn."""
+        """Handle the events that piled up while the host was paused or busy, in one iteration of the event loop."""
         if life == self.life and not self.paused and self._waiting:
             waiting, self._waiting = self._waiting, []
             self._turn(waiting)
             self._waiting_since = None
 
     def _turn(self, events: list[Event]) -> None:
-        """Run one turn of the event loop, in the same order as `loop.Loop`: the events, the posted calls, the `on_turn`
-        callbacks, and then one send for each connection."""
+        """Run one iteration of the event loop, in the same order as `loop.Loop`: the events, the posted calls, the
+        `on_turn` callbacks, and then one send for each connection."""
         self._in_turn = True
         try:
             for fn, args in events:
@@ -217,7 +225,7 @@ class Host:
         if not self.down:
             for thread in self.threads:
                 effects = self.rng.randrange(EFFECTS_CUT_SHORT + 1)
-                if effects:  # let the thread go on, and crash it at its last effect, which stays undone or partial
+                if effects:  # let the thread make a few more disk changes; the last stays undone or partial
                     self.crash_in, self.crash_only = effects - 1, None
                     thread.cut_short()
         self.down = power
@@ -295,7 +303,7 @@ class SimLoop:
         self.post = host.post
         self.flush = host.flush
         self.stopped = False
-        self.longest_turn_s = 0.0  # no time passes in a turn
+        self.longest_turn_s = 0.0  # no simulated time passes in an iteration of the loop
         self._host = host
 
     def call_later(self, delay_s: float, fn: Callable[[], None]) -> SimAlarm:
@@ -359,7 +367,7 @@ class SimWriter(LogWriter):
         """Whether the next save may run directly on the event loop, instead of in the writer's thread.
 
         The answer alternates, so that crashes are tested on both paths. A direct save takes no simulated time, so it is
-        never allowed on a very slow disk.
+        never allowed if the disk is stalled, or if an fsync takes VERY_SLOW_FSYNC_S or longer.
         """
         host = self._host
         return self._last_save_id % 2 == 0 and not host.is_stalled and host.fsync_s < VERY_SLOW_FSYNC_S
@@ -414,7 +422,8 @@ class SimWriter(LogWriter):
                 self.fail(error)
 
     def cut_short(self) -> None:
-        """Simulate the thread's last moments when the program is killed: work on until an effect raises Crash."""
+        """Simulate the thread's last moments when the program is killed: keep saving until a disk change raises
+        Crash."""
         with contextlib.suppress(Crash):
             self._finish()
 
@@ -466,7 +475,8 @@ class SimBackground(Worker):
                 self._do(self._jobs.popleft()[0])
 
     def cut_short(self) -> None:
-        """Simulate the thread's last moments when the program is killed: work on until an effect raises Crash."""
+        """Simulate the thread's last moments when the program is killed: run its next job until a disk change raises
+        Crash."""
         if self._jobs and not self._closed:
             with contextlib.suppress(Crash):
                 self._do(self._jobs[0][0])

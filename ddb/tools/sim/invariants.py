@@ -90,7 +90,8 @@ class History:
         self.terms: Counter[str] = Counter()  # id -> the highest term that it has sent
         self.batches: dict[tuple[int, int], tuple[bytes, int]] = {}  # (first index, term) -> data, previous term
         self.on_disk: defaultdict[str, dict[int, int]] = defaultdict(dict)  # id -> durable batches: last index -> term
-        self.lost: dict[str, dict[int, int]] = {}  # the old `on_disk` of members whose disk was restored from a copy
+        # The earlier `on_disk` of members whose disk has lost durable entries. A leader may still count those entries.
+        self.lost: dict[str, dict[int, int]] = {}
         self.cluster: str | None = None
 
     def forget(self, id: str) -> None:
@@ -106,7 +107,7 @@ class History:
 
 
 class Invariants(Observer):
-    """Checks one node, from its start to its end."""
+    """Checks Raft's invariants on one node, from the start of its process until it ends."""
 
     def __init__(self, host: str, node: Node, history: History) -> None:
         self.host = host
@@ -121,7 +122,8 @@ class Invariants(Observer):
         self._saving: list[tuple[int, Sequence[Batch]]] = []  # the saves under way: (save id, batches)
         self._votes: set[tuple[int, str]] = set()  # (term, voter)
         self._pre_vote_id = -1  # the id (`ask`) of this node's latest ElectionRequest
-        self._supporters: set[str] = set()  # the members that have answered it without knowing a leader
+        # The members that have answered its latest ElectionRequest without knowing a leader.
+        self._supporters: set[str] = set()
         self._heard_leader_when_asked: dict[tuple[str, int], list[bool]] = {}
         """For each unanswered ElectionRequest, by (member, ask): whether this node heard a leader when it arrived. It
         is a list because the network may duplicate a request."""
@@ -129,10 +131,15 @@ class Invariants(Observer):
         self._got_timeout_now = False
         # This node's log is known to match that of the leader of `_compared_term` up to `_compared_index`.
         self._compared_term = self._compared_index = 0
-        self._round = 0  # the highest round of read confirmation that this leader has sent
-        self._echoed: dict[str, int] = {}  # member -> the highest round that the member has confirmed
-        self._reads_asked: dict[tuple[str, int], int] = {}  # (member, request_id) -> `_round` when it was asked
-        self._reads: dict[int, int] = {}  # request_id -> what was committed when the read was asked
+        # A leader confirms reads with numbered rounds of heartbeats. This is the highest round that it has sent.
+        self._round = 0
+        # For each member, the highest heartbeat round that it has answered.
+        self._echoed: dict[str, int] = {}
+        # For each read, by (member, request_id): the latest heartbeat round when it was asked. A majority must answer a
+        # later round before the read is served.
+        self._reads_asked: dict[tuple[str, int], int] = {}
+        # For each read of this node, by request_id: the cluster's commit index when it was asked.
+        self._reads: dict[int, int] = {}
         if raft.term < history.terms[node.identity.id]:
             self.fail(TERM_BACK, f"term {history.terms[node.identity.id]} was sent: {raft}")
         history.on_disk[node.identity.id] = {batch.last: batch.term for batch in raft.log.batches()}
@@ -254,7 +261,7 @@ class Invariants(Observer):
         if asked is None or raft.role is not Role.LEADER:
             return
         followers = {raft.id, *(id for id, round_ in self._echoed.items() if round_ > asked)}
-        # The leader may have appended a new configuration in this turn, so a majority of either of the last two counts.
+        # The leader may have just appended a new configuration, so a majority of either of the last two counts.
         if not any(_is_majority(followers, config) for _, config in raft._configs[-2:]):
             self.fail(CONFIRMED, f"{raft} of {raft.config.voters}: asked in round {asked}, answered {self._echoed}")
 
@@ -302,7 +309,7 @@ class Invariants(Observer):
         if known != machine.table.digest:
             self.fail(DIGEST, f"{machine.table.digest:016x} at {machine.applied}, elsewhere {known:016x}")
 
-    # --- after each turn
+    # --- after each iteration of the event loop
 
     def turn_done(self) -> None:
         raft = self.raft
@@ -357,8 +364,7 @@ class Invariants(Observer):
                 self.fail(OWN_TERM, f"{raft} commits {last!r}")
             disks = [*self.history.on_disk.items(), *self.history.lost.items()]
             holders = {id for id, on_disk in disks if on_disk.get(last.last) == last.term}
-            # The leader may have appended a new configuration in this turn, so a majority of the committed one counts,
-            # too.
+            # The leader may have just appended a new configuration, so a majority of the committed one counts, too.
             if not any(_is_majority(holders, config) for config in (raft.config, raft.config_at(raft.commit))):
                 self.fail(MAJORITY, f"{raft}: {last!r} is held by {sorted(holders)} of {raft.config.voters}")
         self.history.committed = max(self.history.committed, raft.commit)

@@ -98,7 +98,7 @@ class SessionClient(Client):
         self._ended(operation, reply)
 
     def _repeat(self, request: Mapping[str, Any]) -> None:
-        """Send a write once more, to any node."""
+        """Send a write again with the same sequence number, to a random node. The cluster must apply it only once."""
         if not self._repeating and not self.stopped:
             self._repeating = True
             at = self._rng.choice(self._addresses)
@@ -168,7 +168,7 @@ class LeaseClient:
             self._attach()
 
     def _attach(self) -> None:
-        """Attach keys to the lease, in one of many ways."""
+        """Attach keys to the lease with a put, a conditional put, a batch or a transaction, chosen at random."""
         self._count += 1
         rng = self._rng
         lease = self._lease

@@ -38,16 +38,20 @@ BY_LOG: Final = "sessions are used and leases end by entries of the log (state/l
 COVERED: Final = "the digest covers all rows, sessions and leases (state/system_records.py)"
 ENDS: Final = "a lease ends when nobody keeps it alive, and its keys with it (engine/lease_expiry.py)"
 HELD: Final = "a key stays as it is while its lease is alive (state/leases.py)"
-RATE_MAX: Final = 1.03  # the fastest that a simulated clock runs
+# A host's clock runs at most this many times as fast as simulated time.
+RATE_MAX: Final = 1.03
 EPSILON_S: Final = 1e-6
-TERM_LOSS_S: Final = 0.5  # the time that each new leader may lose: one step of the lease clock, and one tick
-LATE_S: Final = 2.0  # a lease may live this much longer than twice its ttl
+# Each change of leader may delay a lease's end by this much. The old leader's time since it last logged the lease clock
+# is lost (lease_expiry.STEP_MIN_S), and so is one tick.
+TERM_LOSS_S: Final = 0.5
+# A lease without keep-alives must end within twice its ttl plus this time, counting only time with a leader.
+LATE_S: Final = 2.0
 
 
 @dataclass(slots=True)
 class _Lease:
-    """A live lease. Its ttl counts from the simulated time `since` at the earliest. `jumped_s` is the sum of all clock
-    jumps up to that time."""
+    """A live lease. Its ttl counts from the simulated time `since` at the earliest. `jumped_s` is the sum of all
+    forward jumps of the hosts' clocks up to that time. Only later jumps may shorten the lease."""
 
     ttl_s: float
     since: float
@@ -55,7 +59,8 @@ class _Lease:
 
 
 class LeaseInvariants(Observer):
-    """Checks all nodes of a cluster. `now()` is the simulated time, which no program sees."""
+    """Checks on all nodes that a session's write is applied once, and that leases end neither early nor late. `now()`
+    is the simulated time, which no program sees."""
 
     def __init__(self, count: Callable[[str], None], now: Callable[[], float], hosts: Mapping[str, Host]) -> None:
         self.leases: dict[int, _Lease] = {}
@@ -69,8 +74,11 @@ class LeaseInvariants(Observer):
         self._leads_since: list[tuple[float, int]] = []  # (time, term): when each leader began to time the leases
         # Term -> the last time when its leader had applied its whole log, and was free to propose.
         self._able_at: dict[int, float] = {}
-        self._proposed: dict[tuple[int, int], float] = {}  # (term, index) -> `_able_at` when that batch was proposed
-        self._led_until: dict[int, float] = {}  # term -> the value in `_proposed` of its last committed batch
+        # For each proposed batch, by (term, first index): the leader's `_able_at` when it proposed the batch.
+        self._proposed: dict[tuple[int, int], float] = {}
+        # For each term, the time until which its leader could surely have ended a lease. This is the `_proposed` time
+        # of its last committed batch.
+        self._led_until: dict[int, float] = {}
         self._renewed: dict[int, list[tuple[float, int, float]]] = {}
         """For each lease, its keep-alives: the time, the leader's term, and the sum of all clock jumps until then."""
 
@@ -133,7 +141,8 @@ class LeaseInvariants(Observer):
             raise Violation(SAME_REPLY, "a client", f"{dict(request)!r}: {fields!r}, and the first reply was {first!r}")
 
     def kept_alive(self, lease: int, asked: float) -> None:
-        """Check and record a keep-alive for `lease` that a client sent at the time `asked`, and that has succeeded."""
+        """Record a successful keep-alive for `lease` that a client sent at the time `asked`. Raises a Violation if no
+        current leader renewed the lease after that time, or if the lease has ended too soon after it."""
         self._count("lease kept alive")
         current = max((term for at, term in self._leads_since if at < asked), default=0)
         renewed = self._renewed.get(lease, [])

@@ -28,7 +28,8 @@ from ddb.net.streams import Stream
 from ddb.tools.sim.clock import Actor, Clock
 
 LATENCY_S: Final = 0.0004
-RETRANSMISSION_S: Final = 0.4  # the longest time until TCP retries on a link that was unblocked
+# After a blocked link works again, TCP resends the data that it held back within this time.
+RETRANSMISSION_S: Final = 0.4
 OUTPUT_BYTES_MAX: Final = 1 << 20
 _RAFT_MESSAGES: Final = tuple(
     b'{"m":"%b"' % kind
@@ -66,7 +67,7 @@ class Endpoint(Actor, Protocol):
         """Count a send that the program is about to make. Raises Crash if the program dies first."""
 
     def post(self, fn: Callable[..., None], *args: Any) -> None:
-        """Have `fn(*args)` called in a turn of the program's loop."""
+        """Have `fn(*args)` called soon on the program's event loop."""
 
 
 @dataclass(slots=True)
@@ -79,8 +80,8 @@ class Chances:
 
 
 class Network:
-    """All links. A link is a directed pair of host names. `on_fault(kind)` is called for each message or connection
-    that is lost."""
+    """All links. A link is a directed pair of host names. `on_fault(kind)` is called for each message that is lost,
+    repeated or overtaken, and each connection that times out or whose handler fails."""
 
     def __init__(self, clock: Clock, rng: random.Random, on_fault: Callable[[str], None]) -> None:
         self.clock = clock
@@ -112,7 +113,7 @@ class Network:
                         self._send_again(end)
 
     def passes(self, src: str, dst: str) -> bool:
-        """Whether the link is open."""
+        """Whether data can travel from `src` to `dst`. The other direction may still be blocked."""
         return (src, dst) not in self._blocked
 
     def reset(self, src: str, dst: str) -> None:
@@ -137,7 +138,7 @@ class Network:
     # -- connections
 
     def number(self) -> int:
-        """The number of the next connection."""
+        """Return a new, unique number for one side of a connection."""
         self._numbers += 1
         return self._numbers
 
@@ -194,9 +195,8 @@ class Network:
     def _carry(self, end: Connection, pieces: list[bytes], fin: bool, delay_s: float) -> None:
         due_at = max(self.clock.now + delay_s, end.due_at)
         if bytes_per_s := self.bytes_per_s.get((end.host.name, end.far.host.name)):
-            due_at += (
-                sum(map(len, pieces)) / bytes_per_s
-            )  # only the arrival is delayed: the sender feels no backpressure
+            # Only the arrival is delayed. The sender feels no backpressure.
+            due_at += sum(map(len, pieces)) / bytes_per_s
         end.due_at = due_at
         if self.chances.loss or self.chances.repeat or self.chances.reorder:
             pieces = self._inject_faults(end, pieces)
@@ -317,7 +317,8 @@ class Connection:
         self.on_close: Callable[[], None] | None = None
         self.output_bytes = 0
         self.reason = ""
-        self.sock: object | None = network  # there is no socket, but the service tests this for None, which means ended
+        # There is no socket, but the service takes `sock is None` to mean that the connection has ended.
+        self.sock: object | None = network
         self.closed = False  # True once the connection is closing or has ended
         self.lost = False  # this side lost its power or timed out: it sends nothing, not even a reset
         self.held: list[tuple[list[bytes], bool]] = []
@@ -353,7 +354,8 @@ class Connection:
             self.output_bytes += len(data)
 
     def flush(self) -> None:
-        """Hand the buffered bytes to the network. The host calls this at the end of its turn."""
+        """Hand the buffered bytes to the network. The host calls this at the end of each iteration of its event
+        loop."""
         if not self.established or (not self._out and not self.closed) or self.reason:
             return
         self.host.effect("send")
@@ -431,7 +433,8 @@ class Connection:
 
 
 class ServedConnection(Connection):
-    """An accepted connection. Its frames are requests, until the service takes it over with `on_payload`."""
+    """An accepted connection. Its frames are handled as client requests, unless the service sets `on_payload` to
+    receive them itself, as it does for another member."""
 
     __slots__ = (
         "_is_arriving",
@@ -535,7 +538,7 @@ class ServedConnection(Connection):
         self.awaited = responder
 
     def _collect(self) -> None:
-        """Move the finished replies at the head of the queue to the output."""
+        """Move the finished replies to the output, up to the first request that has no reply yet."""
         pending = self.pending
         while pending and pending[0].out is not None:
             out = pending.popleft().out

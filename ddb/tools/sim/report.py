@@ -17,7 +17,8 @@ from ddb.util.plural import plural
 LINES_SHOWN: Final = 20
 LINE_CHARACTERS_MAX: Final = 300
 VIOLATIONS_SHOWN: Final = 3
-BLOCK_SEEDS: Final = 32  # seeds are handed to the process pool in blocks of this many per process
+# The process pool gets this many seeds per process at a time, so that a long run holds few results in memory.
+BLOCK_SEEDS: Final = 32
 FAULT: Final = "fault: "
 
 Say = Callable[[str], None]
@@ -62,7 +63,7 @@ class Tally:
 
     def to_json(self) -> dict[str, Any]:
         """The summary as JSON. `met`, `rule` and `what` repeat `events`, `invariant` and `evidence` under the names
-        that 4.0.0 used."""
+        that version 4.0.0 used, for scripts that still read those."""
         events = dict(sorted(self.events.items()))
         return {
             "runs": self.runs,
@@ -172,7 +173,7 @@ def describe(result: Result) -> Iterator[str]:
 
 
 def fault_kinds(text: str | None) -> tuple[str, ...] | None:
-    """Parse the value of --faults, a comma-separated list of kinds or "none". Raises ValueError."""
+    """Parse the value of --faults, a comma-separated list of kinds or "none". Raises ValueError for an unknown kind."""
     if text is None:
         return None
     kinds = tuple(kind.strip() for kind in text.split(",")) if text != "none" else ()
@@ -183,7 +184,7 @@ def fault_kinds(text: str | None) -> tuple[str, ...] | None:
 
 
 def positions(text: str | None) -> tuple[int, ...] | None:
-    """Parse the value of --keep, a comma-separated list of numbers or "none". Raises ValueError."""
+    """Parse the value of --keep, a comma-separated list of numbers or "none". Raises ValueError for anything else."""
     if text is None:
         return None
     try:

@@ -36,7 +36,9 @@ WATCHERS_S: Final = 30.0  # after the faults, the watchers must have received al
 LEASES_END_S: Final = max(TTLS_S) * 1.1 + 2.0
 LAST_CALLS_S: Final = 10.0
 CHECK_EVERY_STEPS: Final = 50
-CONFIGURATIONS_MAX: Final = 4_000  # bounds the time that the checker takes for each key
+# The checker tries at most this many candidate orders of the operations on each group of connected keys. If that is not
+# enough, the run counts the event "history too hard to judge", which is no violation.
+CONFIGURATIONS_MAX: Final = 4_000
 SETTLES: Final = "after the faults, the cluster elects a leader, converges and answers"
 DELIVERED: Final = "after the faults, all watchers are told everything"
 LINEARIZABLE: Final = "the history of the clients is linearizable (Herlihy and Wing 1990)"
@@ -75,7 +77,7 @@ class Options:
 @dataclass(slots=True)
 class Result:
     """The outcome of a run. `events` counts the faults and rare events by name. `operations` is the number of
-    operations that clients have completed. `state` describes each node at the end."""
+    client operations that have ended, successfully or not. `state` describes each node at the end."""
 
     options: Options
     plan: Plan
@@ -89,7 +91,8 @@ class Result:
 
 
 class Simulation:
-    """One run. `write(line)` gets the trace."""
+    """One simulated run: faults strike, the cluster must recover, and the clients' history must be linearizable.
+    `write(line)` gets the trace."""
 
     def __init__(self, options: Options, write: Callable[[str], None] | None = None) -> None:
         self.options = options
@@ -254,7 +257,8 @@ def run(options: Options, write: Callable[[str], None] | None = None) -> Result:
 
 
 def minimize(options: Options, progress: Callable[[str], None]) -> Options:
-    """Leave out faults as long as the same invariant is broken (delta debugging, Zeller and Hildebrandt 2002)."""
+    """Return options with as few faults as this search can find that still break the same invariant (delta debugging,
+    Zeller and Hildebrandt 2002)."""
     first = run(options)
     if first.violation is None:
         return options

@@ -125,7 +125,7 @@ class SimConnection:
             return
         file = self._file
         version = self._version
-        self._version = -1  # if the commit fails, the file is loaded again
+        self._version = -1  # if the commit fails, this makes the next statement reload the file
         if version != file.version:
             raise sqlite_error(sqlite3.SQLITE_BUSY, "database is locked")
         self._disk.commit(file, content, self._synchronous >= SYNCHRONOUS_FULL)
@@ -150,7 +150,7 @@ class _Rows:
 
 
 def sqlite_error(code: int, text: str) -> sqlite3.OperationalError:
-    """The error that SQLite raises for `code`."""
+    """Build an error as the sqlite3 module would raise it, with `code` as its `sqlite_errorcode`."""
     error = sqlite3.OperationalError(text)
     error.sqlite_errorcode = code
     return error

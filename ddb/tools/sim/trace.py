@@ -64,12 +64,13 @@ def brief(message: Message) -> str:
 
 
 class RareEvents(Observer):
-    """Calls `count(event)` for rare events of the consensus."""
+    """Calls `count(event)` for rare situations in Raft, such as a follower overwriting conflicting entries."""
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
         self._raft = node.engine.replica.raft
         self._count = count
-        self._leading_in = 0  # the term in which the node led after its last turn, or 0 if it did not lead
+        # The term in which the node led after the last iteration of its event loop, or 0 if it did not lead.
+        self._leading_in = 0
         self._voters = set(self._raft.config.voters)
 
     def sending(self, message: Any) -> None:

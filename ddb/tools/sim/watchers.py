@@ -24,7 +24,9 @@ from ddb.tools.sim.network import Connection
 
 SILENCE_MAX_S: Final = 6.0  # a healthy watch gets a progress message every 5 s
 RETRY_S: Final = 0.3
-REFUSALS_MAX: Final = 3  # after more "compacted" answers than this, a watcher starts a new watch
+# If more than this many attempts to resume are answered with "compacted", a watcher gives up the changes that it has
+# missed, and starts a new watch.
+REFUSALS_MAX: Final = 3
 
 ONCE: Final = "a watcher is told every change once and in order (docs/protocol.md)"
 BEGINS: Final = "a new watch begins after all that was committed when it was asked for (docs/protocol.md)"
@@ -43,7 +45,7 @@ class Changes:
         self._machine.on_changes = self._take
 
     def advance(self) -> None:
-        """Add what was applied since the last call."""
+        """Add the changes of the log entries that the cluster has applied since the last call."""
         applied, machine = self.history.applied, self._machine
         while (known := applied.get(machine.applied + 1)) is not None:
             _, _, data = known
@@ -61,7 +63,8 @@ class Changes:
 
 
 class Watcher:
-    """Watches until `stop`. `count(event)` counts rare events, and `trace(line)` gets the trace, if there is one."""
+    """Watches a prefix until `stop`, and raises a Violation if a change is missing, repeated or out of order.
+    `count(event)` counts rare events, and `trace(line)` gets the trace, if there is one."""
 
     def __init__(
         self,

@@ -30,7 +30,8 @@ from ddb.util.plural import plural
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
-    """The shortest beginning of a component's history that is not linearizable."""
+    """The shortest beginning of the history of `keys` that is not linearizable. It ends with the return of `culprit`,
+    the first operation whose reply no order explains."""
 
     keys: tuple[str, ...]
     operations: tuple[Operation, ...]
@@ -40,8 +41,8 @@ class Counterexample:
     explained: tuple[Operation, ...]
     """A valid order of all operations that returned before the culprit."""
     rows: Mapping[str, str | None]
-    """Each key's value after `explained`, as JSON. None means absent, and an empty string a value that no client
-    read."""
+    """Each key's value after `explained`, as JSON. None means absent, and an empty string stands for a value that no
+    client read."""
 
     def __str__(self) -> str:
         keys = ", ".join(self.keys[:5]) + (", …" if len(self.keys) > 5 else "")
@@ -58,10 +59,11 @@ class Verdict:
     """The result of checking a history."""
 
     linearizable: bool | None
-    """None if the search reached its limit without an answer."""
+    """None if the search gave up, because some group of keys needed more than `configurations_max` candidate orders."""
     judged: int
     tried: int
-    """How many configurations the search went through."""
+    """How many candidate orders of the operations (configurations) the search has tried, summed over all groups of
+    keys."""
     counterexample: Counterexample | None = None
     contradictions: tuple[Contradiction, ...] = ()
 
@@ -84,7 +86,8 @@ class Verdict:
 
 
 def check(history: Iterable[Operation], configurations_max: int = CONFIGURATIONS_MAX) -> Verdict:
-    """Judge a history that began without any keys. Raises BadHistory if a reply makes no sense."""
+    """Check whether `history` is linearizable, and whether its revisions agree. None of its keys may have existed
+    before it. Raises BadHistory if a reply makes no sense."""
     operations = list(history)
     for operation in operations:
         validate(operation.reply or {})
@@ -108,8 +111,8 @@ def check(history: Iterable[Operation], configurations_max: int = CONFIGURATIONS
 
 
 def _smallest(component: Component, history: Sequence[Operation], configurations_max: int) -> Counterexample:
-    """Find the shortest beginning of a non-linearizable component that is itself not linearizable. It ends with the
-    return of some operation, so this is a binary search over the returns."""
+    """The operations of `component` are not linearizable. Find the shortest beginning of them that is not linearizable
+    either. It ends with the return of some operation, so this is a binary search over the returns."""
     returns = sorted((m.operation for m in component.moves if m.operation.outcome is Outcome.DONE), key=returned_at)
 
     def until(number: int) -> list[Component]:

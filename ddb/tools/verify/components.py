@@ -1,10 +1,11 @@
-"""Prepares a history for the search: splits its keys into components, and turns its operations into moves.
+"""Prepares a history for the search: splits its keys into components, and turns its operations into `Move`s.
 
 A component is a set of keys that no operation connects with any other key. A history is linearizable if each component
-is (Herlihy and Wing 1990, theorem 1), and small components are quick to search. Most have one key. A transaction, a
-batch or a scan connects several.
+is (Herlihy and Wing 1990, theorem 1), and small components are quick to search. A transaction, a batch or a scan
+connects the keys that it touches.
 
-Operations that definitely failed, and reads without a reply, give no information. They are left out.
+Operations that definitely failed and reads without a reply give no information, so they are left out. So are stale
+reads and reads at a given revision, which need not see the latest state.
 """
 
 from __future__ import annotations
@@ -70,7 +71,8 @@ class Move:
 
 @dataclass(slots=True)
 class Component:
-    """Some keys, and the moves that touch them in the order of their calls."""
+    """A group of keys that no operation connects with any other key, so it can be checked by itself. `moves` are the
+    operations on these keys, in the order of their calls."""
 
     keys: tuple[str, ...]
     moves: list[Move]
@@ -100,8 +102,8 @@ class Component:
 
 
 def components(history: Sequence[Operation], revs: Iterable[int] = ()) -> list[Component]:
-    """Split `history` into components, sorted by their first keys. `revs` are revisions that writes outside of this
-    history have taken.
+    """Split `history` into groups of keys that can be checked separately, sorted by their first keys. `revs` are
+    revisions that writes outside of this history have taken.
 
     Raises BadHistory if a reply makes no sense.
     """
@@ -197,14 +199,16 @@ def _listed(value: Any) -> Sequence[Mapping[str, Any]]:
 
 
 class _Reader:
-    """Turns the operations of one component into moves."""
+    """Turns the recorded operations on one group of keys into the `Move`s that the search puts in order."""
 
     def __init__(self, keys: tuple[str, ...], operations: list[Operation]) -> None:
         self._keys = keys
         self._positions = {key: position for position, key in enumerate(keys)}
         self._operations = operations
         self._seen: set[str] = set()  # the values, as JSON, that a client has read or used in a condition
-        self._ordered = False  # whether a condition uses < or >, so that even unseen strings must stay distinct
+        # Whether a condition compares values with < or >. Then even a value that no client has read can decide a
+        # condition, so none is replaced by UNSEEN.
+        self._ordered = False
 
     def component(self) -> Component:
         observed = [self._observed(op.reply) if op.outcome is Outcome.DONE else None for op in self._operations]
@@ -240,7 +244,7 @@ class _Reader:
         return text
 
     def _note_uses(self, request: Mapping[str, Any]) -> None:
-        """Add the values in the conditions of `request` to `_seen`."""
+        """Add the values in the conditions of `request` to `_seen`, so that they are never replaced by UNSEEN."""
         for condition in _listed(request.get("if")):
             if "value" in condition:
                 self._saw(condition["value"])
@@ -250,8 +254,9 @@ class _Reader:
                 self._note_uses(operation)
 
     def _text_to_write(self, value: Any) -> str:
-        """Encode a written value as JSON. Strings, booleans and nulls that no client ever saw all become UNSEEN. States
-        that differ only in such values are then equal, which shrinks the search."""
+        """Encode a written value as JSON. A string, boolean or null that appears in no reply and no condition becomes
+        UNSEEN, unless some condition compares values with < or >. States that differ only in such values are then
+        equal, which shrinks the search."""
         text = text_of(value)
         unseen = isinstance(value, str | bool | None) and text not in self._seen and not self._ordered
         return UNSEEN if unseen else text
@@ -335,8 +340,8 @@ def _changes_nothing(command: Command, observed: Reply) -> bool:
 
 
 def _find_revisions(moves: Sequence[Move]) -> None:
-    """Fill in the revisions of writes whose outcome is unknown. If a read returned a value that only one move can have
-    written, then that write happened, at the revision that the read reported."""
+    """Fill in the revisions of writes whose outcome is unknown. If a `get` returned a value that only one operation can
+    have written, then that write happened, at the revision that the `get` reported."""
     writers: dict[Value, Move | None] = {}
     counters = {part.position for move in moves for part in _parts(move.command) if isinstance(part, Incr)}
     for move in moves:

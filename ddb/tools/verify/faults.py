@@ -47,7 +47,8 @@ class Nemesis:
         self._rng = rng
         self._victim: Child | None = None
         self._fault = faults[0]
-        self._faulty = False  # False once the fault has ended, while the victim is still coming back
+        # True while the fault lasts. It is False again while the node is still coming back.
+        self._faulty = False
         self._due_at = time.monotonic() + rng.uniform(*FIRST_S)
 
     def __str__(self) -> str:
@@ -72,7 +73,8 @@ class Nemesis:
             self._due_at = now + self._rng.uniform(*PAUSE_S)
 
     def heal(self, timeout_s: float) -> bool:
-        """End the fault, and wait up to `timeout_s` for the node to come back. Returns whether all nodes are well."""
+        """End the fault, and wait up to `timeout_s` for the node to come back. Returns whether it is back, and no node
+        has failed by itself."""
         deadline = time.monotonic() + timeout_s
         self._faults = ()
         while self._victim is not None and not self.trouble and time.monotonic() < deadline:

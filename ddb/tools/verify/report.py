@@ -49,7 +49,7 @@ class Findings:
         self.kinds.update(_kind(operation) for operation in history)
 
     def judge(self, verdict: Verdict, took_s: float) -> None:
-        """Add the verdict on one round."""
+        """Record the checker's verdict on one round of requests, which took `took_s` to check."""
         self.rounds += 1
         self.judged += verdict.judged
         self.judging_s += took_s
@@ -63,7 +63,7 @@ class Findings:
 
     @property
     def operations(self) -> int:
-        """The number of all operations."""
+        """The number of operations that the clients sent, including failed ones and those of unknown outcome."""
         return self.outcomes.total()
 
     @property
@@ -82,7 +82,7 @@ class Findings:
 
     @property
     def exit_code_so_far(self) -> int:
-        """0 if nothing bad was found yet."""
+        """The exit code for the problems found so far, or 0 if there are none and the run may go on."""
         if self.verdict is not None and not self.verdict.ok:
             return 1
         return self._trouble_code
@@ -143,7 +143,7 @@ class Findings:
         yield "seed", f"{self.seed}"
 
     def to_html(self) -> str:
-        """A page with the verdict and the picture."""
+        """An HTML page with the verdict, and a timeline of the counterexample if there is one."""
         assert self.verdict is not None
         return timeline.to_html(self.verdict)
 

@@ -1,7 +1,7 @@
 """Checks that the revisions in the replies are consistent with each other. This needs no search for an order.
 
-A revision is an index in the one log that all keys share. So these rules hold across keys, which the search checks
-separately:
+A revision is an index in the one log that all keys share. The search looks at each group of keys by itself and skips
+stale reads, so it can miss a violation of these rules:
 - No two writes have the same revision.
 - If some client has received revision R, then a write that is called later gets a higher revision. A scan or count that
   is called later sees at least R.

@@ -46,15 +46,19 @@ ROUND_OPERATIONS: Final = 20_000
 FAMILY_OPERATIONS: Final = 300
 FAMILY_UNKNOWN_MAX: Final = 3
 CLIENTS_OF_FAMILY: Final = 4
-CONFIGURATIONS_MAX: Final = 50_000  # the search limit for one family of keys, which takes a few seconds
+# The checker tries at most this many candidate orders of the operations on one group of three keys (`Family`). That
+# takes a few seconds. If it has no answer by then, the verdict is "undecided".
+CONFIGURATIONS_MAX: Final = 50_000
 POLL_S: Final = 0.05
 SILENCE_S: Final = 10.0
 TIMEOUT_S: Final = 5.0  # the timeout for setup and cleanup requests
 UNREACHABLE_S: Final = 1.0
-RETURN_S: Final = 20.0  # how long a node may take to come back after a fault
+# At the end of a run, the node with the last fault must be back within this time, or the run fails.
+RETURN_S: Final = 20.0
 MESSAGE_CHARACTERS_MAX: Final = 300
 ANY_NODE_SHARE: Final = 0.4  # this fraction of requests goes to a random node, and the rest where the client chooses
-AVOIDED_S: Final = 1.5  # how long, at most, a client avoids a node that did not answer
+# If a node did not answer, the client thread does not pick it as its random node for up to this long.
+AVOIDED_S: Final = 1.5
 
 Progress = Callable[[str], None]
 
@@ -64,7 +68,7 @@ class Settings:
     """The options of `ddb verify`. With `faults`, a cluster of `nodes` is started, and `servers` are not asked.
 
     `rate` limits the operations per second of all clients together. `keys` is the number of keys in use at a time,
-    rounded up to whole families of three (workload.py). None means one family for every four clients, but at least two.
+    rounded up to whole groups of three (`Family`). None means one group for every four clients, but at least two.
     """
 
     servers: tuple[str, ...]
@@ -83,14 +87,15 @@ class Settings:
 
     @property
     def families(self) -> int:
-        """How many families of keys are in use at a time."""
+        """How many groups of three keys (`Family`) are in use at a time."""
         if self.keys is None:
             return max(2, self.clients // CLIENTS_OF_FAMILY)
         return -(-self.keys // KEYS_OF_FAMILY)
 
 
 def run(settings: Settings, progress: Progress) -> Findings:
-    """Verify, and return what was found. `progress` gets a line for the user several times a second.
+    """Send requests to the cluster, check whether the replies are linearizable, and return what was found. `progress`
+    gets a line for the user several times a second.
 
     Raises a DdbError if there is no cluster to ask, StartupError if none can be started, and KeyboardInterrupt at the
     second Ctrl-C.
@@ -132,7 +137,8 @@ def _with_own_cluster(settings: Settings, findings: Findings, interrupts: Interr
 
 
 def _nodes_of(servers: Sequence[str]) -> list[str]:
-    """The addresses of the members that answer. Raises a DdbError if the cluster can't serve, or there are several."""
+    """The addresses of the members that answer. Raises a DdbError if the cluster can't serve a read, or if `servers`
+    belong to different clusters."""
     with connect(servers, timeout_s=TIMEOUT_S, unreachable_s=UNREACHABLE_S) as client:
         client.call({"op": "count", "prefix": "verify/"})
     cluster_of = {view.address: view.status.get("cluster") for view in cluster_status.ask_all(servers) if view.status}
@@ -173,7 +179,8 @@ class _Run:
         ]
 
     def run(self) -> None:
-        """Do all rounds, and note the results in the findings."""
+        """Repeat rounds of requests until the time is up, the user interrupts or a problem is found. The results go
+        into the findings."""
         findings = self._findings
         with contextlib.ExitStack() as stack:
             for client in self._clients:
@@ -188,7 +195,7 @@ class _Run:
             findings.faults = Counter({fault.value: count for fault, count in self._nemesis.done.items()})
 
     def _round(self) -> None:
-        """Put load on the cluster, read all keys once more, and judge the history."""
+        """Put load on the cluster, read all keys once more, and check that the replies are linearizable."""
         self._keys.renew()
         with self._interrupts.deferred():
             history = self._load()
@@ -235,7 +242,8 @@ class _Run:
         return [operation for client in self._clients for operation in client.take()]
 
     def _check_silence(self, acknowledged: bool, passed_s: float) -> None:
-        """End the run if the cluster has acknowledged nothing for a while."""
+        """Fail the run if requests have been failing for SILENCE_S with none acknowledged, or if a node has failed in a
+        way that no fault explains."""
         if self._nemesis is not None and self._nemesis.trouble:
             self._findings.fail(self._nemesis.trouble)
         errors = [client.error for client in self._clients if client.error is not None]
@@ -421,14 +429,16 @@ def _without(value: Any, prefix: str) -> Any:
 
 
 class _Keys:
-    """Hands out the families of keys (workload.py) to the client threads. `width` families are in use at a time.
+    """Hands out keys to the client threads in families: groups of three keys that are checked together. `width`
+    families are in use at a time.
 
     To keep the checker fast, a family is replaced after a few hundred operations, or after several with unknown
     outcome.
     """
 
     def __init__(self, width: int) -> None:
-        self.used: list[Family] = []  # all families that this round has used
+        # All groups of keys that this round has used. They are read back at its end.
+        self.used: list[Family] = []
         self._active: list[Family] = []
         self._picked: Counter[Family] = Counter()
         self._unknown: Counter[Family] = Counter()
@@ -437,14 +447,15 @@ class _Keys:
         self._lock = threading.Lock()
 
     def renew(self) -> None:
-        """Begin a round with new families."""
+        """Begin a round with keys that were never used, because the checker assumes that no key exists at first."""
         self.used = []
         self._picked.clear()
         self._unknown.clear()
         self._active = [self._fresh() for _ in range(self._width)]
 
     def pick(self, rng: random.Random) -> Family:
-        """A family for the next request."""
+        """Choose a group of keys for the next request. After FAMILY_OPERATIONS requests, a new group takes its
+        place."""
         position = rng.randrange(self._width)
         with self._lock:
             family = self._active[position]
@@ -454,7 +465,8 @@ class _Keys:
         return family
 
     def add_unknown(self, family: Family) -> None:
-        """Note that the outcome of an operation on `family` is unknown."""
+        """Count an operation on the keys of `family` whose outcome is unknown. Each may double the checker's work, so
+        after FAMILY_UNKNOWN_MAX of them new keys take their place."""
         with self._lock:
             self._unknown[family] += 1
             if self._unknown[family] >= FAMILY_UNKNOWN_MAX and family in self._active:
@@ -472,7 +484,7 @@ class _Keys:
 
 @contextlib.contextmanager
 def _scratch(addresses: list[str], findings: Findings, interrupts: Interrupts) -> Iterator[None]:
-    """Remove all keys with the prefix at the end, also after a Ctrl-C."""
+    """Delete all keys of this run (those under `findings.prefix`) when the block ends, even after a Ctrl-C."""
     try:
         yield
     finally:

@@ -22,7 +22,8 @@ from ddb.tools.verify.history import Operation, Outcome
 from ddb.tools.verify.specification import Command, State
 
 CONFIGURATIONS_MAX: Final = 500_000
-"""The default limit of the search. It bounds the memory, since each configuration takes about 500 bytes."""
+"""By default, a search gives up without a verdict after trying this many candidate orders (`_Configuration`). That
+bounds the memory, since each takes about 500 bytes."""
 
 
 def explains(component: Component, order: Sequence[int]) -> bool:
@@ -57,19 +58,20 @@ _Path = tuple["_Path", int] | None
 
 @dataclass(frozen=True, slots=True)
 class _Configuration:
-    """A point in the search: the next event, the state, and what can be placed."""
+    """A point in the search, at which some operations are already placed in the order (`path`). `state` is their
+    result, and `event` is the index of the next call or return to look at."""
 
     event: int
     state: State
     waiting: frozenset[int]
-    """Moves that were called, are not placed, and will return."""
+    """The acknowledged operations that were called before `event`, and are not placed in the order yet."""
     used: frozenset[int]
-    """Moves of unknown outcome that were placed."""
+    """The operations of unknown outcome that are placed in the order, and so are assumed to have taken effect."""
     path: _Path
 
 
 class Search:
-    """Searches an order of one component's moves. Call `run` once."""
+    """Searches for an order of the operations on one group of keys in which every reply is correct. Call `run` once."""
 
     def __init__(self, component: Component, configurations_max: int) -> None:
         self.component = component
@@ -93,7 +95,7 @@ class Search:
 
     def run(self) -> list[int] | None:
         """Return a valid order, as a list of move numbers. Returns None if there is none (`exhausted` is then set), or
-        if the search has reached its limit."""
+        if the search has given up after trying `configurations_max` candidate orders."""
         visited: dict[tuple[int, State, frozenset[int]], list[frozenset[int]]] = {}
         start = _Configuration(0, self.component.initial, frozenset(), frozenset(), None)
         stack: list[Iterator[_Configuration]] = [iter([start])]
@@ -111,7 +113,7 @@ class Search:
             key = configuration.event, configuration.state, configuration.waiting
             before = visited.setdefault(key, [])
             if any(used <= configuration.used for used in before):
-                continue  # this point was already tried with at least as many unknown moves still available
+                continue  # already tried from here, with these operations of unknown outcome still unused
             if self.tried >= self.configurations_max:
                 return None
             self.tried += 1
@@ -140,12 +142,14 @@ class Search:
         return move.changes_nothing and bool(self.component.successors(state, move))
 
     def _next(self, at: _Configuration) -> Iterator[_Configuration]:
-        """The configurations after placing one more move, the most promising first."""
+        """Yield the ways to extend the order by one operation. Operations with the lowest revisions come first, because
+        they most likely happened next."""
         unknown = [number for called, number in self._unknown if called < at.event and number not in at.used]
         known = [*at.waiting, *(number for number in unknown if self._moves[number].rev is not None)]
         for number in sorted(known, key=lambda number: self._moves[number].order):
             yield from self._place(at, number, known)
-        guesses: dict[Command, int] = {}  # unknown moves with equal commands are interchangeable, so try only the first
+        # Operations of unknown outcome that have equal commands are interchangeable, so try only the first.
+        guesses: dict[Command, int] = {}
         for number in unknown:
             if self._moves[number].rev is None:
                 guesses.setdefault(self._moves[number].command, number)
@@ -160,7 +164,7 @@ class Search:
         for state in self.component.successors(at.state, move):
             last_rev, rows = state
             if move.observed is None and rows == rows_before:
-                continue  # an unknown move that changes no row can just as well be left out
+                continue  # if an operation of unknown outcome changes no key, it can just as well be left out
             if any((rev := moves[n].rev) is not None and rev <= last_rev for n in known if n != number):
                 continue
             fitting = [n for n in at.waiting if n != number and self._fits(state, moves[n])]

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 UNSEEN: Final = ""
-"""A placeholder for any value that no client has read. It can't clash with a real value, because JSON is never
-empty."""
+"""Stands for a written string, boolean or null that appears in no reply and no condition. States that differ only in
+such values are then equal, which shrinks the search. It is not used for a group of keys in which a condition compares
+values with < or >. It can't clash with a real value, because JSON is never empty."""
 
 Row = tuple[str, int, int, int]
 """A key's value (as JSON with sorted names), its revision, the revision of its creation, and its version.
@@ -26,7 +27,7 @@ If no reply has revealed a revision, it is stored as the negative number `~n`, w
 """
 
 _ABSENT: Final[Row] = ("null", 0, 0, 0)
-"""The fields that replies and conditions use for a key that does not exist."""
+"""The value, revisions and version that replies and conditions use for a key that does not exist."""
 
 Rows = list[Row | None]
 State = tuple[int, tuple[Row | None, ...]]
@@ -41,7 +42,7 @@ Reply = dict[str, Any]
 @dataclass(frozen=True, slots=True)
 class Stamp:
     """What the search assumes about one run of a command: `rev` is its revision, and `choice` is the result of its
-    condition in case the rows can't decide that."""
+    condition in case that depends on an unknown revision."""
 
     rev: int
     choice: bool
@@ -51,7 +52,8 @@ class Command(Protocol):
     """A request, translated into an operation on rows."""
 
     def run(self, rows: Rows, stamp: Stamp) -> Reply | None:
-        """Change `rows`, and return the right reply. None if the command is refused, like an `incr` of a string."""
+        """Apply the command to `rows`, and return the reply that a correct database would give. Returns None if it
+        would refuse the command, like an `incr` of a string."""
         ...
 
 
@@ -70,7 +72,8 @@ def text_of(value: Any) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One condition of an `if`. `wanted` is a number, a boolean or the JSON text of a value."""
+    """One condition of an `if`. It compares the `subject` (rev, version, value or exists) of the row at `position` with
+    `wanted`, which is a number, a boolean or the JSON text of a value."""
 
     position: int
     subject: str

@@ -63,7 +63,8 @@ Rows = list[tuple[str, list[Bar]]]
 
 
 def shown(counterexample: Counterexample) -> list[Operation]:
-    """The operations worth showing, in the order of their calls."""
+    """Choose the operations for the diagram, in the order of their calls: the one whose reply can't be explained, and a
+    few that overlap it, share a value or revision with it, or came just before it."""
     culprit = counterexample.culprit
     end = culprit.returned if culprit.returned is not None else culprit.called
     others = [operation for operation in counterexample.operations if operation is not culprit]
@@ -133,7 +134,7 @@ def _label(operation: Operation) -> str:
 
 
 def to_text(counterexample: Counterexample) -> str:
-    """The explanation, the picture and a list of the operations, for a terminal."""
+    """The explanation, a timeline and a list of the operations, for a terminal."""
     operations = shown(counterexample)
     rows = layout(operations, counterexample.culprit)
     clients = max(len(client) for client, _ in rows)
@@ -170,7 +171,8 @@ def _time(moment: float | None) -> str:
 
 
 def to_html(verdict: Verdict) -> str:
-    """A page that says why a history was refuted. It loads nothing from elsewhere."""
+    """An HTML page that shows why a history is not linearizable, or which revisions contradict each other. It loads
+    nothing from elsewhere."""
     counterexample = verdict.counterexample
     headline = "revisions contradict each other" if counterexample is None else "not linearizable"
     parts = [f"<h1>ddb verify: {headline}</h1>", f"<p>{_escaped(str(verdict))}</p>"]

@@ -30,7 +30,7 @@ MIX: Final[Mapping[str, int]] = {
     "scan": 3,
     "stale": 3,
 }
-"""The default weights of the kinds of requests."""
+"""How often each kind of request is sent by default, in percent."""
 
 KEYS_OF_FAMILY: Final = 3
 REMEMBERED_KEYS_MAX: Final = 64
@@ -51,7 +51,8 @@ class Fault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """Three keys with one prefix: two registers and a counter."""
+    """Three keys with one prefix: two that hold arbitrary values (registers), and a counter. No request touches two
+    families, so each can be checked by itself."""
 
     prefix: str
 
@@ -67,7 +68,7 @@ class Family:
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """All keys."""
+        """All three keys."""
         return (*self.registers, self.counter)
 
 
@@ -94,7 +95,7 @@ class Script:
         }
 
     def next(self, family: Family) -> Request:
-        """The next request, for keys of `family`."""
+        """Draw a random request that touches only the three keys of `family`."""
         (kind,) = self._rng.choices(self._kinds, self._weights)
         return self._builders[kind](family)
 
@@ -151,8 +152,8 @@ class Script:
         return self._rng.choice([*conditions, {"exists": True}])
 
     def _txn(self, family: Family) -> Request:
-        """A conditional transaction that writes one register, and either deletes the other one or increments the
-        counter."""
+        """A transaction with a condition on one key. If that holds, it writes another key, and either deletes the first
+        or increments the counter."""
         one, other = self._rng.sample(family.registers, 2)
         condition = {"key": one, **self._condition(one)}
         get = {"op": "get", "key": other}
@@ -178,7 +179,8 @@ class Script:
 
 
 def parse_mix(text: str) -> dict[str, int]:
-    """The weights in `get=5,put=3`. A kind without a number has the weight 1. Raises argparse.ArgumentTypeError."""
+    """Parse weights like `get=5,put=3`. A kind without a number has the weight 1. Raises argparse.ArgumentTypeError for
+    an unknown kind, a weight that is not a whole number, or if all weights are 0."""
     found = {}
     for part in text.split(","):
         name, given, weight = part.strip().partition("=")
@@ -196,7 +198,7 @@ def mix_shown(mix: Mapping[str, int]) -> str:
 
 
 def parse_faults(text: str) -> tuple[Fault, ...]:
-    """The faults in `kill,stop`. Raises argparse.ArgumentTypeError."""
+    """Parse a list of faults like `kill,stop`. Raises argparse.ArgumentTypeError for an unknown name."""
     try:
         return tuple(dict.fromkeys(Fault(name.strip()) for name in text.split(",")))
     except ValueError:
