@@ -113,7 +113,8 @@ class Search:
             key = configuration.event, configuration.state, configuration.waiting
             before = visited.setdefault(key, [])
             if any(used <= configuration.used for used in before):
-                continue  # already tried from here, with these operations of unknown outcome still unused
+                # An earlier visit to this point could place all operations of unknown outcome that this one can.
+                continue
             if self.tried >= self.configurations_max:
                 return None
             self.tried += 1
