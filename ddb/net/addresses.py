@@ -32,7 +32,7 @@ PORTS_TRIED: Final = 10
 NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 Encrypt = Callable[[socket.socket], socket.socket]
-"""Wraps a connected socket in TLS. The socket must have a timeout. Raises OSError."""
+"""Wraps a connected socket in TLS. The socket must have a timeout. Raises OSError if the handshake fails."""
 
 
 class SocketAddress(NamedTuple):
@@ -48,7 +48,7 @@ class SocketAddress(NamedTuple):
 
 
 def _look_up(host: str, port: int) -> list[SocketAddress]:
-    """Resolve `host` to its socket addresses, without duplicates. Raises OSError."""
+    """Resolve `host` to its socket addresses, without duplicates. Raises OSError if the name is unknown."""
     try:
         found = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)
     except UnicodeError:
@@ -73,7 +73,8 @@ def why(error: Exception) -> str:
 
 
 def listen_at(host: str, port: int) -> list[socket.socket]:
-    """A listening socket for each address of `host`, loopback addresses last. Raises StartupError."""
+    """A listening socket for each address of `host`, loopback addresses last. Raises StartupError if the port is taken
+    or not allowed, or this machine has none of the addresses."""
     listeners, left_out = _listeners(host, port)
     own = [listener.getsockname()[0] for listener in listeners]
     if left_out:
@@ -94,20 +95,22 @@ def listen_at(host: str, port: int) -> list[socket.socket]:
 
 
 def listen_on_loopback(port: int) -> list[socket.socket]:
-    """Listening sockets at 127.0.0.1, and at ::1 if this machine has it. Raises StartupError."""
+    """Listening sockets at 127.0.0.1, and at ::1 if this machine has it. Raises StartupError if the port is taken or
+    not allowed."""
     return _listeners("127.0.0.1", port, also=[SocketAddress(socket.AF_INET6, ("::1", port))])[0]
 
 
 def addresses_at(host: str, port: int) -> list[str]:
     """The IP addresses at which `listen_at` would listen. Finds them by binding sockets and closing them again. Raises
-    StartupError."""
+    StartupError if `listen_at` would."""
     with contextlib.ExitStack() as stack:
         return [stack.enter_context(listener).getsockname()[0] for listener in _listeners(host, port)[0]]
 
 
 def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tuple[list[socket.socket], list[str]]:
     """Listen at each address of `host`, and at those in `also`. Returns the sockets, and the addresses that were
-    skipped because this machine doesn't have them. Raises StartupError."""
+    skipped because this machine doesn't have them. Raises StartupError if the port is taken or not allowed, or no
+    address is left."""
     try:
         places = sorted([*_look_up(host, port), *also], key=_is_loopback)
         for _ in range(0 if port else PORTS_TRIED - 1):

@@ -5,8 +5,8 @@ kind of *responder*, which turns a reply into bytes. If the first byte starts a 
 TLS and the first decrypted byte chooses.
 
 Each request gets a responder in the queue `pending`, and the service gives it the reply, now or later. The finished
-replies at the head of the queue are sent together at the end of the turn. Instead of replying, the service may turn
-the connection into a stream (`Responder.open`), or take it over because a member has connected (`hand_over`).
+replies at the head of the queue are sent together at the end of the loop's iteration. Instead of replying, the service
+may turn the connection into a stream (`Responder.open`), or take it over because a member has connected (`hand_over`).
 
 Invariants:
 - Only the first reply to a request counts. If the client has gone, the reply takes no memory.
@@ -52,21 +52,23 @@ PLAIN_REFUSED: Final = (
 )
 # Another member's first request starts with these bytes. A server admits members even when it is full.
 MEMBER: Final = b'{"op":"peer",'
-TRUE: Final = ord("t")  # the seventh byte of `{"ok":true`, which starts every successful reply
+TRUE: Final = ord("t")  # every successful reply starts with `{"ok":true`, so its seventh byte tells it from an error
 
 TLS_HANDSHAKE: Final = 0x16  # the first byte that a TLS client sends
 HELLO_HEAD_BYTES: Final = 9  # the TLS record header (5 bytes), and the ClientHello's type and length (4)
 HELLO_BYTES_MAX: Final = 1 << 14
-UNAUTHENTICATED_BYTES_MAX: Final = 64 << 10  # the memory that a client may hold before it authenticates
+# A server that requires TLS refuses a client whose connection holds more memory than this before it has authenticated.
+UNAUTHENTICATED_BYTES_MAX: Final = 64 << 10
 ID_BYTES_MAX: Final = 8192  # the longest `id` of a request; it stays in memory until the reply is sent
 
 # Long input is parsed in pieces of this size, so that the connection can pause between them. One piece takes a few
 # milliseconds if the messages are tiny.
 PIECE_BYTES: Final = 1 << 13
-HTTP_PIECE_BYTES: Final = 1 << 10  # the size of a piece if the input is HTTP
+HTTP_PIECE_BYTES: Final = 1 << 10  # takes the place of PIECE_BYTES if the input is HTTP
 REQUEST_BYTES: Final = 500  # the estimated memory of a waiting request, not counting its message
 VALUE_BYTES: Final = 100  # the estimated memory of each decoded JSON value in a request
-UNCOUNTED_BYTES: Final = 16 << 10  # waiting requests may grow by this much before they are reported to the limiter
+# A connection reports its memory to the limiter again once its waiting requests exceed the last report by this much.
+UNCOUNTED_BYTES: Final = 16 << 10
 
 Parser = FrameBuffer | LineBuffer | HttpParser
 
@@ -89,7 +91,7 @@ class Service(Protocol):
 
 
 class ClientConnection(Connection):
-    """An accepted connection."""
+    """The server's side of a connection with one client: it parses requests, and sends their replies in order."""
 
     __slots__ = (
         "_awaited",
@@ -159,7 +161,7 @@ class ClientConnection(Connection):
         self.parser: Parser | None = None  # chosen by the client's first byte
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
-        self._awaited: Responder | None = None  # while this request has no reply, later ones are not handled
+        self._awaited: Responder | None = None  # later requests are not handled until this one has its reply
         self._is_arriving = False  # part of a request has arrived since the last heartbeat was due
         self._interrupted = False  # `_handle` must stop after the current message
         self._finishing = False  # the connection takes no more requests, and closes after the last reply
@@ -266,7 +268,7 @@ class ClientConnection(Connection):
         if self.has_heartbeats:
             self._is_arriving = len(parser) > 0
             # If this process was paused, the client may have sent a write, given up, and closed the connection in the
-            # meantime. Check for that now: by the next turn of the loop, the write would have begun.
+            # meantime. Check for that now: by the next iteration of the loop, the write would have begun.
             if self.arrived_at < self.loop.turned_at and self._is_at_end_of_input():
                 self.receive_end()
 
@@ -298,7 +300,8 @@ class ClientConnection(Connection):
         self.finish()
 
     def _handle(self, messages: Iterator[Any]) -> None:
-        """Pass `messages` to the service, as far as the limits allow."""
+        """Pass `messages` to the service. Pause, and keep the rest for later, if too many requests are unanswered, too
+        much output waits, a request must finish first, or this client has used up its time slice."""
         # Every request runs through this loop, so these attributes are looked up only once.
         pending = self.pending
         request = self.service.request
@@ -367,7 +370,8 @@ class ClientConnection(Connection):
         self.mark_dirty()  # `flush` decides when to resume
 
     def _can_resume(self) -> bool:
-        """Whether the queue and the output are at most half full, and no request holds up the others."""
+        """Whether a paused connection may handle requests again: its unanswered requests and its unsent output are at
+        most half of their limits, and it awaits no reply (`await_reply`)."""
         return (
             not self._awaits_reply
             and len(self.pending) <= self.limits.in_flight_max // 2
@@ -383,13 +387,13 @@ class ClientConnection(Connection):
             self.watch()
         if self.stream is not None:
             self.stream.resume()
-            self.flush()  # at once, so that sending counts towards the time slice and no output piles up
+            self.flush()  # at once, so that sending counts towards this client's time slice and no output piles up
 
     # -- replies
 
     def replied(self, out_bytes: int) -> None:
-        """Count a finished reply of `out_bytes`, and schedule a flush. Stop handling requests if too much output
-        waits."""
+        """Add the length of a finished reply to `output_bytes`, and schedule a flush. Stop handling requests if too
+        much output waits."""
         if self.sock is None:
             return
         self.output_bytes += out_bytes
@@ -464,7 +468,8 @@ class ClientConnection(Connection):
         return self.user is None and not self.access.admits(self.machine)
 
     def set_user(self, user: int | None) -> None:
-        """Record that `user` has authenticated here. Raises Overloaded if that user has too many connections."""
+        """Record that `user` has authenticated here. Raises Overloaded, and closes this connection, if that user has
+        more connections than the server still has free."""
         if user != self.user:
             self.user = user
             if not self.is_local and self.limiter.has_too_many(user):
@@ -510,7 +515,8 @@ class ClientConnection(Connection):
             self._account()
 
     def _account(self) -> None:
-        """Report this connection's memory to the limiter. Above the limit, evict others or refuse this client."""
+        """Report this connection's memory to the limiter. If all connections together hold more than `held_bytes_max`,
+        and this one more than its fair share, close others or refuse this client."""
         if self.sock is None:
             return
         limiter = self.limiter
@@ -540,7 +546,7 @@ class ClientConnection(Connection):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the client has sent nothing since the last sweep, and waits for nothing."""
+        """Whether the client has sent nothing since the last call of `sweep`, and waits for no reply or event."""
         return self.idle_sweeps > 0 and not self.pending and self.stream is None
 
     def sweep(self, timeout_sweeps: int) -> None:
@@ -623,11 +629,14 @@ class Responder:
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
         self.id: bytes | None = None  # the request's "id", encoded
-        self.out: bytes | None = None  # the reply as it is sent
-        self.begin_by = math.inf  # a write must not begin after this time; set from the request's `deadline`
-        # The time by which the request must be answered. The service sets it from the request's `timeout`.
+        self.out: bytes | None = None  # the reply as it is sent; None while the request is unanswered
+        # The service sets two time limits. Mind the names: the request's field `deadline` sets `begin_by`, while
+        # `self.deadline` comes from the request's field `timeout`.
+        self.begin_by = math.inf  # a write must not begin after this time
+        # The request must be answered by this time, if only with a timeout error.
         self.deadline = connection.arrived_at
-        self.deadline_max = 0.0  # a leader may extend `deadline` up to this time (heartbeats.py)
+        # A leader may extend `self.deadline` up to this time (heartbeats.py). It comes from the field `timeout_max`.
+        self.deadline_max = 0.0
         self.request_bytes = 0  # the memory of the request while it waits for its reply
         self.tally = _IGNORED  # counts the reply; the service replaces it with the operation's own tally
 
@@ -637,7 +646,8 @@ class Responder:
 
     @property
     def is_writable(self) -> bool:
-        """Whether a reply of any size may be given now. If not, a read waits for the client to catch up."""
+        """Whether a reply of any size may be given now. If not, a read waits until the client has received more of its
+        earlier replies."""
         return self.connection.takes_more
 
     def reply(self, body: bytes) -> None:
@@ -653,7 +663,7 @@ class Responder:
             self.connection.replied(len(out))
 
     def _counted(self, body: bytes) -> bytes:
-        """Count the reply `body`, and return it with the `id` of the request."""
+        """Count the reply `body` for the metrics, and return it with the `id` of the request."""
         self.tally["" if body[6] == TRUE else decode_trusted(body)["error"]] += 1
         return body if self.id is None else splice(body, b'"id":%b' % self.id)
 
@@ -665,7 +675,11 @@ class Responder:
         self.reply(failure(error))
 
     def open(self, body: bytes, rev: int | None, kind: bytes = b"watch") -> Stream:
-        """Answer with `body`, and turn the connection into a stream. A watch continues after the revision `rev`."""
+        """Answer with `body`, and turn the connection into a stream of events.
+
+        Only HTTP uses `kind` and `rev`. It sends `body` as an event of that kind with the id `rev`, so that a browser
+        that reconnects resumes its watch after that revision.
+        """
         stream = Stream(self.connection, self.encoding)
         self.connection.stream = stream
         self.reply(body)

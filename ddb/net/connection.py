@@ -1,7 +1,7 @@
 """Non-blocking TCP connections that buffer their output and cut their input into frames.
 
-Output is buffered during a turn of the loop and sent at its end. If the kernel does not take all of it, the rest is
-sent when the socket is writable again.
+Output is buffered during an iteration of the event loop and sent at its end. If the kernel does not take all of it, the
+rest is sent when the socket is writable again.
 
 Invariants:
 - Each event reads a limited number of bytes from its socket, so no connection starves the others.
@@ -28,11 +28,12 @@ log = logging.getLogger(__name__)
 
 RECV_BYTES: Final = 1 << 16  # the most that one `recv` reads from a client
 RECV_BULK_BYTES: Final = 1 << 18  # the most that one `recv` reads from another member
-SEND_BYTES: Final = 1 << 20  # small pieces of output are joined up to about this size
-LARGE_BYTES: Final = 1 << 16  # a longer piece is sent alone: copying it would cost more than another system call
+SEND_BYTES: Final = 1 << 20  # small pieces of output are joined up to about this size, to save system calls
+# A piece of output that is longer than this is not joined with others: copying it would cost more than a system call.
+LARGE_BYTES: Final = 1 << 16
 LINGER_S: Final = 1.0  # how long a closing connection keeps reading and discarding input (see `_linger`)
 PEER_FRAME_BYTES_MAX: Final = 80 << 20  # the largest frame between members; several of the largest requests fit in it
-PEER_TIMEOUT_S: Final = 10.0  # the kernel closes a member's connection after this long without an acknowledgement
+PEER_TIMEOUT_S: Final = 10.0  # the kernel closes a member's connection after this long without a TCP acknowledgement
 _PEER_OPTIONS: Final = {
     "TCP_USER_TIMEOUT": int(PEER_TIMEOUT_S * 1000),
     "TCP_KEEPIDLE": int(PEER_TIMEOUT_S / 2),  # seconds of silence before the first probe; the default is two hours
@@ -42,7 +43,7 @@ _PEER_OPTIONS: Final = {
 
 
 class Watched(Protocol):
-    """What the loop calls when a socket is ready."""
+    """The owner of a socket, such as a connection or a server. The event loop calls it when the socket is ready."""
 
     def on_events(self, mask: int) -> None:
         """The socket is readable or writable, as `mask` says."""
@@ -55,7 +56,7 @@ class Scheduler(Protocol):
     """The part of the event loop (loop.py) that a connection calls."""
 
     dirty: list[Connection]
-    """The connections to flush at the end of this turn."""
+    """The connections to flush at the end of this iteration of the event loop."""
 
     def watch(self, sock: socket.socket, before: int, after: int, who: Watched) -> None:
         """Change the events of `sock` that are reported to `who`."""
@@ -100,7 +101,8 @@ class Connection:
 
     _recv_bytes = RECV_BULK_BYTES
     _recv_flags = 0
-    stream: Stream | None = None  # set if the connection streams events; a busy loop may then flush it a turn later
+    # Set if the connection streams events. A busy loop may then put off sending its output until a later iteration.
+    stream: Stream | None = None
 
     def __init__(self, loop: Scheduler, sock: socket.socket | None, peer: str, frame_bytes_max: int) -> None:
         self.loop = loop
@@ -163,14 +165,14 @@ class Connection:
     # -- output
 
     def send(self, data: bytes) -> None:
-        """Send `data` at the end of this turn. Does nothing once the connection is closed."""
+        """Send `data` at the end of this iteration of the event loop. Does nothing once the connection is closed."""
         if not self.closed:
             self._out.append(data)
             self.output_bytes += len(data)
             self.mark_dirty()
 
     def mark_dirty(self) -> None:
-        """Make the loop call `flush` at the end of this turn."""
+        """Make the loop call `flush` at the end of its current iteration."""
         if not self._dirty:
             self._dirty = True
             self.loop.dirty.append(self)

@@ -17,7 +17,9 @@ from ddb.net.streams import Event
 from ddb.protocol.operations import HEARTBEAT
 
 HEARTBEAT_S: Final = 0.25
-EXTENSION_S: Final = 0.6  # a heartbeat extends a deadline to this far from now, which is well past the next heartbeat
+# With each heartbeat, a leader moves the deadline of a waiting write to at least this far from now, but never beyond
+# its `timeout_max`. That is well past the next heartbeat, so the write doesn't time out in between.
+EXTENSION_S: Final = 0.6
 
 
 class Heartbeats:
@@ -37,7 +39,7 @@ class Heartbeats:
         return True
 
     def tick(self, now: float, is_leader: bool) -> None:
-        """Send the heartbeats that are due."""
+        """Every HEARTBEAT_S, send a heartbeat to each client that waits. A leader also extends their deadlines."""
         if now < self._due_at:
             return
         self._due_at = now + HEARTBEAT_S

@@ -7,7 +7,8 @@ Invariants:
   a second request could be smuggled inside it (RFC 9112 §11.2). Examples are two lengths, a length together with
   `chunked`, a bare LF, a folded header, and a space before a colon. The standard library's `http.client.parse_headers`
   accepts such requests, so it is not used.
-- A body that is too long is refused as soon as its length is declared. The head has at most 64 KiB.
+- A body that is too long is refused as soon as its length is declared. The head (the request line and the headers) has
+  at most 64 KiB.
 """
 
 from __future__ import annotations
@@ -154,7 +155,7 @@ class HttpParser:
 
     def _head(self) -> Steps[Request]:
         rest = self._input
-        searched = 0  # the blank line that ends the head is not before this offset
+        searched = 0  # the blank line that ends the headers is not before this offset
         while True:
             while rest[:2] == b"\r\n":  # empty lines before a request are ignored (RFC 9112 §2.2)
                 del rest[:2]
@@ -245,7 +246,8 @@ class HttpParser:
 
 
 def parse_head(head: bytes) -> Request:
-    """Parse the request line and the headers in `head`, which lacks the final blank line. Raises HttpError."""
+    """Parse the request line and the headers in `head`, which lacks the final blank line. Raises HttpError if they are
+    malformed, or the method or version is unknown."""
     request_line, *lines = head.split(b"\r\n")
     matched = _REQUEST_LINE.fullmatch(request_line)
     if matched is None:

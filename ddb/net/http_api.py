@@ -151,7 +151,8 @@ def metrics(request: Request) -> NativeRequest:
 def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = ()) -> NativeRequest | Response:
     """Find the handler for `request` and call it. Returns a request for the service, or a finished response.
 
-    Web pages from `allow_hosts` may write. Raises a DdbError.
+    Web pages from `allow_hosts` may write. Raises a DdbError if the path is unknown, or the request is invalid or
+    forbidden.
     """
     path = "/kv/" if request.path == "/kv" and "key" in request.query else request.path
     fits = [route for route in routes if path == route or (route[1:].endswith("/") and path.startswith(route))]
@@ -239,7 +240,7 @@ def readable_by(origin: str) -> tuple[tuple[str, str], ...]:
 
 
 def refusal(error: DdbError) -> Response:
-    """The response for `error`."""
+    """The response for `error`: its HTTP status, with the native error reply as the body."""
     return _failed(error.status if isinstance(error, HttpError) else STATUS.get(error.code, 500), failure(error))
 
 
@@ -377,7 +378,7 @@ def _value(request: Request) -> Any:
 
 
 def _key(request: Request) -> str:
-    """The key in the path or in the query. Raises BadRequest."""
+    """The key in the path or in the query. Raises BadRequest if the path is not percent-encoded UTF-8."""
     if request.path == "/kv":
         return request.query["key"]
     try:

@@ -24,7 +24,8 @@ from ddb.net.connection import RECV_BYTES
 
 log = logging.getLogger(__name__)
 
-SURPLUS_MAX: Final = 16  # this many connections over the limit are accepted, only to be sent an "overloaded" error
+# A full server still accepts this many connections beyond `connections_max`, only to send them an "overloaded" error.
+SURPLUS_MAX: Final = 16
 RESERVED_MAX: Final = 8  # this many connections to the Unix socket are served even when the server is full
 # File descriptors that ordinary clients can't take. They are for the log, the snapshot, the reserved connections, and
 # outgoing connections.
@@ -42,13 +43,18 @@ class Limits:
 
     frame_bytes_max: int = 16 << 20  # the largest request: a frame's payload, a line or an HTTP body
     in_flight_max: int = 1024  # a connection with this many unanswered requests is paused
-    output_bytes_max: int = 16 << 20  # a connection with more unsent output is paused
+    output_bytes_max: int = 16 << 20  # a connection with more unsent output than this is paused
     # The memory that all connections together may hold in unfinished messages, waiting requests and unsent output.
+    # Above it, the server closes connections of the user who holds the most.
     held_bytes_max: int = 256 << 20
-    connections_max: int = 16_384  # at this number, the server closes idle connections
-    host_names: tuple[str, ...] = ()  # valid in the `Host` of an HTTP request, besides the server's own names
-    allow_hosts: tuple[str, ...] = ()  # also valid in `Host`; in addition, web pages from these hosts may write
-    idle_message_s: float = 30.0  # how long an unfinished message may stall, rounded up to the server's next sweep
+    connections_max: int = 16_384  # with this many open, the server refuses new clients and closes idle ones
+    # An HTTP request may name these hosts in its `Host` header, besides the server's own names.
+    host_names: tuple[str, ...] = ()
+    # These hosts are valid in `Host`, too. In addition, web pages that were loaded from them may send writes.
+    allow_hosts: tuple[str, ...] = ()
+    # A connection is closed if a half-received request or an unread reply makes no progress for this long. The server
+    # checks only every SWEEP_S (server.py), so it may take that much longer.
+    idle_message_s: float = 30.0
 
 
 class ThrottledWarning:
@@ -74,7 +80,7 @@ class Accounted(Protocol):
 
     @property
     def stuck_bytes(self) -> int:
-        """The part of `held_bytes` that is output."""
+        """The part of `held_bytes` that is output which can't be sent yet."""
 
     def end(self, reason: str) -> None:
         """Close the connection now. It must then call `Limiter.remove`."""
@@ -145,7 +151,8 @@ class Limiter(Generic[C]):
     # -- memory
 
     def evict_for(self, newest: C) -> bool:
-        """Free memory for `newest` by closing connections of the user who holds the most, slow readers first.
+        """Free memory for `newest` by closing connections of the user who holds the most. Slow readers, whose unsent
+        output has piled up, go first.
 
         Returns False if the next connection to close belongs to the same user as `newest` and is not a slow reader.
         That user is then the one who holds too much, and the caller must refuse `newest`.

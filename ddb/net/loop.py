@@ -36,8 +36,8 @@ from ddb.util.clock import now
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
-"""A node's timers fire more often than this. So a longer gap between two turns means that the process was paused, for
-example by SIGSTOP or by swapping."""
+"""A node's timers fire more often than this. So a longer gap between two loop iterations means that the process was
+paused, for example by SIGSTOP or by swapping."""
 
 SETTLE_S: Final = 1.0
 """For this long after a pause, the loop assumes that its input arrived when the pause began.
@@ -46,10 +46,15 @@ A write without a `deadline` may have waited in a socket all that time, and must
 second is enough to read everything that a socket can have buffered.
 """
 
-SLICE_S: Final = 0.005  # the time in each turn for new input from clients, and again for deferred work
-SHARE_S: Final = 0.001  # one client's share of a slice, so that a new client doesn't wait long for busy ones
-BUSY_EVENTS: Final = 3  # a turn is busy if this many sockets are ready; it then polls them again (`_gather`)
-GATHER_S: Final = 0.004  # a busy turn stops polling for more input once it has run this long
+# The time slice for clients: in each iteration, the loop spends about this long on their new input and defers the rest.
+# Deferred work then gets a slice of the same length.
+SLICE_S: Final = 0.005
+# If several clients share a time slice, each may use this much of it, so that busy ones don't hold up a new one.
+SHARE_S: Final = 0.001
+# If at least BUSY_EVENTS sockets are ready at once, the loop keeps polling for more input (`_gather`), so that more
+# writes share one fsync. It stops when no socket is ready, or GATHER_S after the iteration began.
+BUSY_EVENTS: Final = 3
+GATHER_S: Final = 0.004
 TURN_KEPT_S: Final = 3600.0  # how long `longest_turn_s` remembers its maximum
 
 
@@ -77,7 +82,7 @@ class Timer:
 class TimerThread:
     """Waits for the next timer that is due, and posts its call to the loop.
 
-    If the loop itself waited with a timeout, the kernel would have to set a timer in each turn, which makes a lone
+    If the loop itself waited with a timeout, the kernel would have to set a timer in each iteration, which makes a lone
     request slower. Only the loop's thread runs and cancels timers. So a timer that was cancelled never runs, even if it
     was due already.
     """
@@ -127,10 +132,12 @@ class Loop:
     def __init__(self) -> None:
         self.now = now
         self.on_turn: list[Callable[[], None]] = []
-        self.turned_at = now()  # when this turn began
-        self.arrived_at = self.turned_at  # the earliest time at which this turn's input may have arrived
-        self.dirty: list[Connection] = []  # the connections to flush at the end of this turn
-        self.longest_turn_s = 0.0  # the duration of the longest turn in about the last TURN_KEPT_S
+        self.turned_at = now()  # when the current iteration of the loop (a "turn") began
+        # The earliest time at which the input that is being handled may have arrived. It is before `turned_at` only if
+        # the process was paused recently (see SETTLE_S).
+        self.arrived_at = self.turned_at
+        self.dirty: list[Connection] = []  # the connections to flush at the end of this iteration
+        self.longest_turn_s = 0.0  # the duration of the longest iteration in about the last TURN_KEPT_S
         self._longest_expires_at = 0.0
         self._selector = selectors.DefaultSelector()
         self._timers = TimerThread(self.post)
@@ -156,15 +163,15 @@ class Loop:
             self._wake()
 
     def post_lazily(self, is_urgent: Callable[[], bool], fn: Callable[..., None], *args: Any) -> None:
-        """Call `fn(*args)` in the next turn, but wake the loop for that only if `is_urgent()`."""
-        # Queue the call before asking `is_urgent`. If it becomes urgent just afterwards, that happens during a turn,
-        # and the loop then sees the queued call instead of going to sleep.
+        """Call `fn(*args)` in the loop's next iteration, but wake the loop for that only if `is_urgent()`."""
+        # Queue the call before asking `is_urgent`. If it becomes urgent just afterwards, the loop is awake at that
+        # moment, and sees the queued call instead of going to sleep.
         self._posted.append((fn, args))
         if not self._awake and is_urgent():
             self._wake()
 
     def stop(self) -> None:
-        """Make `run` return after this turn. A signal handler may call it, too."""
+        """Make `run` return after the current iteration. A signal handler may call it, too."""
         self._stopped = True
         if not self._awake:
             self._wake()
@@ -211,12 +218,16 @@ class Loop:
         return connection
 
     def run(self) -> None:
-        """Run one turn after another, until `stop` is called."""
+        """Handle sockets, timers and posted calls until `stop` is called."""
         while not self._stopped:
             self.turn()
 
     def turn(self, timeout_s: float | None = None) -> None:
-        """Do one turn. Wait at most `timeout_s` seconds for something to do (None: no limit)."""
+        """Run one iteration of the event loop: handle the ready sockets, the posted calls and timers, the deferred work
+        and `on_turn`, and then send the buffered output.
+
+        If there is nothing to do, first wait for at most `timeout_s` seconds (None: no limit).
+        """
         self._awake = False
         posted = self._posted
         if posted or self._deferred or self.dirty or self._stopped:
@@ -251,7 +262,8 @@ class Loop:
             self._longest_expires_at = began_at + TURN_KEPT_S
 
     def _dispatch(self, events: list[tuple[selectors.SelectorKey, int]]) -> None:
-        """Handle the events of all members, and of as many clients as the slice has time for."""
+        """Handle the socket `events`: all those from members, and those from clients until SLICE_S has passed. The
+        remaining clients are deferred."""
         checked_at = time.monotonic()
         ends_at = checked_at + SLICE_S
         share_s = SLICE_S if len(events) == 1 else SHARE_S
@@ -259,7 +271,7 @@ class Loop:
             who: Watched = key.data
             # Time is up, so clients must wait. Only the connection of a member has an `on_payload`.
             if checked_at > ends_at and isinstance(who, Connection) and who.on_payload is None:
-                # The unread event is not lost either way: the selector reports it again in the next turn.
+                # If other work is already deferred for it, the event is not lost: the selector reports it again.
                 self._deferred.setdefault(who, partial(who.on_events, mask))
                 continue
             self._slice_ends_at = checked_at + share_s
@@ -270,27 +282,28 @@ class Loop:
             checked_at = time.monotonic()
 
     def _gather(self, stop_at: float) -> None:
-        """Handle the input that has arrived during this turn, so that its writes join the same batch and share its
+        """Handle the input that has arrived during this iteration, so that its writes join the same batch and share its
         fsync. Never blocks."""
-        # The selector reports events that are skipped here again in the next turn.
+        # The selector reports events that are skipped here again in the next iteration.
         while (events := self._selector.select(0)) and now() < stop_at:
             self._dispatch(events)
 
     def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
-        """Call `fn`, which continues the work for `connection`, as soon as a slice has time for it."""
+        """Call `fn`, which continues the work for `connection`, once older deferred work has had its time."""
         self._deferred[connection] = fn
 
     def is_deferred(self, connection: Connection) -> bool:
-        """Whether work for `connection` waits for a time slice."""
+        """Whether the loop has put off work for `connection` until it has time for that client."""
         return connection in self._deferred
 
     @property
     def slice_is_over(self) -> bool:
-        """Whether the current client has used up its time in this turn."""
+        """Whether the client that is being served has used up its time (SHARE_S, or SLICE_S if it is alone), and must
+        let the loop go on."""
         return time.monotonic() > self._slice_ends_at
 
     def _run_deferred(self) -> None:
-        """Do deferred work, oldest first, for one more time slice."""
+        """Do deferred work, oldest first, for about SLICE_S. The rest waits for the next iteration."""
         checked_at = time.monotonic()
         ends_at = checked_at + SLICE_S
         share_s = SLICE_S if len(self._deferred) == 1 else SHARE_S
@@ -305,7 +318,7 @@ class Loop:
                 return
 
     def flush(self) -> None:
-        """Send the buffered output of all connections. If that takes longer than a time slice, the remaining event
+        """Send the buffered output of all connections. If that takes longer than SLICE_S, the remaining event
         streams wait for the next flush. Replies and messages to members never wait."""
         connections = self.dirty
         self.dirty = []

@@ -41,12 +41,16 @@ from ddb.protocol.messages import (
 log = logging.getLogger(__name__)
 
 RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the delays between attempts to connect; the last one is repeated
-SETTLED_S: Final = 1.0  # a refusal comes at once, so a connection that stays open this long was accepted
-OUTPUT_BYTES_MAX: Final = 128 << 20  # further messages are dropped while a connection has more unsent bytes
-COPIED_BYTES_MAX: Final = 256 << 10  # a longer payload is not copied into its frame: three sends are faster
-URGENT_BYTES_MAX: Final = 1 << 10  # a longer message would delay the heartbeats on the urgent connection
+SETTLED_S: Final = 1.0  # a member refuses a connection at once, so one that stays open this long counts as accepted
+OUTPUT_BYTES_MAX: Final = 128 << 20  # new messages are dropped while a connection has more unsent bytes than this
+# A payload up to this size is copied into one frame. For a longer one, it is faster to send the length, the payload and
+# the final newline separately.
+COPIED_BYTES_MAX: Final = 256 << 10
+# A message longer than this stays off the second, "urgent" connection to a member, where it would delay the heartbeats.
+# For an Append, its field `urgent` decides instead.
+URGENT_BYTES_MAX: Final = 1 << 10
 IDLE_S: Final = 10.0  # the interval of keepalives, without which a proxy may close an idle connection
-OK: Final = b'{"ok":true}'  # serves both as the welcome and as the keepalive
+OK: Final = b'{"ok":true}'  # the reply that accepts a member's connection (the "welcome"), and also the keepalive
 
 _IN_ORDER: Final = frozenset({Forward, ForwardReply, InstallSnapshot, TimeoutNow})
 """These messages never take the urgent connection, because they must not overtake earlier ones. For an Append, its
@@ -60,7 +64,7 @@ class PeerEvents(Protocol):
         """How to encrypt the connection to `peer`, or None for a plain one. `failure` is why the last one ended."""
 
     def introduction(self, to: str) -> dict[str, Any]:
-        """The first frame for the node `to`."""
+        """The first frame on a connection to the node `to`. It gives this node's id, cluster and address."""
 
     def received(self, message: Message) -> None:
         """A peer has sent `message`. If this raises BadRequest, the peer's connection is closed."""
@@ -133,7 +137,7 @@ class Peers:
         return {id: inbound.contact for id, inbound in self._inbound.items()}
 
     def introductions(self) -> dict[str, dict[str, Any]]:
-        """The introduction of each node that has a connection to us now, by id."""
+        """The first frame (the introduction) from each node that has a connection to us now, by id."""
         return {id: inbound.introduction for id, inbound in self._inbound.items()}
 
     def refusals(self) -> dict[str, dict[str, Any]]:
@@ -145,7 +149,8 @@ class Peers:
         return self._outbound[id].failure if id in self._outbound else ""
 
     def sending(self) -> list[str]:
-        """The members from which a part of a long message has come since the last call."""
+        """The members from which more of an unfinished message has come since the last call. They are evidently alive,
+        even if no whole message arrives for a while."""
         before = self._partial_bytes
         self._partial_bytes = {peer: inbound.channel.partial_bytes for peer, inbound in self._inbound.items()}
         return [peer for peer, size in self._partial_bytes.items() if size not in (0, before.get(peer))]
@@ -210,7 +215,7 @@ class Peers:
     def _accept_urgent(self, peer: str, channel: Connection) -> None:
         inbound = self._inbound.get(peer)
         if inbound is None or inbound.urgent is not None:
-            # This urgent connection was opened beside a first one that has ended since.
+            # The member opened this urgent connection beside a main connection that has ended since.
             channel.close()
             return
         inbound.urgent = channel
@@ -281,7 +286,7 @@ class _Outbound:
 
     def __init__(self, peers: Peers, peer: str, address: str) -> None:
         self.open = False
-        self.urgent: Connection | None = None  # None until the member has welcomed the urgent connection
+        self.urgent: Connection | None = None  # the connection for short messages; None until the member accepts it
         self.refusal: dict[str, Any] = {}  # the reply with which the member last refused us
         self._peers = peers
         self._peer = peer
@@ -333,7 +338,7 @@ class _Outbound:
             self._peers.events.connected(self._peer)
 
     def _on_reply(self, payload: bytes) -> None:
-        """The other side only sends something here to welcome us, or to refuse us."""
+        """Handle a frame on our outgoing connection. The member only sends one here to accept or to refuse us."""
         if payload == OK:
             self._connect_urgent(self.channel)
             self._send_keepalives(self.channel)
@@ -348,7 +353,8 @@ class _Outbound:
             self._peers.loop.call_later(IDLE_S, lambda: self._send_keepalives(channel))
 
     def _connect_urgent(self, first: Connection) -> None:
-        """Open the urgent connection beside `first`. Until it is welcomed, `first` carries all messages."""
+        """Open the urgent connection, on which heartbeats don't wait behind long messages. Until the member accepts it,
+        the main connection `first` carries all messages."""
         if first.closed or not self.open or self._dialled_urgent is not None:
             return
         self._dialled_urgent = second = self._dial()

@@ -55,7 +55,7 @@ class Server:
         self, loop: Loop, host: str, port: int, limits: Limits | None = None, socket_path: Path | None = None
     ) -> None:
         """Listen on `host` and `port`, and on the Unix socket at `socket_path`. Port 0 means any free port, and
-        `address` says which. Raises StartupError."""
+        `address` says which. Raises StartupError if it can't listen on `host` and `port`."""
         self.loop = loop
         self.limits = limits or Limits()
         self.limiter: Limiter[ClientConnection] = Limiter(self.limits, loop.now)
@@ -109,7 +109,8 @@ class Server:
         self.loop.watch(listener, EVENT_READ, 0, self)
 
     def _pause_briefly(self, listener: socket.socket) -> None:
-        """Ignore `listener` for a moment. Otherwise the selector would report its waiting client in every turn."""
+        """Ignore `listener` for a moment. Otherwise the selector would report its waiting client again and again, and
+        the loop would spin."""
         self._pause(listener)
         self.loop.call_later(ACCEPT_PAUSE_S, lambda: self._listen(listener))
 
@@ -136,7 +137,8 @@ class Server:
                 continue  # the client is already gone
             self._accepted += 1
             # A flood of unauthenticated clients could fill the server before the first of them times out. So while it
-            # is more than half full, close some of them at regular intervals.
+            # is more than half full, close the older half of them after each batch of new connections (an eighth of the
+            # limit).
             connections_max = self.limiter.connections_max
             if self._accepted % (connections_max // 8 + 1) == 0 and len(self.connections) > connections_max // 2:
                 self._end_unauthenticated(is_crowded=True)

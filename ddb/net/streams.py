@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from ddb.wire import splice
 
-STREAM_BYTES_MAX: Final = 1 << 20  # a stream with more unsent output is full
+STREAM_BYTES_MAX: Final = 1 << 20  # a stream with more unsent output than this takes no events until it has drained
 JOINED_BYTES_MAX: Final = 1 << 14  # events up to this total size are joined and sent as one piece
 
 
@@ -72,17 +72,17 @@ class Output(Protocol):
         """The replies that must be sent before the next event."""
 
     def send(self, data: bytes) -> None:
-        """Send `data` at the end of this turn."""
+        """Send `data` at the end of this iteration of the event loop."""
 
     def mark_dirty(self) -> None:
-        """Flush at the end of this turn, and then resume the stream if it is ready."""
+        """Flush at the end of this iteration of the event loop, and then resume the stream if it is ready."""
 
     def end_stream(self) -> None:
         """Close the connection once all output has been sent."""
 
 
 class Stream:
-    """The events of one connection."""
+    """Sends events on one connection, and tells the sender when the connection's buffer has room again."""
 
     __slots__ = ("_encoding", "_is_waiting", "_output", "on_drain")
 
@@ -104,12 +104,14 @@ class Stream:
         return self._is_waiting and self.is_writable and self._output.output_bytes <= STREAM_BYTES_MAX // 2
 
     def wait_for_drain(self) -> None:
-        """Call `on_drain` once, when the buffer has drained. That is in a later turn, so others are served first."""
+        """Call `on_drain` once, when the buffer has drained. That is in a later iteration of the event loop, so other
+        clients are served first."""
         self._is_waiting = True
         self._output.mark_dirty()
 
     def resume(self) -> None:
-        """Call `on_drain` if it is due. The connection calls this in a new turn."""
+        """Call `on_drain` if the sender waits for it and the buffer has drained. The connection calls this after a
+        flush, in a later iteration of the event loop."""
         if self.is_ready:
             self._is_waiting = False
             self.on_drain()

@@ -18,7 +18,8 @@ DESCRIPTORS: Final = "/proc/self/fd"
 def short_name(path: str) -> Iterator[str]:
     """Yield a short name for the socket at `path`, to `bind` or `connect` to within the `with` block.
 
-    On Linux, a path that is too long is replaced by one through /proc/self/fd, so any depth works. Raises OSError.
+    On Linux, a path that is too long is replaced by one through /proc/self/fd, so any depth works. Raises OSError if
+    the socket's directory can't be opened for that.
     """
     shortest = min(path, os.path.relpath(path), key=len)
     path_only = getattr(os, "O_PATH", None)

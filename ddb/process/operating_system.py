@@ -1,4 +1,4 @@
-"""What a node takes from outside: clocks, randomness, disk, network and threads.
+"""A node's access to the outside: clocks, randomness, disk, network and threads.
 
 A node reaches the outside only through `OperatingSystem`. The simulator overrides all of its methods
 (tools/sim/host.py), and so runs the same code as production.
@@ -45,7 +45,7 @@ class OperatingSystem:
 
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
         """Open a server on `host` and `port`, and also on the Unix socket `socket_path`, if given. Raises
-        StartupError."""
+        StartupError if it can't listen on `host` and `port`."""
         return Server(self.loop, host, port, limits, socket_path)
 
     def writer(

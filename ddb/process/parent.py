@@ -22,7 +22,9 @@ from typing import Final
 
 PID: Final = "DDB_PARENT"  # the environment variable that holds the program's process id
 POLL_S: Final = 0.2
-LEAVE_S: Final = 10.0  # longer than a graceful shutdown can take (cluster/departure.py)
+# The server kills itself if it still runs this long after its parent has ended. A graceful shutdown always takes less
+# (cluster/departure.py).
+LEAVE_S: Final = 10.0
 LOG_BYTES_MAX: Final = 8 << 20
 LOG_BYTES_KEPT: Final = 1 << 20
 STDIN: Final = 0

@@ -37,7 +37,8 @@ class _NoMajority(BadRequest):
 
 
 class Administration:
-    """The requests of administrators to one node."""
+    """Handles the requests that change the cluster itself: its members, its leader, its feature level and its
+    security."""
 
     def __init__(
         self, identity: NodeIdentity, replica: Replica, peers: Peers, autopilot: Autopilot, now: Callable[[], float]
@@ -52,7 +53,7 @@ class Administration:
         # Requests to remove the leader that got no reply from it: the leader's id, the client, and the timeout error to
         # report if the log doesn't show the removal either.
         self._unanswered: list[tuple[str, Responder, DdbError]] = []
-        self._postponed: list[Callable[[], None]] = []  # retries of changes that found no majority
+        self._postponed: list[Callable[[], None]] = []  # member changes to retry, because too few voters seemed alive
 
     # --- members ------------------------------------------------------------------------------------------------
 
@@ -245,7 +246,7 @@ class Administration:
 
 
 def named_member(config: Configuration, request: Request, field: str) -> Member:
-    """The member that `request[field]` names, by name or id. Raises BadRequest."""
+    """The member that `request[field]` names, by name or id. Raises BadRequest unless exactly one matches."""
     name = request.get(field)
     if type(name) is not str or not name:
         raise BadRequest(f"`{field}` is the name or the id of a member.")

@@ -93,7 +93,7 @@ class Authentication:
 
     def _for_user(self, operation: Operation, begin: Begin, op: str, user: int) -> Begin:
         """Wrap the handler `begin`, so that it runs only if `user` has the right that `operation` needs. Raises
-        Forbidden."""
+        Forbidden if the right is checked at once and is missing."""
         if operation.takes_user:
             begin = partial(begin, user=user)
         if operation.action is Action.WRITE or operation.who in (Who.USERS, Who.BY_KEYS, Who.OWNER):
@@ -145,7 +145,8 @@ class Authentication:
 
     def _identify(self, op: str, responder: Responder, then: Callable[[User | None], None]) -> None:
         """Find out which user sent the request `op`, and call `then` with that user. An anonymous client gives None, if
-        the node still allows those. Raises Unauthorized."""
+        the node still allows those. Raises Unauthorized if TLS or credentials are required but missing, or the user was
+        removed."""
         connection = responder.connection
         requires_tls = self.requires_tls()
 
@@ -178,7 +179,8 @@ class Authentication:
 
     def _find(self, token: str, op: str, responder: Responder, then: Callable[[User], None]) -> None:
         """Look up the user who owns `token`, and call `then` with it. If the local state can't be trusted for that,
-        first catch up with the leader. `op` is the requested operation. Raises Unauthorized and NoLeader."""
+        first catch up with the leader. `op` is the requested operation. The request fails with Unauthorized if no user
+        has the token, and with NoLeader if this node can't tell yet."""
 
         def look_up() -> User:
             users = self._replica.machine.users
@@ -213,7 +215,8 @@ class Authentication:
 
     @property
     def _awaits_administrator(self) -> bool:
-        """Whether the cluster is so new that its founder has not added the first user yet (cluster/founding.py).
+        """Whether the cluster is so new that its first node (the founder) has not added the first user yet
+        (cluster/founding.py).
 
         The founder knows that from its own data. Other nodes infer it: the log has no more entries than there were
         terms, so it holds only the empty entry with which each leader begins.

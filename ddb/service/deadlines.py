@@ -15,7 +15,7 @@ from typing import Final
 
 from ddb.errors import BadRequest, Overloaded
 
-AHEAD_MS_MAX: Final = 3_600_000  # a deadline more than an hour ahead must have been computed from another clock
+AHEAD_MS_MAX: Final = 3_600_000  # a deadline more than an hour ahead is refused: it must come from another clock
 
 
 class DeadlineClock:

@@ -55,7 +55,7 @@ class Forwarding:
         return handle
 
     def ask_leader(self, request: Request, responder: Responder, user: int = 0) -> None:
-        """Forward `request` to the leader, whose reply goes to `responder`. Raises NoLeader."""
+        """Forward `request` to the leader, whose reply goes to `responder`. Raises NoLeader if none is known."""
         known = {name: value for name, value in request.items() if name in FORWARDED_FIELDS}
         leader = self._leader().id
         self._calls.ask(leader, known, self._state.leaders_ms(responder.deadline), responder, user)

@@ -3,7 +3,8 @@
 protocol/operations.py declares the operations and their properties. This file gives each one its handler.
 
 Invariants:
-- A request is checked completely before it waits for anything, so a wrong one fails at once.
+- The handler of a read or write validates its fields before it waits for the cluster, so it refuses a malformed
+  request at once.
 - Each request gets exactly one reply, by its deadline.
 """
 
@@ -172,7 +173,8 @@ class NodeService:
 
     def _limit_time(self, action: Action, request: Request, responder: Responder, timeout_s: float) -> None:
         """Set the time limits of a request that changes something: `begin_by`, after which it must not start, and
-        `deadline`, by which it gets a reply."""
+        `deadline`, by which it gets a reply. The request's field `deadline` sets `begin_by`, and its field `timeout`
+        sets `responder.deadline`."""
         deadline_ms = request.get("deadline")
         if deadline_ms is None:
             # Count the timeout from the earliest time at which the request may have arrived. If this process was
@@ -279,7 +281,7 @@ class NodeService:
 
     def begin_waiting(self) -> bool:
         """Begin the requests that waited for earlier ones on their connection. The node calls this at the end of each
-        turn. Returns whether any has begun."""
+        iteration of the event loop. Returns whether any has begun."""
         return self._order.resume()
 
     def tick(self, now: float) -> None:

@@ -1,7 +1,8 @@
 """The metrics that `GET /metrics` shows. docs/monitoring.md says what to watch.
 
 The engine counts in plain integers, and everything else is looked up when the metrics are requested. The only labels
-are operations, error codes and the bounds of buckets. So the number of time series does not grow with keys or clients.
+are operations, error codes, the bounds of buckets and ddb's version. So the number of time series does not grow with
+keys or clients.
 """
 
 from __future__ import annotations

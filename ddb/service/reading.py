@@ -19,8 +19,8 @@ from ddb.service.forwarding import Forwarding
 from ddb.state.commands import prepare_read, whole
 from ddb.state.history import prepare_history
 
-# In a database with more keys, a worker thread counts a range. Counting this many blocks the event loop for about 10
-# ms.
+# If the database has more keys than this, a worker thread counts the keys of a range. Counting this many on the event
+# loop blocks it for about 10 ms.
 COUNTED_AT_ONCE: Final = 200_000
 # The store tracks the total, so this range needs no counting.
 ALL_KEYS: Final[dict[str, Any]] = {"start": "", "end": None}
@@ -29,7 +29,7 @@ Request = dict[str, Any]
 
 
 class Reading:
-    """The reads at one member."""
+    """Handles the reads at one member, from its own state if it can, and otherwise by forwarding them to the leader."""
 
     def __init__(
         self,

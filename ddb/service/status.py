@@ -19,7 +19,8 @@ from ddb.state.commands import whole
 from ddb.tracing.health import Health
 from ddb.util.version import __version__
 
-SLOW_MS: Final = 500.0  # `status` warns of a slow disk if the mean fsync in the last health sample took longer
+# `status` warns of a slow disk if the mean fsync time in the last health sample (tracing/health.py) is above this.
+SLOW_MS: Final = 500.0
 LOG_LIMIT: Final = 100
 LOG_LIMIT_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 4 << 20
@@ -187,7 +188,8 @@ class Status:
     # --- the log ------------------------------------------------------------------------------------------------
 
     def log(self, request: dict[str, Any]) -> Answer:
-        """The entries of the log that `request` asks for, or the latest ones. Raises BadRequest."""
+        """The entries of the log that `request` asks for, or the latest ones. Raises BadRequest if `limit` or `from` is
+        not a whole number in its range."""
         raft = self._state.raft
         limit = whole(request, "limit", 0, LOG_LIMIT_MAX, LOG_LIMIT)
         first = raft.log.base_index + 1

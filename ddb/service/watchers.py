@@ -1,12 +1,12 @@
 """Watches: each watcher gets the changes of its keys, in order, as fast as its client reads them.
 
 A watcher is *live* while it has been sent everything that this node has applied. Live watchers get new changes at the
-end of each turn of the event loop. If a watcher's connection is full, or the turn has no time left, the watcher stops
+end of each iteration of the event loop. If a watcher's connection is full, or sending takes too long, the watcher stops
 being live, and nothing is queued for it. Once its connection has drained, it catches up from the history
-(state/history.py), a little in each turn. A watch that starts at a past revision begins by catching up.
+(state/history.py), a little in each iteration. A watch that starts at a past revision begins by catching up.
 
 Invariants:
-- A watcher gets every change that it wants after its first revision, once, in the order of the log. If that is
+- A watcher gets every change of its keys from its first revision on, once, in the order of the log. If that is
   impossible, because the history no longer reaches back far enough, it gets an error and its connection ends.
 - A progress event for a revision comes after all events up to that revision.
 """
@@ -31,19 +31,22 @@ from ddb.state.history import History, Page, event, first_revision, key_range
 
 log = logging.getLogger(__name__)
 
-# The time that one turn may spend on sending new changes. It is longer than the loop's usual time slice, because a
-# watcher that is skipped must catch up from the history, which costs more.
+# One iteration of the event loop may spend this long on sending new changes. It is longer than the loop's usual time
+# slice, because a watcher that is skipped must catch up from the history, which costs more.
 DELIVERY_S: Final = 0.05
-CACHED_READS_MAX: Final = 16  # how many reads of the history are cached, for other watchers at the same position
-CHANGES_A_TURN: Final = 2000  # how many changes of the history a watcher that catches up may scan in one turn
+# This many reads of the history are cached, for other watchers of the same keys that catch up from the same revision.
+CACHED_READS_MAX: Final = 16
+# A watcher that catches up scans about this many changes of the history, and then lets the event loop serve others.
+CHANGES_A_TURN: Final = 2000
 # The interval between progress events. Together with the delay from ROUND_TICKS, it stays below the 5 s that
 # docs/protocol.md promises.
 PROGRESS_S: Final = 3.4
-ROUND_TICKS: Final = 50  # the progress events that are due are spread over this many ticks
+# If all watchers are due for a progress event at once, the events are spread over this many calls of `tick`.
+ROUND_TICKS: Final = 50
 # A client that asked for heartbeats gets progress events more often, normally every QUICK_MIN_S. If the node would then
 # send more than QUICK_PER_S a second, the interval grows, up to QUICK_MAX_S.
 QUICK_MIN_S: Final = 0.5
-QUICK_MAX_S: Final = 0.9  # the same if there are so many that they would exceed QUICK_PER_S
+QUICK_MAX_S: Final = 0.9
 QUICK_PER_S: Final = 5000
 
 
@@ -67,7 +70,8 @@ class WatchRequest:
 
 
 def prepare_watch(request: dict[str, Any]) -> WatchRequest:
-    """Validate a `watch` request, and return what it asks for. Raises BadRequest and TooLarge."""
+    """Validate a `watch` request, and return what it asks for. Raises BadRequest if a field is wrong, and TooLarge if
+    the key or prefix is too long."""
     first = first_revision(request)
     key = request.get("key")
     prefix = request.get("prefix")
@@ -117,7 +121,10 @@ class WatchIndex:
 
 @dataclass(slots=True, eq=False)
 class Watcher:
-    """One open watch. It has been sent all changes of its keys up to the revision `seen`, or further if it is live."""
+    """One open watch. It has been sent all changes of its keys up to the revision `seen`.
+
+    A `live` watcher has caught up, and gets new changes as they are applied. Its `seen` is not updated meanwhile.
+    """
 
     stream: Stream
     wanted: WatchRequest
@@ -144,7 +151,7 @@ class Watchers:
         self._check = check
         self._users: object = None  # the table of users at the last check of rights; a change replaces it
         self._index = WatchIndex()
-        # The watchers, ordered by when their next progress event is due. Closed ones stay until they reach the front.
+        # The watchers, ordered by when their next progress event is due. A closed one stays until that time.
         self._usual: deque[Watcher] = deque()
         self._quick: deque[Watcher] = deque()  # likewise, for connections with heartbeats
         self._pages: list[Page] = []  # the changes of batches that were applied but not yet sent to watchers
@@ -164,7 +171,8 @@ class Watchers:
     # --- begin and end ------------------------------------------------------------------------------------------
 
     def watch(self, request: dict[str, Any], responder: Responder, user: int = 0) -> None:
-        """Start a watch for `user`. Raises BadRequest, TooLarge, and the errors of `_begin`."""
+        """Start a watch for `user`. It fails if the request is invalid, the user may not read the keys, the history
+        does not reach back far enough, or this node is leaving or has corrupt data."""
         wanted = prepare_watch(request)
         # Catch up with the leader first. A watch from "now" must start after all writes that were already acknowledged,
         # and a user's rights must be checked against the current state.
@@ -272,15 +280,16 @@ class Watchers:
         return True
 
     def _fall_behind(self, watcher: Watcher, sent_rev: int) -> None:
-        """Make a live `watcher` catch up from the history. It has been sent everything up to the revision
-        `sent_rev`."""
+        """Stop sending new changes directly to `watcher`, and make it catch up from the history. It has been sent
+        everything up to the revision `sent_rev`."""
         if watcher.live and not watcher.gone:
             watcher.live = False
             watcher.seen = max(watcher.seen, sent_rev)
             watcher.stream.wait_for_drain()
 
     def _stop_live(self, sent_rev: int) -> None:
-        """Make all live watchers catch up from the history. They have been sent everything up to `sent_rev`."""
+        """Stop sending new changes directly, and make the watchers catch up from the history. Those that were up to
+        date have been sent everything up to the revision `sent_rev`."""
         for watcher in self._all:
             self._fall_behind(watcher, sent_rev)
 
@@ -332,7 +341,8 @@ class Watchers:
         self._stop_live(sent_rev)
 
     def tick(self, now: float) -> None:
-        """Send the progress events that are due."""
+        """Send the progress events that are due. They tell a client that its watch still works, even if no key
+        changes."""
         self._cached_reads.clear()
         if not self._usual and not self._quick:
             return

@@ -85,12 +85,12 @@ class Writing:
     def _add_if_allowed(self, entry: bytes, command: Command, responder: Responder, waiter: Waiter, user: int) -> None:
         """Submit a write of `user` if the user has the right to it. The result goes to `waiter`.
 
-        The check that counts is made when the entry is applied. This earlier one keeps a user without the right from
-        filling the log.
+        The deciding check of rights is made when the entry is applied. This earlier one keeps a user without the right
+        from filling the log.
         """
         try:
             self._check_rights(user, command[-1])
-        except Forbidden:  # the right may be so new that this node lacks it, so catch up and check again
+        except Forbidden:  # the right may be so new that this node lacks it, so catch up with the leader and retry
             responder.connection.await_reply(responder)  # later writes must not overtake this one
             self._reads.confirm(
                 responder, partial(self._check_and_add, entry, command, waiter, responder.begin_by, user)
@@ -133,10 +133,10 @@ class RangeDelete:
         return self._responder.done
 
     def reply(self, body: bytes) -> None:
-        """Handle the result of one step: start the next step, or answer the client."""
+        """Handle the result of deleting one part of the range: delete the next part, or answer the client."""
         reply = wire.decode_trusted(body)
         if not reply["ok"]:
-            # The failed step has certainly deleted nothing.
+            # If the failed step has certainly deleted nothing, report the earlier steps as a partial success.
             is_definite = BY_CODE.get(reply["error"], Internal).definite
             self._responder.reply(wire.encode(self._latest) if self._latest and is_definite else body)
             return

@@ -34,13 +34,14 @@ def are_offered() -> bool:
 
 
 def are_recent() -> bool:
-    """Whether a fault was requested recently, so that this process may be a killed node that was just restarted."""
+    """Whether a fault was requested within twice HEAL_S, so that this process may be a killed node that was just
+    restarted."""
     file = Path(os.environ[FILE]) if are_offered() else None
     return file is not None and file.exists() and time.time() - file.stat().st_mtime < 2 * HEAL_S
 
 
 class Faults:
-    """The faults that one node injects."""
+    """Injects faults: it isolates this node itself, and asks `ddb up` to kill, freeze or restart a node."""
 
     def __init__(self, peers: Peers, loop: Loop) -> None:
         self._peers = peers
@@ -48,7 +49,8 @@ class Faults:
         self._healing: Timer | None = None
 
     def inject(self, fault: object, name: str, is_own: bool) -> None:
-        """Apply `fault` to the node called `name`. `is_own` says whether that is this node. Raises BadRequest."""
+        """Apply `fault` to the node called `name`. `is_own` says whether that is this node. Raises BadRequest if
+        `fault` is not in FAULTS."""
         if fault not in FAULTS:
             raise BadRequest(f"`do` is one of {', '.join(FAULTS)}.")
         if fault == "isolate":

@@ -42,7 +42,7 @@ class Health:
         self._before: dict[str, tuple[int, float]] = {}  # each histogram's count and sum at the previous sample
 
     def begin(self) -> None:
-        """Take a sample now, and then regularly."""
+        """Take a sample now, and then one every EVERY_S."""
         self._sample()
         self._loop.every(EVERY_S, self._sample)
 

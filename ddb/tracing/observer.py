@@ -50,7 +50,7 @@ class Observer:
         """A snapshot has replaced the state machine."""
 
     def turn_done(self) -> None:
-        """The node's loop has finished a turn."""
+        """The node has finished one iteration of its event loop."""
 
 
 def observe(replica: Replica, log_writer: LogWriter, observer: Observer) -> Undo:

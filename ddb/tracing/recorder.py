@@ -45,7 +45,8 @@ from ddb.tracing.observer import Observer, hook, observe
 EVENTS_KEPT: Final = 500
 STEPS_KEPT: Final = 4096
 RECENT_S: Final = 2.0
-# With at most this many saves in RECENT_S, writes count as rare, and all steps are reported.
+# If the log was saved at most this many times in the last RECENT_S, the trace shows the steps of every recent write.
+# Otherwise it shows only the writes that the collecting node asks for.
 RECENT_SAVES_MAX: Final = 6
 
 RARE: Final[Mapping[type[Any], tuple[str, tuple[str, ...]]]] = {
@@ -114,10 +115,12 @@ class Recorder(Observer):
         self._links = defaultdict[str, Counter[str]](Counter)
         self._saving: deque[Save] = deque()
         self._saved_at = deque([float("-inf")], maxlen=RECENT_SAVES_MAX + 1)
-        self._truncated: tuple[int, int] | None = None  # first and last index that the current append has truncated
+        # The first and last index of the entries that the append being handled has removed from the log, if any.
+        self._truncated: tuple[int, int] | None = None
         # The commit index when this member took its current role. Progress up to this index is not recorded as a step.
         self._initial_commit = self._raft.known_commit
-        # The last index that was seen, by (event, kind of message, peer). Only an index beyond it makes a new step.
+        # The last index that was seen, by (event, kind of message, peer). Only a higher index is recorded, so a
+        # repeated heartbeat adds no step.
         self._last_indexes: dict[tuple[str, str, str], int] = {}
         # The number of the last pre-vote that was seen, by (event, message type, peer).
         self._last_pre_votes: dict[tuple[str, str, str], int] = {}
@@ -273,7 +276,8 @@ class Recorder(Observer):
         self._advance(event, "commit", peer, m.commit, log)
 
     def _answered(self, event: str, m: AppendReply, peer: str) -> None:
-        """Record an `AppendReply`. A refusal is an event. A success is a step only if it acknowledges new entries."""
+        """Record an `AppendReply`. A refusal is always reported. A success is recorded as a step of a write, and only
+        if it acknowledges new entries."""
         if not m.ok:
             self._add(event, message="append_refused", peer=self._name(peer), term=m.term, rejected=m.rejected)
             return

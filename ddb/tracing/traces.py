@@ -28,7 +28,9 @@ from ddb.tracing.recorder import Recorder
 POLL_EVERY_S: Final = 0.25
 POLL_TIMEOUT_S: Final = 1.0  # a member that has not answered a poll for this long is shown as silent
 RECORD_S: Final = 10.0  # how long a member keeps recording after the last poll
-FOLLOW_S: Final = 1.0  # how long the steps of one write are collected, before the trace moves on to the latest write
+# The trace collects the steps of one write (sent, saved, applied and so on) for this long. Then it moves on to the
+# leader's latest write.
+FOLLOW_S: Final = 1.0
 EVENTS_A_SECOND: Final = 200
 REVS_MAX: Final = 5
 EVENTS_KEPT: Final = 1000  # how many recent events are kept, to replay them to a reader that connects later
@@ -60,14 +62,14 @@ class Traces:
         self._recorder = new_recorder() if faults.are_recent() else None
         self._readers: set[_Reader] = set()
         self._members = defaultdict[str, _Member](lambda: _Member(self._collected, now))
-        self._followed: dict[int, float] = {}  # the revisions whose steps are collected, and until when
+        self._followed: dict[int, float] = {}  # the revisions of the writes that are traced, and until when
         self._latest: deque[Event] = deque(maxlen=EVENTS_KEPT)
-        self._wall_ahead_ms = 0.0  # add this to the monotonic clock to get the wall clock
+        self._wall_ahead_ms = 0.0  # add this to the monotonic clock, in milliseconds, to get the wall clock
         self._poll_at = 0.0
         # Until this time, a new trace waits for the members' first answers before it reports their state.
         self._first_answers_until = 0.0
         self._second_began_at = 0.0
-        self._sent_this_second = 0  # at most EVENTS_A_SECOND
+        self._sent_this_second = 0  # events sent since `_second_began_at`; any beyond EVENTS_A_SECOND are dropped
 
     def trace(self, request: dict[str, Any], responder: Responder, user: int = 0) -> None:
         """Handle `trace`, which has three forms.
@@ -105,7 +107,7 @@ class Traces:
                 stream.send([event])
 
     def tick(self, now: float) -> None:
-        """Poll the members if a client reads a trace. Stop recording if no poll has come for a while."""
+        """Poll the members if a client reads a trace. Stop recording if no poll has come for RECORD_S."""
         if self._recorder is not None and now - self._recorder.asked_at > RECORD_S:
             self._recorder.close()
             self._recorder = None
@@ -180,7 +182,8 @@ class Traces:
         )
 
     def _collected(self, member: _Member, reply: dict[str, Any], ahead_ms: float) -> None:
-        """Send the new events in the `reply` of `member` to the readers, at most EVENTS_A_SECOND in all.
+        """Send the new events in the `reply` of `member` to the readers, at most EVENTS_A_SECOND a second from all
+        members together.
 
         The member's monotonic clock is `ahead_ms` ahead of this node's. The events' times are converted to this node's
         wall clock.
@@ -236,7 +239,7 @@ class _Member:
 
     def __init__(self, collect: Callable[[_Member, dict[str, Any], float], None], now: Callable[[], float]) -> None:
         self.last = 0  # the number of the last event that the member has reported
-        self.applied = 0  # if the member leads, the last of its revisions whose steps were collected
+        self.applied = 0  # if the member leads, the revision of its last write that was picked for tracing
         self.seen: dict[int, None] = {}  # the numbers of recently received events, to drop duplicates
         self.done = True
         self.answered_at = float("-inf")
@@ -252,7 +255,7 @@ class _Member:
         self._ahead_ms = 0.0
 
     def begin(self, now: float) -> None:
-        """Note that a poll is being sent now."""
+        """Record that a poll is being sent now. No other is sent until this one is answered or has failed."""
         self.done = False
         self._asked_at = now
         self.deadline = now + POLL_TIMEOUT_S
