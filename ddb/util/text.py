@@ -1,4 +1,4 @@
-"""Reads text however an editor has saved it. All files and standard input that ddb parses go through this module.
+"""Reads text however an editor has saved it. Use it to parse a file or standard input that a user has written.
 
 Editors and shells on Windows write a byte order mark, UTF-16 and CR LF. Old programs on a Mac end lines with CR. This
 module hides those differences from the parsers. Values that ddb stores unchanged don't go through it.

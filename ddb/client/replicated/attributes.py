@@ -10,7 +10,7 @@ from typing import Any
 
 
 def attributes_of(owner: object) -> dict[str, Any]:
-    """The attributes of `owner`, by name. Don't change the dictionary."""
+    """The attributes of `owner`, by name. Don't change the result, which may be the object's own `__dict__`."""
     return by_name(object.__getstate__(owner))
 
 

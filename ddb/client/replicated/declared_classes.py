@@ -41,7 +41,7 @@ class Shape:
         methods = [method for own in (cls, *filter(self.is_own, self.classes)) for method in _methods_of(own)]
         methods = [method for method in methods if _package(method) not in sys.stdlib_module_names]
         words = {word for method in methods for word in _words_in(method.__code__)}
-        # The first instruction of every `except` or `finally` handler.
+        # PUSH_EXC_INFO is the first instruction of every `except` or `finally` handler.
         self.catches_exceptions = "PUSH_EXC_INFO" in words
         self.may_have_sets = _has_set(self.classes) or not words.isdisjoint(("set", "frozenset", "BUILD_SET"))
         self._without_sets = {
@@ -146,7 +146,8 @@ def _methods_of(cls: type) -> Iterator[Any]:
 
 
 def _parts(annotation: _Annotation) -> Iterator[_Annotation]:
-    """The annotations within `annotation`."""
+    """The annotations one level within `annotation`, such as `list` and `Job` in `list[Job]`, or those of a class's
+    attributes."""
     value, scope, has_arguments = annotation
     if isinstance(value, str):
         for dotted, bracket in _NAME.findall(value):
@@ -187,7 +188,7 @@ def _written(owner: Any) -> dict[str, Any]:
 
 def _scope(cls: type) -> collections.ChainMap[str, Any]:
     """Return the names that the annotations in the body of `cls` can refer to. If the class was defined in a function,
-    only those of its local variables can be found that a method uses, because closures keep them."""
+    a local variable of that function is found only if a method uses it, because only then does a closure keep it."""
     inner = {name: member for name, member in vars(cls).items() if isinstance(member, type)}
     inner[cls.__name__] = cls
     module = getattr(sys.modules.get(cls.__module__), "__dict__", {})

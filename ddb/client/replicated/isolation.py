@@ -31,7 +31,8 @@ _INPUTS: Final = {
 }
 """The C functions that a command must not call, by module and name, each with the words for the error message."""
 _DEFAULT_TO_NOW: Final = {"localtime": 0, "gmtime": 0, "ctime": 0, "asctime": 0, "strftime": 1}
-"""Functions of `time` that read the clock when their time argument is left out, and their number of arguments then."""
+"""Functions of `time` that read the clock when their time argument is left out. The number is how many arguments such a
+call has: one for `strftime("%H")`."""
 # Packages that may read the clock within a command, because what they read does not reach the state.
 _HARMLESS: Final = frozenset(("logging", "structlog", "loguru", "importlib"))
 
@@ -84,7 +85,8 @@ class InputSpy:
 
 
 def _describe(what: str, reader: FrameType) -> str:
-    """Say that a command reads `what` in the frame `reader`, and where. Returns "" if that is harmless."""
+    """Say that a command reads `what` in the frame `reader`, and where. Returns "" if the read can't affect the state,
+    as in logging or in a signal handler."""
     frames = [frame for frame, _ in traceback.walk_stack(reader)]
     frames = list(itertools.takewhile(lambda frame: _package(frame) != "ddb", frames))
     if any(_package(frame) in _HARMLESS or _is_handler(frame, frame.f_back) for frame in frames):
@@ -101,7 +103,8 @@ def _package(frame: FrameType) -> str:
 
 
 def raise_if_from_signal(error: BaseException) -> None:
-    """Raise `error` again if a signal's handler has raised it. Call this before you treat it as a command's own."""
+    """Raise `error` again if a signal's handler has raised it. Call this in an `except` clause, so that such an error
+    is not mistaken for a failure of the code in the `try`."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if any(_is_handler(frame, caller) for caller, frame in itertools.pairwise(frames)):
         raise error

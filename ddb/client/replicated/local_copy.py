@@ -2,7 +2,7 @@
 
 From time to time a copy reaches a *checkpoint*, where it encodes its state. Only a checkpoint is ever stored as a
 snapshot. Checkpoints depend on nothing but the log, so all programs reach the same ones, and each can compare the
-digest of a new snapshot with its own. Clients of all releases must agree on them, so these constants never change.
+digest of a new snapshot with its own. Clients of all releases must agree on them, so the constants below never change.
 
 Invariant: an exception counts as the command's own result only if a second replay raises it at the same place. An
 exception from outside, such as a timeout from a signal handler, does not repeat. If it counted, this copy would keep a
@@ -20,7 +20,9 @@ from ddb.errors import BadRequest, TooLarge
 
 S = TypeVar("S")
 
-# A larger state takes longer to encode, so its checkpoints are further apart.
+# A larger state takes longer to encode, so its checkpoints are further apart: one call for each STATE_BYTES_PER_CALL
+# bytes of state, but between CALLS_MIN and CALLS_MAX calls. A checkpoint comes sooner if the calls since the last one
+# have as many bytes as the state, and at least LOG_BYTES_MIN.
 CALLS_MIN: Final = 200
 CALLS_MAX: Final = 2000
 STATE_BYTES_PER_CALL: Final = 500
@@ -63,7 +65,8 @@ class Copy(Generic[S]):
             self._has_sorted_sets = True
 
     def apply(self, text: str, is_from_5_1: bool = False) -> Outcome:
-        """Apply the next call. If this raises an exception, the copy is of no use any more.
+        """Apply the next call. The command's own exception is returned in the outcome. If this method raises, the call
+        may be half applied, so discard this `Copy`.
 
         A call that `is_from_5_1` originally ran on ordinary sets, so it does not cause the sets to be sorted. For sets
         of numbers, whose order is the same in every process, it then gives the same result as it did in 5.1.0.
@@ -105,7 +108,7 @@ class Copy(Generic[S]):
         self._kind.own_errors.add(place)
 
     def digest(self) -> str | None:
-        """The digest of the state as it is now, or None if that can't be stored."""
+        """The digest of the state as it is now, or None if the state can't be stored."""
         if self.encoded is None or self.encoded.calls != self.calls:
             self.sort_sets()  # `__getstate__` may turn a set into a list, whose order must not vary
             if not self._encode():

@@ -60,7 +60,8 @@ def _rank(item: Any) -> tuple[str, Any]:
 
 
 class _Sorted:
-    """The base of both kinds of sorted set. Outside of the state, they look like ordinary sets."""
+    """The base of both kinds of sorted set. They print like ordinary sets, and a deep copy or a pickle of one is an
+    ordinary set."""
 
     __slots__ = ()
 
@@ -71,7 +72,7 @@ class _Sorted:
         return self.copy()
 
     def __reduce__(self: Any) -> tuple[Any, ...]:
-        # So that copies and pickles are ordinary sets.
+        # Make deep copies and pickles ordinary sets, which don't depend on this module.
         return (set if isinstance(self, set) else frozenset), (list(self),)
 
     def __repr__(self: Any) -> str:

@@ -37,14 +37,15 @@ from ddb.errors import WrongVersion
 
 _TYPED: Final = '["typed", '  # 5.1.0 wrote no space outside of strings, so none of its texts begins like this
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
-_PLAIN_TAGS: Final = frozenset(("$bytes", "$escaped"))  # for values that 5.1.0 could store, too
+_PLAIN_TAGS: Final = frozenset(("$bytes", "$escaped"))  # a value with only these tags is written as plain JSON
 _MAPPINGS: Final[dict[type, str]] = {dict: "$dict", Counter: "$Counter", OrderedDict: "$OrderedDict"}
 _SETS: Final = {set: "$set", SortedSet: "$set", frozenset: "$frozenset", SortedFrozenSet: "$frozenset"}
 _dumps: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 
 class NotStorable(Exception):
-    """A value would not come back as it is. `path` leads to it, such as `.jobs['a'].owner`."""
+    """A value can't be stored, because loading would not restore it as it is. `path` leads to it, such as
+    `.jobs['a'].owner`."""
 
     path = ""
 
@@ -71,7 +72,8 @@ class Types:
             self._by_name.setdefault(_name_of(cls), []).append(cls)
 
     def dumps(self, value: Any, may_share: bool = False) -> str:
-        """Return `value` as JSON. Raises NotStorable, or ValueError for NaN and infinity.
+        """Return `value` as JSON. Raises NotStorable if `loads` could not restore it, or ValueError for NaN and
+        infinity.
 
         Unless `may_share` is true, `value` must not refer to the same mutable object twice. After loading there would
         be two separate objects, and a change to one would no longer show in the other.

@@ -35,8 +35,8 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TEXT_BYTES_MAX: Final = 8_000_000
-"""The size limit of an encoded state or call. Escaping it as a JSON string at most doubles it, so it fits into one
-write."""
+"""A state or a call whose JSON is longer than this raises TooLarge. Escaping that text as a JSON string at most doubles
+it, so it still fits into one write."""
 _MARK: Final = "_is_ddb_command"
 _CONTAINERS: Final = (dict, list, set, deque)
 
@@ -75,7 +75,8 @@ class Outcome(NamedTuple):
 
 
 class ReplicatedClass(Generic[S]):
-    """A class whose objects can be replicated. Raises BadRequest if `cls` is not one.
+    """Wraps the program's class `cls`, to run its commands and encode its state. Raises BadRequest if `cls` can't be
+    replicated, for example because it has no commands.
 
     During a migration it must read a state that an earlier version of the class has stored. `stored` then lists the
     attributes of that version.
@@ -108,7 +109,8 @@ class ReplicatedClass(Generic[S]):
         self.attributes = sorted(attributes_of(initial))
         self._stored = self.attributes if stored is None else stored
         self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
-        self.own_errors: set[object] = set()  # where its commands are known to raise exceptions (local_copy.py)
+        # The places in the code where a replay has confirmed that a command itself raises an exception (local_copy.py).
+        self.own_errors: set[object] = set()
 
     # --- states -------------------------------------------------------------------------------------------------
 
@@ -181,7 +183,7 @@ class ReplicatedClass(Generic[S]):
     @contextlib.contextmanager
     def reading(self, state: S) -> Iterator[None]:
         """Wrap a read of `state`, and afterwards empty the cached properties that the read has filled. They are stored
-        as attributes, so this copy would otherwise differ from those of other programs."""
+        as attributes, so this program's state would otherwise differ from that of other programs."""
         empty = [name for name in self._cached if name not in vars(state)]
         try:
             yield
@@ -209,7 +211,8 @@ class ReplicatedClass(Generic[S]):
         )
 
     def encode_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], keeps_tuples: bool = True) -> str:
-        """Return a call of the command `name` as JSON. Raises BadRequest or TooLarge."""
+        """Return a call of the command `name` as JSON. Raises BadRequest if the arguments don't fit the command or
+        can't be stored, and TooLarge above TEXT_BYTES_MAX."""
         subject = f"The call of {self.name}.{name}"
         try:
             bound = self._signatures[name].bind(None, *args, **kwargs)
@@ -294,7 +297,7 @@ class ReplicatedClass(Generic[S]):
         return spy.found, error
 
     def _bytes_if_too_large(self, state: S) -> int:
-        """The size of `state` if that is why it can't be stored, or else 0."""
+        """The size of `state` as JSON if it exceeds TEXT_BYTES_MAX, or else 0."""
         try:
             self.encode(state)
         except (BadRequest, TooLarge) as error:

@@ -83,8 +83,8 @@ class Monitor:
 
     async def wait_for(self, ready: Callable[[], object], timeout_s: float, in_line: bool = False) -> bool:
         """Wait until `ready()` is true, for at most `timeout_s`, and return whether it is. Call it with the lock held.
-        With `in_line`, waiters are served in order: one checks `ready()` only when it is first, or when its time is
-        up."""
+        With `in_line`, waiters are served in order of arrival. A waiter then checks `ready()` only when it has waited
+        longest, or when its time is up."""
         place = object()
         try:
             async with asyncio.timeout(timeout_s):
@@ -104,7 +104,8 @@ class Background:
     def __init__(
         self, work: Callable[[Background], Coroutine[Any, Any, None]], name: str, cleans_up: bool = False
     ) -> None:
-        """Start the task. `cleans_up` matters only for threads, because nothing can interrupt the start of a task."""
+        """Start the task. `cleans_up` is ignored here. It guards against a failed or interrupted start, which only a
+        thread can have (threads.py)."""
         self._loop = asyncio.get_running_loop()
         self._owner = Owner()
         self._task = self._loop.create_task(work(self), name=name)
@@ -115,7 +116,7 @@ class Background:
         return self._loop.is_closed() or self._owner.is_inherited
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep within the work. If the work is stopped meanwhile, this raises CancelledError."""
+        """Sleep, as `work` does between its steps. If the task is stopped meanwhile, this raises CancelledError."""
         await asyncio.sleep(seconds)
         if self.gone:
             raise asyncio.CancelledError

@@ -1,7 +1,7 @@
 """The blocking client's tools for waiting and for background work. aio.py defines the same names with tasks.
 
 A forked child has none of its parent's threads, so any lock that they held would stay locked for ever. Therefore each
-`Monitor` gets a new lock in the child, and `Background.gone` reports that the work has not come along. The green
+`Monitor` gets a new lock in the child, and `Background.gone` reports that the thread is missing there. The green
 threads of gevent and eventlet do survive a fork, so their work ends itself at its next sleep.
 
 eventlet and gevent may replace parts of `threading` and `time` after this module was imported. So this module never
@@ -64,7 +64,7 @@ _context: contextvars.ContextVar[_Context] = contextvars.ContextVar("ddb_context
 
 
 def this_task() -> object:
-    """The current caller."""
+    """The `Caller` that stands for the running thread or call. A lock records it as its holder."""
     of_thread = vars(threading.current_thread())
     first: Caller = of_thread.get("ddb_caller") or of_thread.setdefault("ddb_caller", Caller())
     asyncio = sys.modules.get("asyncio")
@@ -99,7 +99,8 @@ class interrupt_safe_exit:
     block has ended, however it ended. So this descriptor returns a new object for each block, whose `__del__` calls
     `__exit__` if the block still holds something.
 
-    The context manager must have a method `_taken()`, which returns what the caller holds at the moment, or None.
+    The context manager must have a method `_taken()`, which returns what the caller holds at the moment, such as a
+    lock. It returns None if the caller holds nothing.
     """
 
     _manager: Any = None
@@ -161,8 +162,8 @@ class Monitor:
 
     def wait_for(self, ready: Callable[[], object], timeout_s: float, in_line: bool = False) -> bool:
         """Wait until `ready()` is true, for at most `timeout_s`, and return whether it is. Call it with the lock held.
-        With `in_line`, waiters are served in order: one checks `ready()` only when it is first, or when its time is
-        up."""
+        With `in_line`, waiters are served in order of arrival. A waiter then checks `ready()` only when it has waited
+        longest, or when its time is up."""
         if not (in_line and self._waiting) and ready():
             return True
         waiting = self._waiting
@@ -237,7 +238,7 @@ class Background:
         except Stopped:
             pass
         # This is a green thread that has survived a fork. `threading` forgot it at the fork, and would raise an error
-        # when it ends. So it never ends.
+        # when it ends. So block it for ever.
         if self.gone:
             threading.Event().wait()
 
@@ -247,7 +248,7 @@ class Background:
         return self._owner.is_inherited
 
     def sleep(self, seconds: float) -> None:
-        """Sleep within the work. If the work is stopped meanwhile, this raises Stopped."""
+        """Sleep, as `work` does between its steps. If the work is stopped meanwhile, this raises Stopped."""
         if self._ended.wait(min(seconds, threading.TIMEOUT_MAX)) or self.gone:
             raise Stopped
 
@@ -277,7 +278,7 @@ class _Postponed(Background):
 
     @property
     def is_wanted(self) -> bool:
-        """Whether it still needs a thread."""
+        """Whether the work still needs a thread: it has none yet, and was neither stopped nor left behind by a fork."""
         return not (self._ended.is_set() or self.gone or self._thread)
 
     def start(self) -> None:

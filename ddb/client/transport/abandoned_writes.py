@@ -58,7 +58,7 @@ def outwait(call: CallState, expiries: Sequence[Expiry], unless_after: float = m
 
 def outwait_interrupted(cluster: ClusterView, now: Callable[[], float], end_at: float = math.inf) -> Steps[None]:
     """Wait until the writes that were interrupted so far have expired, or have been answered after all. Raises
-    Overloaded if that takes until `end_at`."""
+    Overloaded if the wait would last beyond `end_at`."""
     interrupted = cluster.interrupted
     for expiry in list(interrupted):
         while now() < expiry.at:

@@ -1,7 +1,7 @@
 """The asyncio client's connections. connections.py has the same names for threads.
 
 failover.py decides what a call does next. Many calls share a few connections. A call takes an idle connection, or opens
-a new one. If a server already has LINKS_MAX, the call queues on the one with the fewest calls.
+a new one. If a server already has LINKS_MAX connections, the call queues on the one with the fewest calls.
 
 Invariants:
 - The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
@@ -46,7 +46,9 @@ from ddb.protocol.operations import HEARTBEAT, properties
 from ddb.security.credentials import Credentials
 
 T = TypeVar("T")
-LINKS_MAX: Final = 8  # to one server
+# The most connections that a client uses to one server. Further calls share them.
+LINKS_MAX: Final = 8
+# The most calls of one client that run at once. Further calls wait until one has ended.
 UNDER_WAY_MAX: Final = 512
 
 
@@ -59,9 +61,11 @@ class Request:
     timeout_s: float
     end_at: float
     silence_s: float | None
-    unsent: int  # the size of the connection's write buffer at the last poll
-    moved_at: float  # when bytes last came or went, as of the last poll
-    expiry: Expiry | None  # the write's deadline, unless it is part of a pipeline
+    # The bytes in the connection's write buffer when `Link._poll` last checked on this request.
+    unsent: int
+    moved_at: float  # when the connection last received or sent bytes, as of that check
+    # The deadline of a single write. It is None for a read, and for a write in a pipeline.
+    expiry: Expiry | None
     alarm: asyncio.TimerHandle | None = None
 
 
@@ -131,13 +135,13 @@ class Link(asyncio.Protocol):
     docs/protocol.md."""
 
     opening: asyncio.Task[None]  # the task that connects a pooled link; several calls may wait for it
-    end_at: float  # when that task gives up
+    end_at: float  # when the `opening` task gives up connecting
 
     def __init__(self, cluster: ClusterView, address: str) -> None:
         self.handshake = Handshake(cluster, address)
         self.calls = 0  # the number of calls that use this link, or wait for it to connect
         self.waiting: deque[Request] = deque()
-        self.retired = False  # takes no new requests
+        self.retired = False  # if True, the connection takes no new requests
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._transport: Any = None  # once connected, an asyncio.Transport or uvloop's equivalent
         self._loop = asyncio.get_running_loop()
@@ -148,7 +152,7 @@ class Link(asyncio.Protocol):
         self._reason = "it closed the connection"
 
     async def connect(self, cluster: ClusterView, address: str, patience_s: float, end_at: float) -> None:
-        """Connect. TCP and TLS may each take `patience_s`, until `end_at`. Raises Failed."""
+        """Connect, or raise Failed. TCP and TLS may each take `patience_s`, but both must be done by `end_at`."""
         try:
             await _dial(self, cluster, address, patience_s, end_at)
         except BaseException:
@@ -165,7 +169,8 @@ class Link(asyncio.Protocol):
         answers = [self.request(payload, patience_s, end_at) for payload in (*questions, *piggybacked)]
         try:
             first = [await answer for answer in answers[: len(questions)]]
-            # If the connection has failed, return the piggybacked requests' own failures. They tell what was sent.
+            # If the connection has failed, don't raise. The piggybacked requests have failures of their own, which tell
+            # whether each may have reached the server.
             if not (piggybacked and isinstance(first[0], Failed)):
                 self.handshake.learn(questions, first, asked_at, time.monotonic())
         except BaseException:
@@ -224,7 +229,8 @@ class Link(asyncio.Protocol):
 
     def _poll(self, request: Request, is_last: bool) -> None:
         """Check on a request that has no reply yet, and set the next timer. The request fails at its `end_at`, or if no
-        byte has come or gone during both parts of its timeout. `is_last` marks the second part."""
+        byte has come or gone for its whole timeout. That timeout runs in two parts (see FIRST_POLL_SHARE), and
+        `is_last` is true at the end of the second."""
         now = time.monotonic()
         before = request.unsent
         request.unsent = self._transport.get_write_buffer_size()
@@ -240,14 +246,14 @@ class Link(asyncio.Protocol):
         elif not is_last and now < request.end_at:
             self._poll_later(request, now, (1 - FIRST_POLL_SHARE) * patience_s, True)
         else:
-            # With TLS, `unsent` counts encrypted bytes, which don't match the offsets. So assume that the request was
-            # sent.
+            # With TLS, `unsent` counts encrypted bytes, while `request.end` counts plain ones. So assume that the
+            # request was sent.
             secured = self._transport.get_extra_info("sslcontext") is not None
             sent = secured or request.end <= self._offered - request.unsent
             self._settle(request, Failed(LATE, sent=sent))
             self.retire()
             if not sent:
-                self.close()  # so that the rest of it never goes out
+                self.close()  # so that the rest of the request never goes out
 
     def retire(self) -> None:
         """Take no new requests, and close when no reply is awaited."""
@@ -369,7 +375,7 @@ class Connections:
 
     def __init__(self, cluster: ClusterView, timeout_s: float) -> None:
         self.cluster = cluster
-        self.timeout_s = timeout_s  # for a call that doesn't say otherwise
+        self.timeout_s = timeout_s  # the timeout of a call that has none of its own
         self.links: dict[str, list[Link]] = {}
         self._rng = random.Random()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -400,8 +406,8 @@ class Connections:
             slots.release()
 
     async def close(self) -> None:
-        """Wait until no interrupted write can begin any more, and then close all connections. Calls that are under way
-        fail. Safe to call more than once."""
+        """Wait until no node can begin an interrupted write any more, and then close all connections. Calls that are
+        under way fail. Safe to call more than once."""
         self.cluster.closed = True
         try:
             # The connections stay open during this wait, because a write's reply ends the wait early.
@@ -411,8 +417,8 @@ class Connections:
         await asyncio.sleep(0)  # let the event loop finish closing the sockets
 
     def _notice_fork(self) -> None:
-        """In a forked child, forget the parent's connections and event loop. Also reseed, so that the two don't retry
-        in lockstep."""
+        """In a forked child, forget the parent's connections and event loop. Also reseed, so that parent and child
+        don't retry in lockstep."""
         if self._owner.is_inherited:
             self._owner = Owner()
             self._loop = None
@@ -480,7 +486,8 @@ class Connections:
             steps.close()
 
     async def _exchange(self, step: Exchange) -> list[Answer]:
-        """Return the answer to each request."""
+        """Send the requests of `step`, after a handshake if one is needed, and return the answer to each. A failure is
+        returned as an answer, and not raised."""
         now = time.monotonic()
         timeout_s = step.deadline_at - now
         connect_s = self.cluster.connecting_s(min(step.connect_s, timeout_s))
@@ -509,7 +516,8 @@ class Connections:
             link.calls -= 1
 
     def _link(self, address: str, patience_s: float, end_at: float) -> Link:
-        """Return an idle connection to `address`, or a new one, or that with the fewest calls."""
+        """Return an idle connection to `address`, or else a new one. If LINKS_MAX are busy, return the one with the
+        fewest calls."""
         links = self.links.setdefault(address, [])
         while links:
             best = min(links, key=lambda link: link.calls)
@@ -518,7 +526,8 @@ class Connections:
             if best.usable:
                 return best
             links.remove(best)
-            self.cluster.learn_due = self.cluster.discover  # the node may have restarted in a restored cluster
+            # Ask for the members again, because the node may have restarted as part of a restored cluster.
+            self.cluster.learn_due = self.cluster.discover
         for unknown in [other for other in self.links if other != address and not self.cluster.is_known(other)]:
             for link in self.links.pop(unknown):
                 link.retire()

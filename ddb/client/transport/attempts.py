@@ -2,10 +2,10 @@
 
 A call leaves a node that is silent, and waits for one that is busy. Heartbeats tell the two apart (handshake.py).
 
-- A request that may be resent leaves a silent node after READ_ATTEMPT_S, and allows up to twice as much in each further
-  round.
-- Any other write ends with an unknown outcome if it leaves. So it waits for the longer `ClusterView.silence_s`, or
-  until its deadline if there is no other node.
+- A request that may be resent leaves a silent node after READ_ATTEMPT_S, and waits up to twice as long in each further
+  round through the servers.
+- Any other write ends with an unknown outcome if the call leaves the node. So it waits for the longer
+  `ClusterView.silence_s`, or until its deadline if there is no other node.
 
 The measured round trip is added to each of these limits. Otherwise a client far from its cluster would never succeed.
 """
@@ -21,9 +21,11 @@ from ddb.client.transport.steps import (
     Exchange,
 )
 
-PER_EXTRA_CALL_S: Final = 0.002  # more time for each further request of a pipeline
+# The timeout of a pipeline's attempt grows by this much for each request after the first.
+PER_EXTRA_CALL_S: Final = 0.002
 SLOW_BYTES_PER_S: Final = 1_000_000  # a large request gets time to travel over a link this slow
-# The largest read that is sent together with the handshake, before the node has authenticated the user.
+# A read below this size may be sent together with the handshake, which saves a round trip. A larger one waits until the
+# node has authenticated the user.
 PIGGYBACK_BYTES_MAX: Final = 4096
 SERVER_TIMEOUT_MAX_S: Final = 3600.0  # the largest `timeout` that a server accepts (docs/protocol.md)
 
@@ -61,8 +63,9 @@ def next_attempt(address: str, calls: Sequence[CallState]) -> Exchange:
         )
     expiry = cluster.pace.expiry(len(calls), size, round_trip_s, min(first.deadline_at, now + SERVER_TIMEOUT_MAX_S))
     expiry.window_s = max(expiry.window_s, first.window_min_s)
-    # Let a busy leader keep working beyond the short timeout, or a slow disk would fail every attempt. The field is
-    # sent only together with a deadline, which keeps the write from being applied after the call has ended.
+    # Let a busy leader keep working beyond this attempt's timeout, or a slow disk would fail every attempt.
+    # `timeout_max` is sent only together with a deadline, which keeps the write from being applied after the call has
+    # ended.
     if attempt_s < left_s and not first.may_linger:
         expiry.fields = b',"timeout_max":%r' % _server_timeout_s(left_s)
     for call in writes:

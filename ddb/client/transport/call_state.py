@@ -25,8 +25,11 @@ from ddb.errors import (
 )
 from ddb.protocol.operations import Action, Retry, properties
 
-ANSWER_S: Final = 0.1  # the least time that the client allows for a reply to travel back
-LAST_ATTEMPT_S: Final = 0.5  # a write that can't be repeated starts no retry this close to its deadline
+# The time that the client reserves for a reply to travel back. A very short timeout reserves less.
+ANSWER_S: Final = 0.1
+# A write that can't be repeated starts no retry this close to the call's deadline, because the reply might come too
+# late. A short call keeps a smaller margin (`last_attempt_at`).
+LAST_ATTEMPT_S: Final = 0.5
 # These aliases save time in every call, because looking up a member of an enum is slow.
 _HARMLESS, _IDEMPOTENT, _IN_SESSION = Retry.HARMLESS, Retry.IDEMPOTENT, Retry.IN_SESSION
 _QUERY, _ADMINISTER = Action.QUERY, Action.ADMINISTER
@@ -53,7 +56,9 @@ class CallState:
         self.cluster = cluster
         self.request = dict(request)
         self.at = at or next(filter(is_local, cluster.given), None)
-        self.sets_state = at is None  # a call to a chosen node says nothing about the cluster as a whole
+        # Whether this call updates `ClusterView.state`. A call to one chosen node does not, because its outcome says
+        # nothing about the cluster as a whole.
+        self.sets_state = at is None
         self.now = now
         self.rng = rng
         self.began_at = now()
@@ -69,8 +74,8 @@ class CallState:
         # True if a busy leader may keep the write beyond this attempt's timeout (`timeout_max`) even when the write has
         # no deadline, as at a node of 5.1.0. That is safe only if applying the write late does no harm.
         self.may_linger = self.is_in_session or (self.is_harmless and not self.is_query)
-        self.is_node_local = operation.local or self.request.get("read") == "stale"  # it needs no leader
-        self.tried: set[str] = set()  # the servers that have failed in the current round
+        self.is_node_local = operation.local or self.request.get("read") == "stale"  # True if it needs no leader
+        self.tried: set[str] = set()  # the servers that have failed since the call's last backoff pause
         self.failures: dict[str, DdbError] = {}  # the most telling error of each server, by address
         self.refused_at = 0.0  # when a server last answered with an error
         self.registry_failure: DdbError | None = None
@@ -81,8 +86,8 @@ class CallState:
         self.pause_s = timeouts.BACKOFF_FIRST_S  # the upper limit of the next random pause
         self.attempt_s = timeouts.READ_ATTEMPT_S  # the timeout of one attempt, if the request may be resent
         # The least time between sending a write and its deadline. It grows when a node refuses the write as too late. A
-        # change of the members or the leader gets the call's whole time, because the node also stops waiting for the
-        # change at that deadline.
+        # request that changes the members or the leader gets the call's whole time, because the node waits for such a
+        # change to finish only until the write's deadline.
         self.window_min_s = math.inf if operation.action is _ADMINISTER else 0.0
         self.expiry: Expiry | None = None  # the deadline of the latest attempt at a write
         self.unanswered: list[Expiry] = []  # the deadlines of attempts that may still reach a node

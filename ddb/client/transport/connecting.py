@@ -13,8 +13,9 @@ from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import LATE, Failed, unconnected
 
 FIRST_POLL_SHARE: Final = 0.75
-"""A client waits for input in two parts: this share of the timeout, and then the rest. If the client's own process is
-paused, one long wait would expire unnoticed and blame the node. With two, the node still gets the second part."""
+"""A client waits for input in two parts: this share of the timeout, and then the rest. The client's own process may be
+paused, for example by a debugger. A single wait would run out during the pause, and the client would blame the node.
+With two waits, the node still gets the second one to answer in."""
 
 
 class ConnectAttempt:

@@ -6,7 +6,7 @@ borrows a connection of its own, so any number of threads may call at the same t
 Invariants:
 - A request counts as sent, unless the server can't have received the whole of it.
 - A connection on which a reply is missing is never used again, for example after Ctrl-C.
-- No step takes longer than its deadline. The deadline is extended as long as bytes come or go.
+- A step that makes no progress times out. While bytes come or go it continues, but never beyond its `end_at`.
 - A forked process shares no connection with its parent, because each would read the other's replies. That also holds
   for the green threads of gevent and eventlet, which keep running in the child.
 """
@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 REPLY_BYTES_MAX: Final = 1 << 30
-IDLE_MAX: Final = 16  # connections kept open to one server
+# The most idle connections that are kept open to one server. Any further one is closed after its call.
+IDLE_MAX: Final = 16
 RECEIVE_BYTES: Final = 1 << 16
 
 
@@ -53,8 +54,8 @@ class Link:
     """One connection to a server. It speaks the binary framing of docs/protocol.md."""
 
     def __init__(self, cluster: ClusterView, address: str, patience_s: float, end_at: float) -> None:
-        """Connect. TCP and TLS may each take `patience_s`, until `end_at`. Raises Failed."""
-        self.idle = True  # no reply is missing
+        """Connect, or raise Failed. TCP and TLS may each take `patience_s`, but both must be done by `end_at`."""
+        self.idle = True  # True if every request has had its reply, so the connection can be reused
         self.handshake = Handshake(cluster, address)
         self._parser = wire.FrameBuffer(REPLY_BYTES_MAX)
         self._owner = Owner()
@@ -77,7 +78,8 @@ class Link:
         answers = self.exchange([*questions, *piggybacked], patience_s, end_at)
         try:
             first = list(itertools.islice(answers, len(questions)))
-            # If the connection has failed, return the piggybacked requests' own failures. They tell what was sent.
+            # If the connection has failed, don't raise. The piggybacked requests have failures of their own, which tell
+            # whether each may have reached the server.
             if not (piggybacked and isinstance(first[0], Failed)):
                 self.handshake.learn(questions, first, asked_at, time.monotonic())
             return list(answers)
@@ -91,7 +93,7 @@ class Link:
         return self.idle and not self._owner.is_inherited and not self._chosen.has_failed and not self._readable(0)
 
     def _readable(self, timeout_s: float) -> bool:
-        """Wait until there is something to read. Returns whether there is. Faster than `ready`."""
+        """Wait at most `timeout_s` for something to read, and return whether it came. Faster than `ready`."""
         if self._poll is None:
             return ready(self._socket, False, timeout_s)[0]
         return bool(self._poll.poll(math.ceil(max(timeout_s, 0) * 1000)))
@@ -154,7 +156,8 @@ class Link:
             return 0
 
     def _receive(self) -> list[bytes]:
-        """Read once, and return the payloads that are complete."""
+        """Read from the socket once, and return the payloads of the frames that are now complete. Heartbeats are
+        dropped, so the list may be empty even though bytes came."""
         self._check_process()
         try:
             data = self._socket.recv(RECEIVE_BYTES)
@@ -269,7 +272,8 @@ def _connected(family: int, address: Any, timeout_s: float) -> socket.socket:
 
 
 def ready(sock: socket.socket, writing: bool, timeout_s: float) -> tuple[bool, bool]:
-    """Wait until the socket is readable or, if `writing`, writable. Returns the pair (readable, writable)."""
+    """Wait at most `timeout_s` until the socket is readable or, if `writing`, writable. Returns the pair (readable,
+    writable)."""
     timeout_s = max(timeout_s, 0)
     if not hasattr(select, "poll"):
         readable, writable, _ = select.select([sock], [sock] if writing else [], [], timeout_s)
@@ -285,7 +289,7 @@ class Connections:
 
     def __init__(self, cluster: ClusterView, timeout_s: float) -> None:
         self.cluster = cluster
-        self.timeout_s = timeout_s  # for a call that doesn't say otherwise
+        self.timeout_s = timeout_s  # the timeout of a call that has none of its own
         self.idle: dict[str, list[Link]] = {}
         self._rng = random.Random()
         renewed_after_fork.add(self)
@@ -307,14 +311,15 @@ class Connections:
         return self._drive(run_together(calls, optional))
 
     def close(self) -> None:
-        """Close all idle connections, and wait until no interrupted write can begin any more. Calls that other threads
-        have under way still end normally."""
+        """Close all idle connections, and wait until no node can begin an interrupted write any more. Calls that other
+        threads have under way still end normally."""
         self.cluster.closed = True
         self._forget(list(self.idle))
         self._drive(outwait_interrupted(self.cluster, time.monotonic))
 
     def _renew(self) -> None:
-        """In a forked child, drop the parent's connections. Also reseed, so that the two don't retry in lockstep."""
+        """In a forked child, drop the parent's connections. Also reseed, so that parent and child don't retry in
+        lockstep."""
         self._forget(list(self.idle))
         self._rng.seed()
 
@@ -335,7 +340,8 @@ class Connections:
             steps.close()
 
     def _exchange(self, step: Exchange) -> list[Answer]:
-        """Return the answer to each request."""
+        """Send the requests of `step`, after a handshake if one is needed, and return the answer to each. A failure is
+        returned as an answer, and not raised."""
         now = time.monotonic()
         timeout_s = step.deadline_at - now
         connect_s = self.cluster.connecting_s(min(step.connect_s, timeout_s))
@@ -366,7 +372,8 @@ class Connections:
             if link.usable():
                 return link
             link.close()
-            self.cluster.learn_due = self.cluster.discover  # the node may have restarted in a restored cluster
+            # Ask for the members again, because the node may have restarted as part of a restored cluster.
+            self.cluster.learn_due = self.cluster.discover
         self._forget([other for other in list(self.idle) if not self.cluster.is_known(other)])
         return Link(self.cluster, address, patience_s, end_at)
 

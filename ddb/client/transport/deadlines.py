@@ -18,15 +18,18 @@ from dataclasses import dataclass
 from typing import Final
 
 WINDOW_MIN_S: Final = 0.2  # the least time between sending a write and its deadline
-WRITE_MAX_S: Final = 2.0  # the cap on the estimate, because a write that took longer is an outlier
-ROUND_TRIPS: Final = 4  # one to reach the node, and three more in case it must forward the write to a distant leader
-EACH_S: Final = 0.0002  # more time for each write of a pipeline
+# The estimate of a write's duration (`Pace.write_s`) never exceeds this, because a slower write is an outlier.
+WRITE_MAX_S: Final = 2.0
+# A write's deadline allows for this many round trips: one to reach the node, and three more in case the node must
+# forward the write to a distant leader.
+ROUND_TRIPS: Final = 4
+EACH_S: Final = 0.0002  # each write in an attempt extends its deadline by this much
 SMALL_BYTES: Final = 8 << 10  # an attempt below this size gets no extra time for its bytes
-LARGE_BYTES: Final = 64 << 10  # an attempt of this size takes long enough to measure the link's speed
-# If other large writes are under way, more are likely to follow and share the link. So allow time for this many times
-# their bytes.
+LARGE_BYTES: Final = 64 << 10  # an attempt of at least this size takes long enough to measure the network's speed
+# If other large writes are under way, more are likely to follow and share the bandwidth. So a write's deadline allows
+# time to send this many times the bytes of those other writes.
 BURST: Final = 4
-BYTE_FIRST_S: Final = 8 / 1e6  # the time per byte: 1 Mbit/s is assumed until the client has measured the link
+BYTE_FIRST_S: Final = 8 / 1e6  # the seconds to send one byte (1 Mbit/s), until the client has measured the speed
 
 
 @dataclass(slots=True, eq=False)
@@ -46,12 +49,13 @@ class Pace:
     """How long the writes of one client have taken lately."""
 
     def __init__(self) -> None:
-        self.write_s = 0.0  # the estimate for a write that is not large
+        self.write_s = 0.0  # the estimated duration of an attempt below LARGE_BYTES
         self._byte_s = BYTE_FIRST_S
         self.under_way: set[Expiry] = set()  # the running attempts of at least SMALL_BYTES
 
     def expiry(self, count: int, size: int, round_trip_s: float, latest_at: float) -> Expiry:
-        """Estimate how long `count` writes with a total of `size` bytes may need to reach the leader's log."""
+        """Return the `Expiry` for `count` writes with a total of `size` bytes. It allows the time that they may need to
+        reach the leader's log."""
         window_s = max(WINDOW_MIN_S + ROUND_TRIPS * round_trip_s, 2 * self.write_s) + count * EACH_S
         if size < SMALL_BYTES:
             return Expiry(window_s, latest_at, size)

@@ -1,8 +1,11 @@
 """Resolves host names to IP addresses.
 
-`getaddrinfo` has no timeout and can't be interrupted. So it runs in a daemon thread, which delays neither a call nor
-the end of the program. If an attempt to connect gives up, the look-up continues, and the next attempt uses its result.
-So a slow name server only slows calls down, and a silent one costs one thread for each name.
+`getaddrinfo` has no timeout and can't be interrupted. So it runs in a daemon thread: while it hangs, a call can still
+time out, and the program can still exit.
+
+If an attempt to connect gives up, the look-up continues, and the next attempt uses its result. So a call can succeed
+even if the name server takes longer than one attempt. A name server that never answers ties up only one thread for
+each address.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from ddb import wire
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-KEPT_S: Final = 30.0  # a result that has not been used for this long is discarded as out of date
+KEPT_S: Final = 30.0  # a look-up's result is out of date if no attempt to connect has taken it within this time
 LOOK_UP_LATE: Final = "the system did not look up its name in time"
 
 

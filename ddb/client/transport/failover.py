@@ -18,7 +18,7 @@ Invariants:
 - If a write fails, and any of its attempts may have been applied, the error is not `definite`.
 - When a call has ended, no node can begin one of its attempts any more (abandoned_writes.py).
 - A write that can't be repeated only goes to a server that has answered before (probes.py).
-- A request goes to a learnt address only in an `Exchange` with `check_cluster` (servers.py says why).
+- A request to an address that the user did not give has `check_cluster` in its `Exchange` (servers.py says why).
 - Every call ends by its deadline, if each of its steps does.
 """
 
@@ -151,9 +151,9 @@ class Call(CallState):
             if isinstance(error, SessionExpired):
                 return SessionLost(f"{error.message} An earlier attempt at this write may have been done before that.")
             if isinstance(error, BadRequest | TooLarge):  # a retry would get the same error
-                # A session replays its first reply, so there the error proves that no attempt was applied. Otherwise it
-                # proves nothing: a put may have succeeded at first, and its retry fails because the lease has ended
-                # since.
+                # In a session, a retry gets the first attempt's reply again, so the error proves that no attempt was
+                # applied. Otherwise it proves nothing: a put may have succeeded at first, and its retry fails because
+                # the lease has ended since.
                 error.definite = "seq" in self.request and not self.is_idempotent
                 return error
         elif not error.retry:
@@ -187,8 +187,8 @@ class Call(CallState):
         self.gave_up = self.now() + pause_s >= end_at
         if self.sets_state:
             self.cluster.set_state("lost" if self.gave_up else "suspended")
-            # The next call begins at the registry, unless this round had no time left to try any server. In that case
-            # the registry may be silent, and would use up the time of every call.
+            # Make the next call ask the registry first, unless this call had no time left to try any server. In that
+            # case a silent registry may have used up the time, and would do so in every call.
             self.cluster.registry_due = bool(self.tried)
         if self.gave_up:
             raise self.first_unknown_outcome or final_error(self)
@@ -211,8 +211,9 @@ class Call(CallState):
             # attempt would.
             yield from greet(self, address, unverified_timeout_s(self.now() - self.began_at))
         elif not self.may_resend or (not self.is_query and cluster.learn_due and self.at is None):
-            # If the server swallowed a write that can't be resent, the call would have to end with OutcomeUnknown. Any
-            # other write must wait for the handshake anyway, so it can ask for the members in the same round trip.
+            # If the server never answered a write that can't be resent, the call would have to end with OutcomeUnknown.
+            # Other writes probe only if the client needs the list of members. They must wait for the handshake anyway,
+            # and the probe gets that list in the same round trip.
             yield from greet(self, address, max(timeouts.PROBE_TIMEOUT_S, self.attempt_s))
 
     def _widen_window(self) -> bool:

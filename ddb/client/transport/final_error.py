@@ -29,7 +29,8 @@ def final_error(call: CallState) -> DdbError:
     candidates = call.tried.union(call.cluster.servers)
     failures = [error for address, error in call.failures.items() if address in candidates]
     reached = [error for error in failures if is_answer(error) or "silent" in error.fields]
-    reached.sort(key=lambda error: "resend" in error.fields)  # a late write says least about the cause
+    # Put "the write missed its deadline" last, because that error says least about the cause.
+    reached.sort(key=lambda error: "resend" in error.fields)
     reasons = "; ".join(error.message for error in failures if error not in reached)
     # Half of the nodes or more are unreachable. That is the cause, and a node's "no leader" is only the symptom.
     if reached and isinstance(reached[0], NoLeader | Unreachable) and 2 * len(reached) <= len(failures):
@@ -61,7 +62,8 @@ def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbE
     cut_short = "late" in latest.fields and call.deadline_at - call.now() < timeouts.PROBE_TIMEOUT_S
     if not cut_short or earlier is None or "resend" in earlier.fields:
         return latest
-    # If the last answer is old, the server has stopped answering since then, and the timeout is the real news.
+    # If no server has sent an error for two probe timeouts, `earlier` is out of date. This server has stopped answering
+    # since then, so report the timeout.
     is_outdated = is_answer(earlier) and call.now() > call.refused_at + 2 * timeouts.PROBE_TIMEOUT_S
     return latest if is_outdated else earlier
 

@@ -38,7 +38,7 @@ class Handshake:
         self._address = address
         self._cluster_id: object = UNKNOWN
         self._clock_ms: int | None = None
-        self._read_at = 0.0  # when the reading `_clock_ms` arrived, on the client's clock
+        self._read_at = 0.0  # when the node's time `_clock_ms` arrived, on the client's clock
         self._unanswered = [PING]
         credentials = cluster.credentials_for(address)
         if credentials is not None:  # a secured node answers a ping only after `auth`, which needs a token
@@ -48,8 +48,8 @@ class Handshake:
         """Return the handshake requests that are still needed before the next real request. Pass their answers to
         `learn`. The list is usually empty.
 
-        With `check_cluster`, the node's cluster must be verified. For `writes`, the reading of its clock must be
-        recent.
+        With `check_cluster`, the node's cluster must be verified. For `writes`, the client must have read the node's
+        clock within the last READING_FRESH_S, because their deadline is based on it.
         """
         questions = self._unanswered
         has_clock = writes and self._clock_ms is not None

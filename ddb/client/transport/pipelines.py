@@ -39,8 +39,8 @@ def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome
 def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outcome]]:
     outcomes: dict[Call, Outcome] = {}
     left = list(calls)
-    # The server that has served the call that went ahead alone. It is a follower if there was no time to reach the
-    # leader.
+    # The server that served the last call that was sent on its own. The remaining calls go there unless the leader is
+    # known to answer.
     served_by = None
     while left:
         first = left[0]

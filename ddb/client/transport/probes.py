@@ -98,7 +98,8 @@ def _ask(call: CallState, address: str, op: str, timeout_s: float) -> Steps[Answ
     """Send the probe `op` to `address`, and return the answer. Give up if the server is silent for `timeout_s`, or for
     half of the call's remaining time, so that the real request still gets a chance."""
     silence_s = min((call.deadline_at - call.now()) / 2, timeout_s + 2 * call.cluster.round_trip_s(address))
-    # A probe reveals nothing to a foreign cluster, so it is sent with the handshake, before the cluster is checked.
+    # A probe carries no data, so it does no harm if a node of another cluster gets it. It is therefore sent with the
+    # handshake, before the node has said which cluster it belongs to.
     payloads = [wire.encode({"op": op})]
     step = Exchange(
         address, payloads, call.now() + silence_s, call.deadline_at, call.must_check_cluster(address), piggyback=True

@@ -10,14 +10,17 @@ from ddb.client.transport.call_state import CallState
 from ddb.client.transport.final_error import is_answer
 from ddb.client.transport.servers import ClusterView
 
-SWITCH_ROUND_TRIPS: Final = 6  # the cost of switching servers: TCP, TLS, the handshake, and a commit
+# Switching to another server takes about this many round trips: TCP, TLS, the handshake, and a commit. A call with less
+# time left stays with a server that is known to answer.
+SWITCH_ROUND_TRIPS: Final = 6
 
 
 def next_server(call: CallState) -> str | None:
-    """Return the server that `call` should try next, or None if the round or the call's time is over.
+    """Return the server that `call` should try next, or None if the call must back off first or its time is up.
 
     The first choice is the address that the program has given, or else the leader. A request that needs no leader goes
-    to the sticky node instead. The other servers follow, and the one that failed most recently comes last.
+    to the node that the client already uses instead (`sticky_node`). The other servers follow, and the one that failed
+    most recently comes last.
     """
     left_s = (call.last_attempt_at() if call.failures else call.deadline_at) - call.now()
     if left_s <= 0:
@@ -34,7 +37,7 @@ def next_server(call: CallState) -> str | None:
     left = [address for address in others if address is not None and address not in call.tried]
     if call.now() < call.began_at + timeouts.PROBE_TIMEOUT_S and any(map(is_answer, call.failures.values())):
         # A server has answered with an error such as "no leader", which usually passes within moments. So for the first
-        # second, skip the learnt addresses that have been silent. Waiting for one would only delay the retry.
+        # second, skip the silent addresses that the user did not give. Waiting for one would only delay the retry.
         left = [one for one in left if not (cluster.is_learnt(one) and cluster.should_back_off(one, call.now()))]
     return min(left, key=lambda address: cluster.failed_at.get(address, 0.0), default=None)
 
@@ -42,8 +45,8 @@ def next_server(call: CallState) -> str | None:
 def servers_for_watch(cluster: ClusterView, last: str | None) -> list[str]:
     """Return all servers in the order in which a watch tries them.
 
-    Any node can serve a watch, so a random order spreads the watches over the cluster. Unverified addresses come after
-    the others. The server that the watch used `last` comes at the very end, because it has just failed.
+    Any node can serve a watch, so a random order spreads the watches over the cluster. Addresses that are not known to
+    work come after the others. The server that the watch used `last` comes at the very end, because it has just failed.
     """
     servers = list(cluster.servers)
     random.shuffle(servers)
@@ -51,6 +54,6 @@ def servers_for_watch(cluster: ClusterView, last: str | None) -> list[str]:
 
 
 def unverified_timeout_s(waited_s: float) -> float:
-    """Return the timeout for an unverified address, if the caller has already waited for `waited_s`. The timeout starts
-    short, because the address may lead nowhere. It grows, because the node may only be far away."""
+    """Return the timeout for an address that is not known to work, if the caller has already waited for `waited_s`. The
+    timeout starts short, because the address may lead nowhere. It grows, because the node may only be far away."""
     return min(max(waited_s / 3, timeouts.UNVERIFIED_TIMEOUT_S), timeouts.PROBE_TIMEOUT_S)

@@ -32,12 +32,15 @@ _log = logging.getLogger("ddb.client")
 VARIABLE: Final = "DDB_CREDENTIALS"
 """The environment variable with the path of the credentials file."""
 OF_REGISTRY: Final = "registry="
-FIRST_CONTACT: Final = 1.2  # the client's first connection gets this many times the usual timeout
+# The client's first connection gets this many times the usual timeout to open (`connecting_s` says why).
+FIRST_CONTACT: Final = 1.2
+# The client leaves a silent address alone for as long as it had been silent at the last try, within these limits.
 SILENT_BACK_OFF_FIRST_S: Final = 5.0
 SILENT_BACK_OFF_MAX_S: Final = 120.0
 NO_HEARTBEAT_S: Final = 1.6
 """A node counts as silent after this long without a heartbeat, or after twice its election timeout if that is more. By
-then the cluster has replaced a silent leader. The cluster tolerates a shorter pause, so the client does, too."""
+then the cluster has replaced a silent leader. After a shorter pause the leader may still be in office, so the client
+keeps waiting for it."""
 
 
 State = Literal["connected", "suspended", "lost"]
@@ -80,10 +83,12 @@ class ClusterView:
     # The deadlines of writes that were interrupted, and may still reach a node (abandoned_writes.py).
     interrupted: set[Expiry] = field(default_factory=set, repr=False)
     members: int = field(default=0, repr=False)  # the number of members, as a node last reported it
-    silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)  # how long heartbeats may be missing
+    # A node counts as silent after this long without a heartbeat (see NO_HEARTBEAT_S).
+    silence_s: float = field(default=NO_HEARTBEAT_S, repr=False)
     closed: bool = False  # the client was closed: nothing more is sent
     learn_due: bool = field(init=False)  # whether to ask the next server that answers for the members
-    registry_due: bool = False  # whether the next call first asks the registry, because the last one found no server
+    # Whether the next call first asks the registry, because the previous call found no server that served it.
+    registry_due: bool = False
     state: State = "suspended"
     on_state: list[Callable[[State], object]] = field(default_factory=list, repr=False)
 
@@ -202,7 +207,7 @@ class ClusterView:
 
     def missed(self, address: str, now: float, late: bool) -> None:
         """Record that no answer came from `address`. A timeout (`late`) marks the node as silent at once, under all its
-        addresses. A broken connection does so only if the server was not answering before either."""
+        addresses. A broken connection marks it as silent only if the server was already not answering."""
         for one in self._aliases(address) if late else [address]:
             if late:
                 self.timed_out_at[one] = now
@@ -228,7 +233,8 @@ class ClusterView:
             self.leader = None
 
     def credentials_for(self, address: str) -> Credentials | None:
-        """The credentials for the server at `address`. The registry knows no users."""
+        """The credentials for the server at `address`. A Unix socket needs none. The registry knows no users, so it
+        gets no token."""
         if self.credentials is None or is_local(address):
             return None
         return replace(self.credentials, token="") if address == self.registry else self.credentials
@@ -272,7 +278,8 @@ def new_cluster_view(
     discover: bool,
     unreachable_s: float,
 ) -> ClusterView:
-    """Build the `ClusterView` of a new client from the arguments of `connect`. Raises BadRequest."""
+    """Build the `ClusterView` of a new client from the arguments of `connect`. Raises BadRequest if they name no
+    server, or if an address is invalid."""
     if servers is None and registry is None and credentials is None:
         servers = os.environ.get("DDB_SERVER") or None
     credentials = os.environ.get(VARIABLE) if credentials is None else credentials

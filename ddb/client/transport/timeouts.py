@@ -10,17 +10,22 @@ from ddb.errors import BadRequest
 from ddb.util.clock import now
 
 READ_ATTEMPT_S: Final = 1.0  # the timeout of the first attempt at a request that may be resent
-PROBE_TIMEOUT_S: Final = 1.0  # for the client's own ping, status and nodes requests
-UNVERIFIED_TIMEOUT_S: Final = 0.2  # for the first probe of an address that may lead nowhere
-BACKOFF_FIRST_S: Final = 0.01  # the longest pause after the first round of failures; it doubles with each round
+PROBE_TIMEOUT_S: Final = 1.0  # the timeout of a probe: the client's own `ping`, `status` or `nodes` request
+UNVERIFIED_TIMEOUT_S: Final = 0.2  # the timeout of the first probe of an address that is not known to work
+# When all servers have failed, a call pauses for a random time up to this limit. The limit doubles after each pause, up
+# to BACKOFF_MAX_S.
+BACKOFF_FIRST_S: Final = 0.01
 BACKOFF_MAX_S: Final = 0.5
 BRIEF_S: Final = 1.0
-BRIEF_ROUND_TRIPS: Final = 4  # about as many as it takes to open a TLS connection and get a reply
-SECONDS_MAX: Final = 1e6  # eleven days; system calls take their timeouts as milliseconds in 31 bits
+# `brief_s` adds this many round trips to BRIEF_S: about as many as it takes to open a TLS connection and get a reply.
+BRIEF_ROUND_TRIPS: Final = 4
+# A longer timeout is cut to this, about eleven days, because system calls take timeouts as milliseconds in 31 bits.
+SECONDS_MAX: Final = 1e6
 
 
 def seconds(given: float, name: str) -> float:
-    """Check the number of seconds `given` as the argument `name`, and limit it to SECONDS_MAX. Raises BadRequest."""
+    """Return the seconds `given` as the argument `name`, cut to SECONDS_MAX. Raises BadRequest if that is not a
+    number."""
     if not isinstance(given, int | float) or isinstance(given, bool):
         raise BadRequest(f"`{name}` must be a number of seconds, not of type {type(given).__name__}.")
     if given != given:

@@ -1,4 +1,4 @@
-"""`ddb consul`: a front that speaks Consul's key/value API, and keeps everything in a ddb cluster (docs/consul.md).
+"""`ddb consul`: an HTTP server, the *front*, that offers Consul's key/value API on a ddb cluster (docs/consul.md).
 
 The front is an ordinary client of the cluster. It has no state of its own, so several can serve one cluster, and any of
 them may be killed at any moment. A request takes this path:

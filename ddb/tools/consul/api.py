@@ -23,6 +23,7 @@ from ddb.tools.consul.queries import Queries, Scope, Snapshot
 from ddb.tools.consul.sessions import Sessions, is_session, read_settings
 from ddb.tools.consul.verbs import WRITES, Operation, Refused, RolledBack, Transactions
 
+# A transaction with more operations than this is refused with status 413.
 OPERATIONS_MAX: Final = 128
 WAIT_DEFAULT_S: Final = 300.0
 WAIT_MAX_S: Final = 600.0
@@ -38,7 +39,7 @@ Handler = Callable[[Request, str], Awaitable[Response]]
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """The settings that a front shares with a Consul agent."""
+    """The settings that a Consul agent has, and that `ddb consul` needs in order to act as one."""
 
     node: str
     datacenter: str
@@ -46,7 +47,7 @@ class Agent:
 
 
 class Api:
-    """Answers the requests of one front."""
+    """Routes each request of Consul's HTTP API to its handler, and builds the response."""
 
     def __init__(self, db: Client, agent: Agent, queries: Queries, sessions: Sessions) -> None:
         self._db = db
@@ -70,7 +71,7 @@ class Api:
         }
 
     async def answer(self, request: Request) -> Response:
-        """The response to `request`."""
+        """The response to `request`. An invalid request or a failure of the cluster becomes an error response."""
         pairs = parse_qsl(request.target.partition("?")[2], keep_blank_values=True)
         try:
             # If a parameter is repeated, its first value wins, as in Consul.

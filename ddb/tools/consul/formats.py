@@ -42,7 +42,7 @@ def duration_ns(text: str) -> int:
 
 
 def unsigned(text: str) -> int:
-    """Read a number of 64 bits without a sign. Raises ValueError."""
+    """Read an unsigned 64-bit integer. Raises ValueError with Go's wording if `text` is not one."""
     if not (text.isascii() and text.isdigit()):
         raise ValueError(f"strconv.ParseUint: parsing {quoted(text)}: invalid syntax")
     number = int(text.lstrip("0")[:21] or "0")
@@ -52,7 +52,7 @@ def unsigned(text: str) -> int:
 
 
 def session_id(text: str) -> str:
-    """Read the id of a session. Raises HttpError."""
+    """Return the id of a session in lower case. Raises HttpError if `text` is not a UUID."""
     if not _UUID.fullmatch(text.lower()):
         cause = "UUID must be 36 characters" if len(text) != 36 else "Invalid UUID"
         raise HttpError(500, f"failed session lookup: index error: {cause}")
@@ -70,7 +70,7 @@ def _code_of(character: str) -> str:
 
 
 def json_of(body: bytes) -> Any:
-    """Read the `body` of a request. Raises ValueError."""
+    """Decode the `body` of a request. Raises ValueError if it is not valid JSON."""
     try:
         return decode_value(body)
     except DdbError as error:
@@ -91,7 +91,7 @@ class Fields:
             self.given[name.lower()] = value
 
     def get(self, name: str, default: T) -> T:
-        """The field `name`, which must have the type of its `default`."""
+        """The field `name`, or `default` if it is missing. Raises ValueError if its type is not that of `default`."""
         value = self.given.get(name.lower())
         if value is None:
             return default

@@ -1,4 +1,4 @@
-"""Runs the Consul front: its HTTP server, its watch on the cluster, and the tasks that end expired sessions."""
+"""Runs `ddb consul`: its HTTP server, its watch on the cluster, and the tasks that end expired sessions."""
 
 from __future__ import annotations
 

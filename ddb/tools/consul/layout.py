@@ -2,7 +2,7 @@
 
     consul/kv/KEY         an `Entry`. It has no lease, because a lock's key may outlive its session
     consul/session/ID     the settings of a session
-    consul/alive/ID       the id of the lease that deletes this key if the session is not renewed, or null
+    consul/alive/ID       the id of the lease that deletes this key if the session is not renewed, or null without a TTL
     consul/held/ID/KEY    marks a key that the session has locked. The key may have been deleted since
     consul/delay/HASH     while it exists, the key with this SHA-256 can't be locked. A lease deletes it
 
@@ -24,7 +24,8 @@ ROOT: Final = "consul/"
 KV: Final = f"{ROOT}kv/"
 SESSION: Final = f"{ROOT}session/"
 ALIVE: Final = f"{ROOT}alive/"
-KEY_BYTES_MAX: Final = 4000  # leaves room for the prefix `consul/held/ID/` within ddb's limit for keys
+# A longer Consul key is refused. This leaves room for the prefix `consul/held/ID/` within ddb's limit for keys.
+KEY_BYTES_MAX: Final = 4000
 UNCOMMITTED: Final = -1
 """The placeholder for an entry's index until its transaction has committed, and the revision is known."""
 

@@ -25,10 +25,13 @@ from ddb.net.http import HttpError
 
 T = TypeVar("T")
 
+# The most blocking queries that may wait at once. A further one gets status 429.
 WAITING_MAX: Final = 2048
+# A prefix with more keys than this counts as a large read.
 SMALL_KEYS_MAX: Final = 200
 PAGE_KEYS: Final = 10_000
-PAGES_MAX: Final = 64  # the most pages that one read may take; a page also ends after 4 MiB
+# A read that needs more pages than this fails with status 500. A page ends after PAGE_KEYS keys or 4 MiB.
+PAGES_MAX: Final = 64
 LARGE_READS_MAX: Final = 2  # how many large reads may run at once, since each takes much memory and processor time
 
 
@@ -52,7 +55,7 @@ class Snapshot:
 
 
 class Queries:
-    """Answers the reads of one front."""
+    """Reads keys for Consul's clients, and holds each blocking query until its keys change."""
 
     def __init__(self, db: Client) -> None:
         self._db = db
@@ -145,7 +148,7 @@ class Queries:
 
     async def _read(self, scope: Scope) -> Snapshot:
         """Read `scope`. Try one small page first. Only a larger result has to queue for one of the LARGE_READS_MAX
-        slots, so that small reads and session renewals are never delayed."""
+        slots, so that small reads and session renewals don't wait behind large reads."""
         return await self._share(self._read_small, scope) or await self._share(self._read_large, scope)
 
     async def _share(self, read: Callable[[Scope], Coroutine[None, None, T]], scope: Scope) -> T:

@@ -2,7 +2,7 @@
 
 Invariants:
 - A request with a wrong `Host`, `Origin` or token is refused as soon as its headers are in. Its body is not kept.
-- A connection handles one request at a time, and reads only a little ahead.
+- A connection handles one request at a time, and reads ahead only about AHEAD_BYTES_MAX.
 - Idle connections can't lock others out. A full server closes the connection that has been idle the longest, and
   prefers those that never sent a valid request.
 - If a caller hangs up, its blocking query stops waiting. Its write is still completed, as in Consul.
@@ -30,12 +30,15 @@ log = logging.getLogger(__name__)
 BODY_BYTES_MAX: Final = 512 << 10
 CONNECTIONS_MAX: Final = 4096
 DESCRIPTORS_KEPT: Final = 128  # file descriptors reserved for connections to the cluster, and for accepting new ones
-HELD_BYTES_MAX: Final = 128 << 20  # the memory limit for the requests and unsent responses of all connections
-SMALL_BYTES: Final = 16 << 10  # a message this small is exempt from that limit, so sessions can always be renewed
-# While a request is handled, the server reads up to this much of the following ones. It must keep reading to notice
-# that the caller has hung up.
+# The memory limit for the requests and unsent responses of all connections. Beyond it, callers get the error FULL.
+HELD_BYTES_MAX: Final = 128 << 20
+# A message up to this size is exempt from HELD_BYTES_MAX, so that sessions can always be renewed.
+SMALL_BYTES: Final = 16 << 10
+# While a request is handled, the server reads about this many bytes of the following requests, and then pauses. It must
+# keep reading to notice that the caller has hung up.
 AHEAD_BYTES_MAX: Final = 64 << 10
 STALL_S: Final = 30.0  # close a connection that makes no progress for this long within a request or a response
+# After a refusal, the server waits this long for the caller to hang up, and then drops the connection.
 LINGER_S: Final = 10.0
 TLS_HELLO: Final = b"\x16\x03"
 TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu matches this wording
@@ -46,14 +49,15 @@ Answer = Callable[[Request], Awaitable[Response]]
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """Admits callers with the `token`, if there is one. Web pages may write only if they come from `allow_hosts`."""
+    """Admits callers with the `token`, if there is one. A web page from another origin may write only if its host is in
+    `allow_hosts`."""
 
     token: str | None = None
     allow_hosts: tuple[str, ...] = ()
 
     @property
     def host_names(self) -> set[str]:
-        """The names that `Host` may have."""
+        """The host names that a request's `Host` header may have."""
         return {name.lower().removesuffix(".") for name in ("localhost", socket.gethostname(), *self.allow_hosts)}
 
     def check(self, request: Request) -> None:
@@ -67,7 +71,7 @@ class Guard:
 
 
 class Limiter:
-    """Counts the connections of one front, and the memory that they hold."""
+    """Keeps the number of connections, and the memory that they hold, within the server's limits."""
 
     def __init__(self) -> None:
         descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -105,8 +109,8 @@ class Limiter:
             self._idle[connection] = None
 
     def hold(self, connection: asyncio.Transport, size_bytes: int) -> bool:
-        """Record that `connection` now uses `size_bytes` of memory. Returns False if that is not allowed, because the
-        other connections have used up HELD_BYTES_MAX."""
+        """Record that `connection` now uses `size_bytes` of memory. Returns False if the connection is closed, or if
+        that is more than SMALL_BYTES while the other connections have used up HELD_BYTES_MAX."""
         if connection not in self._held:
             return False
         others_bytes = self._held_bytes - self._held[connection]
@@ -210,7 +214,8 @@ class Connection(asyncio.Protocol):
         return answering.result()
 
     async def _receive(self) -> Request | None:
-        """The next request, or None if the caller has hung up. Raises a DdbError if it is refused."""
+        """The next request, or None if the caller has hung up. Raises a DdbError if the request is malformed, forbidden
+        or too large."""
         parser = self._parser
         assert parser is not None
         while True:

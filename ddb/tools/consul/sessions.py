@@ -1,14 +1,15 @@
 """Sessions: they hold locks, and end when they are destroyed or not renewed in time.
 
 A ddb lease can only delete keys, but the end of a session may have to modify the keys that it has locked. So the lease
-deletes only `alive/ID`. Every front watches for that deletion, and the first to react releases the session's locks.
+deletes only `alive/ID`. Every front (`ddb consul` process) watches for that deletion, and the first to react releases
+the session's locks.
 
 Invariants:
 - A session lasts at least twice its TTL after the last renewal, as in Consul. Patroni depends on the factor.
 - The first step of ending a session deletes `alive/ID`, and the last one `session/ID`. So any front can finish the work
   of one that was killed.
-- A key's *lock delay*, in which nobody may lock it, begins in the transaction that releases the key, unless it has
-  already passed.
+- A key's *lock delay*, in which nobody may lock it, begins in the transaction that releases the key. If the cluster has
+  no lease left to time the delay, the key stays locked for that long instead.
 """
 
 from __future__ import annotations
@@ -39,18 +40,20 @@ DELAY_DEFAULT_S: Final = 15
 DELAY_MIN_S: Final = 0.001
 DELAY_MAX_S: Final = 60.0
 NODE_CHECK: Final = "serfHealth"
-# The most locks that one transaction releases. The limit keeps the reply small enough for the ddb sessions of a cluster
-# that was not upgraded.
+# The most locks that one transaction releases. A ddb session stores the reply to each write, and a cluster that was not
+# upgraded allows only small ones there.
 STEP_KEYS_MAX: Final = 200
+# A transaction that releases locks takes on no more once the values of their keys add up to this size.
 STEP_BYTES_MAX: Final = 2 << 20
-READS_MAX: Final = 8  # keys read at once, so that large values can't take a step far beyond STEP_BYTES_MAX
+# Locked keys are read this many at a time, so that large values can't take a transaction far beyond STEP_BYTES_MAX.
+READS_MAX: Final = 8
 CHOICE_MAX: Final = 256  # the reaper picks the next session at random among this many of the latest to expire
 SWEEP_EVERY_S: Final = 60.0
 RETRY_S: Final = 1.0
 
 
 def read_settings(body: bytes, node: str, ttl_min_s: float) -> dict[str, Any]:
-    """The settings of the session that `body` asks for, as Consul shows them. Raises HttpError."""
+    """The settings of the session that `body` asks for, as Consul shows them. Raises HttpError if they are invalid."""
     try:
         fields = Fields(json_of(body) if body else None)
         checks = [*fields.listed("Checks"), *fields.listed("NodeChecks")]
@@ -100,7 +103,7 @@ def _check(settings: dict[str, Any], node: str, ttl_min_s: float) -> None:
 
 
 def is_session(item: Item) -> bool:
-    """Whether `item`, a key under `consul/session/`, has the form that a front writes. Other keys there are ignored."""
+    """Whether `item`, a key under `consul/session/`, holds a session's settings. Other keys there are ignored."""
     match item.value:
         case {"Node": str(), "LockDelay": int(), "Behavior": str()}:
             return True
@@ -109,7 +112,8 @@ def is_session(item: Item) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The result of one step of ending a session."""
+    """The result of one of the transactions that end a session. `delay_lease` is the lease that times the lock delay of
+    the keys that it has released."""
 
     is_last: bool
     delay_lease: int | None
@@ -120,8 +124,8 @@ class Sessions:
 
     def __init__(self, db: Client) -> None:
         self._db = db
-        # When each session ended for which the cluster had no lease left to time its lock delay. We time it here
-        # instead.
+        # A lock delay is normally timed by a lease. If the cluster had no lease left, this records when the session
+        # ended, so that this process can time the delay itself.
         self._ended_at: dict[str, float] = {}
 
     async def create(self, settings: dict[str, Any]) -> str:
@@ -136,7 +140,7 @@ class Sessions:
         return session
 
     async def renew(self, session: str) -> Item | None:
-        """Give `session` its full time again, and return its item. Returns None if it has ended."""
+        """Restart the TTL of `session`, and return its item. Returns None if it has ended."""
         alive, item = await asyncio.gather(self._db.get(ALIVE + session), self._db.get(SESSION + session))
         if alive is not None and (alive.value is None or await self._keep_alive(alive)):
             return item

@@ -1,6 +1,6 @@
 """Writes and transactions. A PUT or DELETE of one key is a transaction with one operation.
 
-The front reads the keys, decides what Consul would do, and commits on the condition that nothing it read has changed.
+This module reads the keys, decides what Consul would do, and commits on the condition that nothing it read has changed.
 After a conflict it starts again (`Client.transaction`).
 
 Invariants:
@@ -216,7 +216,8 @@ VERBS: Final[dict[str, Verb]] = {
 
 
 async def _admit(entries: Entries, op: Operation) -> list[Entry]:
-    """The checks that Consul makes on all operations before it runs any."""
+    """Raise Refused if `op` lacks a key that it needs, or locks a key during its lock delay. Consul checks this for all
+    operations before it runs any."""
     if not op.key and op.verb != "delete-tree":
         raise Refused("Must provide key")
     if op.verb == "lock" and await entries.tx.item(delay_of(op.key)) is not None:
@@ -232,7 +233,8 @@ async def _apply(entries: Entries, op: Operation) -> list[Entry]:
 
 
 async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry] | RolledBack:
-    """Run the `operations`, and return their results. Raises TooLarge."""
+    """Run the `operations`, and return their results, or a RolledBack if any has failed. Raises TooLarge if the results
+    exceed RESULTS_MAX entries or RESULT_BYTES_MAX."""
     await asyncio.gather(*(tx.item(KV + key) for key in {op.key for op in operations}))  # prefetch all keys at once
     entries = Entries(tx)
     results: list[Entry] = []
@@ -261,14 +263,15 @@ def _committed(entry: Entry, rev: int) -> Entry:
 
 
 class Transactions:
-    """Runs the transactions of one front."""
+    """Runs Consul's writes and transactions as ddb transactions."""
 
     def __init__(self, db: Client) -> None:
         self._db = db
         self._queues: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self, operations: Sequence[Operation]) -> list[Entry]:
-        """Run the `operations` atomically, and return their results. Raises RolledBack or a DdbError."""
+        """Run the `operations` atomically, and return their results. Raises RolledBack if an operation fails, and a
+        DdbError if the cluster does."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + self._db.timeout_s
         keys = {op.key for op in operations if op.verb in WRITES}
@@ -287,7 +290,8 @@ class Transactions:
         return [_committed(entry, tx.commit_rev) for entry in outcome]
 
     async def delete_tree(self, prefix: str) -> None:
-        """Delete all keys with `prefix`, without reading them. If they are too many for one step, take several."""
+        """Delete all keys with `prefix`, without reading them. This is atomic, unless they are too many for one
+        transaction."""
         try:
             await self._db.txn(then={"op": "delete_range", "prefix": KV + prefix})
         except TooLarge:
@@ -295,8 +299,8 @@ class Transactions:
 
     @contextlib.asynccontextmanager
     async def _locked(self, keys: set[str], deadline: float) -> AsyncIterator[None]:
-        """Hold a local lock for each of `keys`, so that this front's writes to one key run one at a time. Otherwise the
-        optimistic transactions would keep conflicting, and some would starve."""
+        """Hold a local lock for each of `keys`, so that this process's writes to one key run one at a time. Otherwise
+        the optimistic transactions would keep conflicting, and some would starve."""
         async with contextlib.AsyncExitStack() as queues:
             try:
                 async with asyncio.timeout_at(deadline):
