@@ -54,17 +54,20 @@ class Timing:
 class Bounds:
     """The limits of queues and messages. A request that finds a queue full fails with `overloaded`."""
 
-    # The limit for the batches in one message to a follower, and for the entries in one batch.
+    # The most bytes of entries in one batch, and of batches in one message to a follower. A larger entry or batch goes
+    # alone.
     append_bytes_max: int = 1 << 20
-    # How many bytes of committed batches Raft hands out at once. One turn of the loop may have no time to apply more.
+    # How many bytes of committed batches Raft hands out at once. Applying more in one step could hold up the event
+    # loop.
     apply_bytes_max: int = 16 << 10
     appends_in_flight_max: int = 4  # how many unacknowledged messages the leader may send to one follower
     # How many uncommitted batches the leader may have. At this limit, new writes gather in the next batch.
     batches_in_flight_max: int = 2
-    # The limit for the work of applying one batch, where a put costs 1. A single entry may exceed it.
+    # A batch takes no more writes once the estimated work of applying it reaches this. A plain put counts as 1.
     batch_cost_max: int = 4096
     writes_waiting_max: int = 100_000
-    # The total size of the waiting writes, encoded. Their decoded commands take about as much memory again.
+    # New writes are refused once the queued ones take this many bytes, encoded. Their decoded commands take about as
+    # much memory again.
     writes_waiting_bytes_max: int = 64 << 20
     reads_waiting_max: int = 100_000
     snapshot_chunk_bytes: int = 256 << 10
@@ -72,7 +75,7 @@ class Bounds:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointPolicy:
-    """When a node writes a checkpoint, and how much of the past it keeps.
+    """When a node writes a checkpoint, and how much log and history it keeps.
 
     A checkpoint is due once the log has grown by `entries` or by `bytes`. Afterwards the log still keeps the
     `retain_entries` entries before the checkpoint, for followers that lag a little. The history for watches keeps as
@@ -97,7 +100,7 @@ class NodeSettings:
     host: str = "127.0.0.1"
     port: int = 8050
     advertise: str | None = None
-    allow_hosts: tuple[str, ...] = ()  # other names that HTTP requests may give as Host
+    allow_hosts: tuple[str, ...] = ()  # other names that HTTP requests may give in their Host header
     name: str | None = None
     election: str = "bully"
     expect: int = 1
@@ -258,7 +261,7 @@ def end_on_signals(end: Callable[..., object]) -> None:
     """Call `end` on SIGTERM and SIGINT, and ignore the signals that would kill a server by accident.
 
     SIGINT is handled even if the process inherited it as ignored, as a background job of a shell script does. The
-    accidents are SIGHUP from a terminal that closes, and SIGUSR1 or SIGUSR2 from tools that rotate logs.
+    accidental signals are SIGHUP from a terminal that closes, and SIGUSR1 or SIGUSR2 from tools that rotate logs.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)

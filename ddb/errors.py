@@ -74,14 +74,14 @@ class Timeout(DdbError, TimeoutError):
 
 
 class Overloaded(DdbError):
-    """A queue is full, and nothing was done."""
+    """The server is too busy, for example because a queue is full. Nothing was done."""
 
     code = "overloaded"
     retry = True
 
 
 class ReadOnly(DdbError):
-    """The disk is full. Reads still work."""
+    """A disk is full, or a file can't be written for another reason. Reads still work."""
 
     code = "read_only"
 
@@ -132,7 +132,7 @@ class Forbidden(DdbError):
 
 
 class ShuttingDown(DdbError):
-    """The node is leaving; ask another."""
+    """The node does not serve this request, for example because it is leaving or its disk has stalled. Ask another."""
 
     code = "shutting_down"
     retry = True
@@ -219,7 +219,7 @@ class CorruptLog(StartupError):
 
 
 class CorruptStore(StartupError):
-    """The snapshot file is damaged: a checksum is wrong."""
+    """The snapshot file is damaged, for example because a checksum is wrong, or it does not fit the log."""
 
     code = "corrupt_store"
 
@@ -233,7 +233,7 @@ class Fatal(Exception):
 
 
 class Removed(Fatal):
-    """An administrator has removed this node from its cluster, so restarting it won't help."""
+    """An administrator has removed this node, or a new cluster has replaced its cluster. Restarting it won't help."""
 
 
 class Superseded(Fatal):

@@ -59,7 +59,7 @@ class Node:
         self._logged_role: object = None
         with ExitStack() as opened:
             opened.callback(self.loop.close)
-            # The port comes first, because the name and the address of a node depend on it.
+            # Open the port before the engine, because the node's default name and address contain the port number.
             self.identity, self.server = _open_directory_and_port(settings, self.system, opened)
             first_call_id = self.system.rng.getrandbits(48)
             self.engine = self._open_engine(settings, opened)
@@ -163,19 +163,20 @@ class Node:
     # --- run ----------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Serve until `leave`, or until something fatal is raised."""
+        """Run the event loop, until the shutdown that `leave` begins is complete, or until a fatal error is raised."""
         self.loop.run()
         log.info("%r: left", self)
 
     def _flush(self) -> None:
-        """The end of each turn of the loop: send, save, apply and answer."""
+        """Send messages, save new entries, apply committed ones, and answer clients. This runs at the end of each
+        iteration of the event loop, so all requests of that iteration share the work."""
         replica = self.engine.replica
         replica.flush(self.loop.now())
         # Some requests waited for earlier ones on their connection, which the flush may have answered.
         if self.service.begin_waiting():
             replica.flush(self.loop.now())
         if replica.has_more:
-            self.loop.post(lambda: None)  # makes the loop take another turn at once, instead of sleeping
+            self.loop.post(lambda: None)  # makes the event loop run again at once, instead of sleeping
         self.service.watchers.turn()
 
     def _tick(self) -> None:
@@ -215,7 +216,7 @@ class Node:
         return self.cluster.departure.has_begun
 
     def leave(self) -> None:
-        """Begin to leave (cluster/departure.py). `run` returns when that is done."""
+        """Begin a graceful shutdown (cluster/departure.py). `run` returns when that is done."""
         if not self.is_leaving:
             log.info("%r: leaving", self)
             self.server.stop_accepting()
@@ -288,11 +289,11 @@ def main(arguments: list[str] | None = None) -> int:
                 node = Node(settings)
                 if asked_to_leave:
                     node.loop.post(node.leave)
-                node.service.health.begin()  # samples for the live page, which simulated nodes don't have
+                node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this
                 if parent.exists():
                     node.report_readiness(settings.expect)
                 gc.collect()
-                gc.freeze()  # the objects of the start live as long as the node, so the collector may skip them
+                gc.freeze()  # objects created so far live as long as the node, so the collector may skip them
                 node.run()
                 return 0
             except Superseded as error:

@@ -45,7 +45,9 @@ NOT_SECURED: Final = (
 )
 NODES_MAX: Final = 1000
 NAME_CHARACTERS_MAX: Final = 128
-GONE_AFTER_TTLS: Final = 20  # a node that has been silent for this many ttl counts as stopped, and not just paused
+# A node that has been silent for this many times --ttl counts as stopped, and not just paused. Only then may a restored
+# cluster replace that node's cluster.
+GONE_AFTER_TTLS: Final = 20
 FOUNDER_WARNING_EVERY_S: Final = 10.0
 SECOND_CLUSTER_WARNING_S: Final = 60.0  # how long replies carry a warning after a node of another cluster was refused
 
@@ -113,7 +115,7 @@ class Registry:
         responder.reply(wire.encode({"ok": True, **operation(request)}))
 
     def tick(self) -> None:
-        """Forget the nodes that have been silent for the ttl."""
+        """Drop the nodes from the list that have not registered again within --ttl seconds."""
         now = self._now()
         self._silent = {n.id: n for n in self._silent.values() if now - n.given_at < GONE_AFTER_TTLS * self._ttl_s}
         for node in [node for node in self.nodes.values() if now - node.given_at >= self._ttl_s]:
@@ -148,7 +150,7 @@ class Registry:
             try:
                 self._bootstrap.has_registered(cluster, replaces)
             except WrongCluster as error:
-                # The field `replaced` marks a node of a former cluster. That is no second cluster to warn of.
+                # If the error has a field (`replaced`), the node's cluster was replaced on purpose, so don't warn.
                 if not error.fields:
                     self._warn_of_second_cluster(node)
                 way_back = f"To serve {cluster}, run `{self.security.consent_command(id)}` on the registry's host."

@@ -27,7 +27,7 @@ from typing import Any, Final, Literal, Unpack
 
 from ddb.config import IS_UNIX, NEEDS_UNIX
 
-if not IS_UNIX:  # before another import fails
+if not IS_UNIX:  # checked first, because the imports below would fail with a less helpful error
     raise ImportError(f"ddb.testing {NEEDS_UNIX}.")
 
 from ddb.client.generated.client import Client, connect
@@ -136,7 +136,7 @@ class Cluster:
         return [node for node in self._healthy() if node is not leader]
 
     def heal(self) -> None:
-        """Heal all nodes, and return when they are back."""
+        """End the faults of all nodes, and return when they are back, as `Node.heal` defines it."""
         self._heal(self.nodes)
 
     def close(self) -> None:
@@ -219,8 +219,8 @@ class Cluster:
 class Node:
     """One node of a `Cluster`.
 
-    Repeating a fault does nothing, and `kill` and `restart` replace any other. Otherwise, a second fault raises
-    BadRequest.
+    A node has one fault at a time: killed, frozen or isolated. Repeating its present fault does nothing, and `kill` and
+    `restart` always work. Any other second fault raises BadRequest.
     """
 
     def __init__(self, cluster: Cluster, child: Child, settings: local_cluster.Settings) -> None:

@@ -23,14 +23,18 @@ from typing import Any, Final
 
 from ddb.errors import BadFrame, BadRequest, DdbError, TooLarge
 
-DEPTH_MAX: Final = 128  # how deeply arrays and objects may be nested
+# A request is refused if its arrays and objects are nested more deeply than this.
+DEPTH_MAX: Final = 128
 WRAPPING_LEVELS: Final = 8  # how many more levels of nesting a log entry may add around a client's value
-DIGITS_MAX: Final = 4300  # the most digits in an integer; Python's default, which each server sets when it starts
+# A request is refused if an integer in it has more digits than this. It is Python's default limit, which each server
+# sets explicitly when it starts.
+DIGITS_MAX: Final = 4300
 SHORT_STRING: Final = 64  # for strings of up to this many characters, the standard encoder is the fastest
 
 VALUES_MAX: Final = 250_000
-"""The most values in one message, estimated by counting `,`, `:`, `[` and `{` outside of strings. A node can do nothing
-else while it decodes and encodes them, which takes up to a third of a second on a busy machine."""
+"""A request with more JSON values than this is refused as too large. Their number is estimated by counting `,`, `:`,
+`[` and `{` outside of strings. A node can do nothing else while it decodes and encodes them, which takes up to a third
+of a second on a busy machine."""
 
 SHORT_INPUT_BYTES: Final = 4096  # input up to this size is probably a single frame, so `feed` tries that first
 
@@ -80,7 +84,7 @@ _scan = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse_constant).s
 def decode(payload: bytes) -> dict[str, Any]:
     """The JSON object in `payload`, checked as docs/protocol.md demands of a request.
 
-    Raises BadRequest with a message that says what is wrong.
+    Raises BadRequest with a message that says what is wrong, or TooLarge if there are more than VALUES_MAX values.
     """
     value = decode_value(payload)
     if type(value) is not dict:
@@ -89,7 +93,7 @@ def decode(payload: bytes) -> dict[str, Any]:
 
 
 def decode_value(payload: bytes) -> Any:
-    """Any JSON value, under the same rules as `decode`. Raises BadRequest, or TooLarge."""
+    """Like `decode`, with the same checks and errors, but `payload` may be any JSON value, and not only an object."""
     size = len(payload)
     if size > VALUES_MAX:
         _check_count(payload)

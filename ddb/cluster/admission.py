@@ -4,7 +4,8 @@ The other node is admitted only if it:
 - holds the certificate of the machine that it claims to be,
 - wanted to reach this node, and not one that had this address before,
 - belongs to this cluster or to none, and was not removed,
-- runs a compatible version (upgrades.py), and has its member's latest data (incarnations.py).
+- runs a compatible version (upgrades.py), and does not run on a copy or an old backup of a member's data
+  (incarnations.py).
 
 Invariant: no message of a node is processed before it has passed all these checks. A node sends messages only on
 connections that it opened itself, and each of those begins with its introduction (net/peers.py).
@@ -35,8 +36,8 @@ Introduction = dict[str, Any]
 
 
 class Admission:
-    """Checks the introductions that one node receives. `disconnect(peer)` tells the rest of the node that a peer is
-    gone."""
+    """Decides whether to accept each other node that connects and introduces itself. `disconnect(peer)` tells the rest
+    of the node that a peer is gone."""
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class Admission:
         self._incarnations = incarnations
         self._disconnect = disconnect
         self._now = now
-        self._removed_by_voter: dict[str, Sequence[str]] = {}  # the removals that each voter knows of
+        self._removed_by_voter: dict[str, Sequence[str]] = {}  # by voter: the removed nodes that it has reported
 
     def admit(self, introduction: Introduction, responder: Responder) -> None:
         """Handle the operation `peer`. If the other node is admitted, its connection carries its messages from now
@@ -140,7 +141,7 @@ class Admission:
         return 2 * len(vouching) > len(voters)
 
     def _check_version(self, introduction: Introduction) -> None:
-        """Raise BadRequest if the version of the other node does not fit the cluster."""
+        """Raise BadRequest if the other node's version of ddb is too old or too new for the cluster's feature level."""
         id = introduction["id"]
         name = introduction["name"]
         if upgrades.is_without_levels(introduction):

@@ -20,13 +20,14 @@ from ddb.replication import Sending
 log = logging.getLogger("ddb.node")
 
 CAUGHT_UP_ENTRIES: Final = 1000  # a member that lacks at most this many of the leader's entries counts as caught up
-# The leader waits this long before it takes the vote of a leaving member. If the whole cluster is being stopped, the
+# The leader waits this long before it demotes a voter that is shutting down. If the whole cluster is being stopped, the
 # leader gets its own signal meanwhile, and the voters stay as they are.
 STOP_TOGETHER_S: Final = 0.2
 
 
 def timeouts_for(settings: NodeSettings) -> Timeouts:
-    """The timeouts of a node with these `settings`."""
+    """How long a leader with these `settings` lets a member be silent before it acts. Slower heartbeats lengthen the
+    short timeouts."""
     heartbeat_s = settings.timing.heartbeat_s
     return Timeouts(
         unsure_after_s=max(0.5, 3 * heartbeat_s),
@@ -36,8 +37,8 @@ def timeouts_for(settings: NodeSettings) -> Timeouts:
 
 
 class Autopilot:
-    """Every member tracks who is connected and who is leaving, because it may be the next leader. Only the leader
-    acts."""
+    """Proposes changes of membership, and chooses the next leader. Only the leader does that, but every member tracks
+    who is connected and who is leaving, because it may lead next."""
 
     def __init__(
         self,

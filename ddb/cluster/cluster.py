@@ -51,7 +51,7 @@ class Application:
     """The functions through which the cluster reaches whatever runs on it."""
 
     deliver: Callable[[Any], None]
-    """Takes a message of a peer that is not about membership."""
+    """Handles each message from a peer, except those about membership (`Newcomer` and `Leaving`)."""
     connected: Callable[[str], None]
     """A connection to this peer is open."""
     disconnected: Callable[[str], None]
@@ -65,7 +65,8 @@ class Application:
     ensure_administrator: Callable[[str, float], bool]
     """Takes a token's hash and a deadline. Returns whether a user has that token, and if not, proposes to add one."""
     propose_config: Callable[[Configuration, float], None]
-    """Takes a configuration and a deadline, and proposes the configuration."""
+    """Takes a configuration and a deadline. The leader appends the configuration to its log, without waiting for the
+    commit."""
 
 
 class Cluster:
@@ -135,7 +136,7 @@ class Cluster:
         self._on_config(self._state.raft.config)
 
     def leave(self) -> None:
-        """Begin to leave. The loop stops when that is done."""
+        """Unregister, and begin a graceful shutdown (departure.py). The event loop stops when that is done."""
         self.contacts.unregister()
         self.departure.begin()
 
@@ -148,11 +149,12 @@ class Cluster:
 
     def may_take_part(self, now: float) -> bool:
         """Whether this node may vote and serve. It may not if it runs on a copy or an old backup of a member's data.
-        Raises Fatal or Removed if the node has to end."""
+        Raises Fatal or Removed if the others have refused it for too long."""
         return self._incarnations.may_take_part(now)
 
     def tick(self, now: float) -> None:
-        """Act on a new configuration, and work towards the next one."""
+        """Act on a changed configuration, and go on founding or leaving the cluster. A leader also proposes the next
+        change of membership, and a follower reports nodes that want to join."""
         config = self._state.raft.config
         if config is not self._config:
             self._on_config(config)

@@ -22,13 +22,16 @@ from ddb.protocol.messages import Contact, Newcomer
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.joining import REGISTRY
 
-NEWCOMER_S: Final = 1.0  # a report of a newcomer expires after this time; followers repeat it ten times a second
+# The leader forgets a node that wants to join if no follower has reported it for this long. Followers repeat their
+# reports ten times a second.
+NEWCOMER_S: Final = 1.0
 TOO_OLD_S: Final = 2.0  # a node of version 4.0.0 counts as gone when it has not introduced itself for so long
 TOO_OLD_MAX: Final = 100  # at most this many nodes of version 4.0.0 are remembered
 
 
 class Contacts:
-    """The contacts of one node. `registry` is the address of its registry, if it has one."""
+    """The addresses that this node knows, and its choice of the nodes to connect to. `registry` is the address of its
+    registry, if it has one."""
 
     def __init__(
         self,
@@ -130,7 +133,7 @@ class Contacts:
         return len(self._listed) if self._listed_cluster is None else 0
 
     def _on_listed(self, contacts: dict[str, Contact], cluster: str | None) -> None:
-        """The registry has listed its nodes."""
+        """Record the registry's latest list of nodes, and connect to those that this node needs."""
         self._listed = contacts
         self._listed_cluster = cluster
         for contact in contacts.values():
@@ -164,7 +167,8 @@ class Contacts:
                 self._peers.send(Newcomer(raft.id, raft.leader, id, contact.name, contact.address))
 
     def on_newcomer(self, message: Newcomer) -> None:
-        """A follower reports a newcomer, so connect to it. Raises BadRequest if the newcomer's address is malformed."""
+        """A follower reports a node that wants to join, so connect to that node. Raises BadRequest if the newcomer's
+        address is malformed."""
         wire.parse_address(message.address)
         contact = Contact(message.id, message.name, message.address, self._now())
         self._newcomers[contact.id] = contact
@@ -172,7 +176,7 @@ class Contacts:
         self.connect()
 
     def expire_newcomers(self, now: float) -> None:
-        """Forget the newcomers that no follower has reported lately."""
+        """Forget the nodes that want to join, if no follower has reported them for NEWCOMER_S."""
         self._newcomers = {
             id: contact for id, contact in self._newcomers.items() if now - contact.given_at < NEWCOMER_S
         }
@@ -190,7 +194,7 @@ class Contacts:
         return is_new
 
     def unblock(self, id: str) -> None:
-        """The node `id` has a newer version now."""
+        """Allow connections to the node `id` again, because it no longer runs version 4.0.0."""
         self._too_old.pop(id, None)
 
     def _recently_too_old(self) -> dict[str, tuple[str, float]]:

@@ -19,8 +19,8 @@ from ddb.protocol.messages import Leaving, Message
 from ddb.replica.replica_state import ReplicaState
 
 APPLY_S: Final = 5.0  # the longest that a leaving leader waits for a successor to apply the log
-STAY_S: Final = 2.0  # the longest that a node waits until the others can do without it
-DRAIN_S: Final = 2.0  # the longest that a node waits until its open requests are answered
+STAY_S: Final = 2.0  # the longest that a leaving node waits to hand over, and for the leader's permission to stop
+DRAIN_S: Final = 2.0  # the longest that a leaving node waits until its open requests are answered
 LINGER_S: Final = 0.2  # a last pause, in which the other nodes can notice that this one is leaving
 
 
@@ -53,7 +53,7 @@ class Departure:
         return self._steps is not None
 
     def begin(self) -> None:
-        """Begin to leave. The loop stops when that is done."""
+        """Begin the graceful shutdown, which `tick` continues. The event loop stops when that is done."""
         self._steps = self._leave()
         self.announce()
         self.tick()
@@ -83,7 +83,7 @@ class Departure:
         self._loop.stop()
 
     def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> Iterator[None]:
-        """Yield once for each tick, as long as `condition` holds."""
+        """Yield once for each tick, as long as `condition` holds, but for at most `timeout_s`."""
         deadline = self._now() + timeout_s
         while self._now() < deadline and condition():
             yield
@@ -95,8 +95,9 @@ class Departure:
         return successor is not None and not self._state.raft.progress[successor.id].has_applied
 
     def _is_needed(self, since_s: float) -> bool:
-        """Whether this node should stay a little longer, because it still leads, or the leader has not released it yet.
-        If it leads, this also starts the transfer of the leadership. The node has waited in this step for `since_s`."""
+        """Whether this node should stay a little longer, because it still leads, or the leader has not yet allowed it
+        to stop. If it leads, this also starts the transfer of the leadership. The node has waited in this step for
+        `since_s`."""
         raft = self._state.raft
         autopilot = self._autopilot
         others = set(self._reached_members()).intersection(raft.config.voters)

@@ -77,7 +77,8 @@ class Founder:
             self._found(self._new_id(), [])
 
     def tick(self, now: float) -> None:
-        """Ask the registry as long as this node has no cluster. Finish founding once it has one."""
+        """While this node has no cluster, ask the registry whether it may found one. Once it has founded one, do the
+        remaining steps (`_finish`)."""
         if self._identity.cluster_id is None and now >= self._ask_at:
             self._ask_registry(now)
         founding = self._data.identity.founding
@@ -136,8 +137,8 @@ class Founder:
         return bool(config.members) and config.cluster == self._identity.cluster_id
 
     def _finish(self, admin: str | None, now: float) -> None:
-        """Do the next of the last steps: add the administrator whose token has the hash `admin`, repeat the removals
-        that a restored backup lacks, and clear `founding` in identity.json."""
+        """Complete the founding, one step per call: add the administrator whose token has the hash `admin`, remove
+        again the members that were removed after a restored backup was made, and clear `founding` in identity.json."""
         deadline = now + FINISH_TIMEOUT_S
         self._finish_at = deadline
         if admin is not None and not self._ensure_administrator(admin, deadline):
@@ -155,6 +156,7 @@ class Founder:
                 log.warning("%s", error.message)
 
     def _missing_removals(self) -> list[str]:
-        """The removals that only the registry knows of, because the backup is older than they are."""
+        """The removed nodes and machines that only the registry knows of, because this cluster was restored from a
+        backup that is older than their removal."""
         known = self._discovery.removed if self._discovery is not None else ()
         return sorted(set(known).difference(self._raft.config.removed))

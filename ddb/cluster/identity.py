@@ -55,8 +55,8 @@ class NodeIdentity:
 
 
 def load_certificate(settings: NodeSettings, data: DataDirectory, disk: Disk) -> tuple[Certificate | None, list[str]]:
-    """This node's certificate, and warnings about it. With a join code, the registry issues one. Raises
-    StartupError."""
+    """This node's certificate, and warnings about it. With a join code, the registry issues one. Raises StartupError if
+    that fails, or if the certificate is damaged or does not cover the advertised host."""
     if not settings.join and not disk.exists(data.path / CERTIFICATE):
         return None, []
     # Resolve the host first, so that a mistake in it does not use up the join code.

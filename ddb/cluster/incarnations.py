@@ -42,14 +42,16 @@ from ddb.storage.data_directory import is_start, lacks
 log = logging.getLogger(__name__)
 
 ALONE_S: Final = 1.0  # how long a sole voter waits at its start, in case others report that its data is outdated
-GIVE_IN_S: Final = 3.0  # after this long without a leader, a node accepts an outdated member that has one
-OUTDATED_S: Final = 1.0  # an outdated node counts as gone when it has not introduced itself for so long
+# Once a node has had no leader for this long, it accepts a member with outdated data if that member has a leader.
+GIVE_IN_S: Final = 3.0
+# The warning about a member with outdated data ends once that member has not tried to connect for this long.
+OUTDATED_S: Final = 1.0
 COPY_REMEMBERED_S: Final = 300.0  # how long a copy of a running member's data stays refused
 COPIES_MAX: Final = 100  # at most this many refused copies are remembered
 
 
 class _Copy(NamedTuple):
-    """An incarnation that was refused, because it has a copy of the data of a running `member`."""
+    """A node that was refused, because it runs on a copy of the data of a running `member`."""
 
     member: str
     refused_at: float
@@ -89,17 +91,17 @@ class Incarnations:
         self._has_taken_part = False  # whether this node has heard a leader, or led a majority, since it started
         self._refusal = ""  # why this node was last refused; the error says so if the node gives up
         self._give_up_at: float | None = None
-        self._copies: dict[str, _Copy] = {}  # by incarnation
+        self._copies: dict[str, _Copy] = {}  # by the id of the refused node's start (its incarnation)
         self._outdated_members: dict[str, tuple[str, float]] = {}  # by id: the name, and when it was last refused
 
     def start(self) -> None:
-        """Keep out of the cluster if an earlier incarnation learnt that the data here is outdated."""
+        """Keep out of the cluster if this node learnt before its restart that its data is outdated."""
         if self._data.identity.missing is not None:
             self._on_outdated(self._data.identity.missing, dispensable=False)
 
     def introduction(self, to: str) -> dict[str, Any]:
-        """The fields of an introduction to the member `to` that concern incarnations: this node's own starts, and the
-        last start of `to` that this node has seen."""
+        """The fields of an introduction that let the member `to` detect outdated data. They include the ids of this
+        node's latest process starts, and of the last start of `to` that this node has seen."""
         saved = self._data.identity
         seen, _ = saved.seen.get(to, (None, None))
         return {
@@ -120,8 +122,9 @@ class Incarnations:
     # --- the others -----------------------------------------------------------------------------------------------
 
     def check(self, introduction: dict[str, Any]) -> None:
-        """Raise Outdated or IdentityInUse if the node that introduces itself must not speak for the member that it
-        names."""
+        """Raise Outdated if the node that introduces itself runs on old data of a member, and IdentityInUse if it runs
+        on a copy of a connected member's data. Also notice if the introduction shows that this node's own data is
+        outdated."""
         id = introduction["id"]
         starts = introduction.get("starts", ())
         if type(starts) not in (list, tuple) or not all(map(is_start, starts)):
@@ -132,9 +135,10 @@ class Incarnations:
             is_duplicate = other is not None and other.address != introduction["address"]
             self._check_not_outdated(introduction, starts, is_duplicate)
             self._check_not_copied(introduction, starts, is_duplicate)
-        # `double` says that some member has refused the other node as a duplicate. This node can't always see that for
-        # itself: it may have restarted, and not have met the twin yet. The check comes after those above, so that a
-        # node that does see both twins always answers IdentityInUse, from which `double` is derived.
+        # `double` says that some member has refused the other node because a second node runs with the same id. This
+        # node can't always see that for itself: it may have restarted, and not have met the second node yet. The check
+        # comes after those above, so that a node that does see both always answers IdentityInUse, from which `double`
+        # is derived.
         if introduction.get("double") is True:
             raise BadRequest("Another member says that two nodes run with this identity.")
         seen = introduction.get("seen")
@@ -215,8 +219,8 @@ class Incarnations:
         self._copies = {incarnation: copy for incarnation, copy in self._copies.items() if copy.member != id}
 
     def remember_members(self) -> None:
-        """Save the latest incarnation of each member that has introduced itself. This must happen before any message of
-        that incarnation counts, or a later return of older data would go unnoticed."""
+        """Save the id of the latest process start of each member that has introduced itself. This must happen before
+        any message from that process counts, or a later return of older data would go unnoticed."""
         members = {member.id for member in self._state.raft.config.members}
         if not members:
             return
@@ -238,7 +242,8 @@ class Incarnations:
     # --- this node ------------------------------------------------------------------------------------------------
 
     def refused(self, id: str, reply: dict[str, Any]) -> None:
-        """The member `id` has refused this node's introduction with `reply`. Raises Superseded."""
+        """The member `id` has refused this node's introduction with `reply`. Raises Superseded if this node's data is
+        outdated, and a leader has a majority without this node."""
         code = reply.get("error")
         missing = reply.get("start")
         if code == Outdated.code and is_start(missing) and self._believes(id):
@@ -266,8 +271,9 @@ class Incarnations:
         return any(reply.get("error") == IdentityInUse.code for id, reply in refusals.items() if id != but)
 
     def _on_outdated(self, missing: str, dispensable: bool) -> None:
-        """Act on the news that this node's data is from before its incarnation `missing`. If the node is `dispensable`,
-        a leader has a majority without it. This then raises Superseded, so that the data is set aside."""
+        """Act on the news that this node's data is older than its process start with the id `missing`. If the node is
+        `dispensable`, a leader has a majority without it. This then raises Superseded, so that the data is set
+        aside."""
         why = f"The data in {self._data.path} is a copy or a backup: it knows nothing of this node's start {missing}."
         if self._accept_outdated:
             log.warning("%s The node takes part all the same, as --accept-outdated says.", why)
@@ -284,8 +290,9 @@ class Incarnations:
             self._data.change(missing=missing)
 
     def may_take_part(self, now: float) -> bool:
-        """Whether this node may act as its member. To be called at each tick. Raises Fatal and Removed when the node
-        was refused for too long."""
+        """Whether this node may vote and serve. It may not if its data is outdated, if another node has its id, or
+        while it waits after a start as the sole voter (`_may_be_alone`). Call this at each tick. Raises Fatal and
+        Removed when the node was refused for too long."""
         is_duplicate = self._is_duplicate()
         if not self._has_taken_part and not self._is_outdated and not is_duplicate:
             self._has_taken_part = self._led_by() is not None

@@ -20,12 +20,16 @@ from ddb.replica.replica_state import ReplicaState
 log = logging.getLogger("ddb.node")
 
 CHECK_EVERY_S: Final = 0.01
-SEARCH_S: Final = 1.0  # a member that was not reached in this time counts as down
-PROMOTION_S: Final = 2.0  # the longest that a serving node delays its report until learners have become voters
+# If a majority of the voters has not been reached this long after the start, the node reports that it waits for them.
+SEARCH_S: Final = 1.0
+# A node that already serves clients delays its "started" message by at most this long, so that new members can become
+# voters first.
+PROMOTION_S: Final = 2.0
 
 
 class Readiness:
-    """Logs one line when the start is over. `can_answer` says whether this node could answer a linearizable read."""
+    """Logs the line that `ddb.start_node` waits for, once this node serves clients or waits for other nodes.
+    `can_answer` says whether this node could answer a linearizable read."""
 
     def __init__(
         self,
@@ -69,7 +73,7 @@ class Readiness:
         return has_all_voters or self._now() - self._serves_since >= PROMOTION_S
 
     def _lacks_founders(self) -> bool:
-        """Whether the registry has no cluster, and fewer nodes than this one expects."""
+        """Whether no cluster exists yet, and fewer nodes have registered than --expect asks for."""
         registered = self._cluster.contacts.registered_founders
         return self._identity.cluster_id is None and 0 < registered < self._expect
 

@@ -19,11 +19,12 @@ from ddb.security.tls import machine_of
 REMOVED: Final = "The node was removed from the cluster."
 END_AFTER_S: Final = 1.0  # a removed node waits this long before it ends, to answer the client that removed it
 REFUSED_TIMEOUT_S: Final = PEER_TIMEOUT_S + 5.0
-"""How long a refused node keeps trying. The connections of a machine that vanished stay open for PEER_TIMEOUT_S."""
+"""How long a node that the members refuse keeps trying before it exits. This exceeds PEER_TIMEOUT_S, for which the
+connections of a vanished machine stay open. Until they close, a node that has moved looks like a copy of itself."""
 
 
 class Removals:
-    """The removals that one node knows of."""
+    """Tracks which members an administrator has removed, disconnects them, and ends this node if it is one of them."""
 
     def __init__(self, identity: NodeIdentity, state: ReplicaState, peers: Peers, loop: Loop) -> None:
         self._identity = identity
@@ -37,8 +38,8 @@ class Removals:
     def ids(self) -> tuple[str, ...]:
         """The nodes and machines that were removed.
 
-        A node that has just started does not know how far its log is committed, so all of it counts. A removed machine
-        that still has its certificate could otherwise pose as the leader.
+        A secured node that has just started does not know how far its log is committed, so it also counts removals that
+        may be uncommitted. A removed machine that still has its certificate could otherwise pose as the leader.
         """
         raft = self._state.raft
         if self._identity.has_certificate and raft.commit < self._last_index_at_start:

@@ -22,7 +22,7 @@ from ddb.protocol.messages import Configuration
 from ddb.util.version import __version__
 
 LEVELS: Final = (1, 3)
-"""The first and the last level that this version knows. A new cluster begins with the last one.
+"""The lowest and the highest feature level that this version knows. A new cluster begins with the highest.
 
 Level 2 came with 5.1.0. Level 3 came with 5.2.0, for a session's write that is applied only after another one
 (state/commands.py)."""
@@ -45,8 +45,8 @@ def mixed_cluster(old_node: str) -> str:
 
 
 def levels_of(introduction: Mapping[str, Any]) -> tuple[int, int]:
-    """The first and the last level that another node knows. Raises BadRequest if its `levels` are missing or
-    malformed."""
+    """The lowest and the highest feature level that another node knows. Raises BadRequest if its `levels` are missing
+    or malformed."""
     match introduction.get("levels"):
         case [int(first), int(last)]:
             return first, last
@@ -54,7 +54,8 @@ def levels_of(introduction: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def check(name: str, levels: tuple[int, int], config: Configuration) -> None:
-    """Raise BadRequest if the node `name`, which knows these `levels`, can't take part in the cluster of `config`."""
+    """Raise BadRequest if the node `name`, which knows the range of feature `levels`, does not know the level of the
+    cluster of `config`."""
     first, last = levels
     if config.members and not first <= config.level <= last:
         raise BadRequest(

@@ -45,9 +45,9 @@ class Timeouts:
 
     unsure_after_s: float = 0.5  # the member may have failed, so no change of the voters relies on it
     dead_after_s: float = 2.0  # the member is shown as dead
-    replace_after_s: float = 30.0  # a voter loses its vote
-    drop_learner_after_s: float = 30.0  # a learner is forgotten
-    second_after_s: float = 10.0  # a spare must be connected this long before it becomes the second voter
+    replace_after_s: float = 30.0  # a voter loses its vote, if enough other voters remain
+    drop_learner_after_s: float = 30.0  # a learner is dropped from the configuration, but may join again
+    second_after_s: float = 10.0  # a learner must be connected this long before it becomes the second voter
 
 
 def next_change(
@@ -131,7 +131,8 @@ def _forget_learner(
 def _change_voters(
     config: Configuration, leader: str, health_by_id: Mapping[str, MemberHealth], timeouts: Timeouts
 ) -> Configuration | None:
-    """Take one step: demote or drop a voter that has failed, or promote a spare to voter."""
+    """The configuration with one voter more or less, or None if no such change is due. It demotes or drops a voter that
+    has failed, or promotes a *spare*, which is a learner that has caught up."""
 
     def is_alive(member: Member) -> bool:
         return _is_alive(health_by_id[member.id], timeouts)
@@ -169,7 +170,7 @@ def _change_voters(
         is_even and len(config.voters) > 2 and not any(_will_catch_up(m, health_by_id[m.id], timeouts) for m in others)
     ):
         # The number is even, and no learner is left to make it odd, for example because the second of two spares died
-        # before its promotion. So demote one voter to a spare, preferably a silent one.
+        # before its promotion. So demote one voter to a learner, preferably a silent one.
         last = max(voters, key=lambda m: (not is_alive(m), m.name, m.id))
         change = config.with_member(replace(last, voter=False))
     else:
@@ -179,13 +180,14 @@ def _change_voters(
 
 
 def _will_catch_up(member: Member, health: MemberHealth, timeouts: Timeouts) -> bool:
-    """Whether `member` is a learner that will soon be able to vote."""
+    """Whether `member` is a learner that may soon be able to vote: it is not leaving, stalled or dead."""
     is_lost = health.leaving or health.stalled or health.silent_s >= timeouts.dead_after_s
     return not member.voter and not is_lost
 
 
 def _demote(config: Configuration, voter: Member, health: MemberHealth) -> Configuration:
-    """`config` with `voter` no longer voting. It becomes a learner if it still runs, and is dropped otherwise."""
+    """`config` with `voter` no longer voting. It becomes a learner if it is leaving or its disk has stalled, and is
+    dropped otherwise."""
     is_running = health.leaving or health.stalled
     return config.with_member(replace(voter, voter=False)) if is_running else _forget(config, voter)
 

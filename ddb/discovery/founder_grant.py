@@ -42,7 +42,8 @@ class Grant:
     founder: str | None = None  # the id of the node that was allowed to found that cluster
     seen: bool = False  # a member has registered, so the cluster exists
     admin: str | None = None  # in a secured cluster: the hash of the first administrator's token
-    open: bool = False  # the registry is secured, but still accepts plain connections until its cluster is, too
+    # The registry is secured, but still accepts plain connections until its cluster is secured, too.
+    open: bool = False
     removed: tuple[str, ...] = ()  # the nodes and machines that were removed from a secured cluster, and are refused
     replaced: tuple[str, ...] = ()  # former clusters that a new one has replaced, for example after `ddb restore`
 
@@ -76,7 +77,7 @@ class GrantFile:
             ) from error
 
     def save(self, grant: Grant) -> None:
-        """Make `grant` durable. Raises ReadOnly."""
+        """Make `grant` durable. Raises ReadOnly if the file can't be written."""
         try:
             replace_durably(self._disk, self.path, wire.encode(asdict(grant)) + b"\n")
         except OSError as error:
@@ -102,7 +103,8 @@ class Bootstrap:
 
     def has_registered(self, cluster: str, replaces: bool = False) -> None:
         """Note that a member of `cluster` has registered. If `replaces` is true, `cluster` takes the place of the
-        cluster that the registry has served so far. Raises WrongCluster or ReadOnly."""
+        cluster that the registry has served so far. Raises WrongCluster if the registry serves another cluster, and
+        ReadOnly if the change can't be saved."""
         grant = self.grant
         if grant.cluster is None or replaces:
             replaced = tuple(one for one in (*grant.replaced, grant.cluster) if one not in (None, cluster))
@@ -128,8 +130,8 @@ class Bootstrap:
         they all become the first voters.
         """
         if self.grant.cluster is None:
-            # Say the registry has lost its file while A and B run a cluster. If a new node C asked first and got the
-            # grant at once, it would found a second cluster. So give A and B time to register.
+            # Say the registry has lost its file while A and B run a cluster. If a new node C asked first and got
+            # permission at once, it would found a second cluster. So give A and B time to register.
             if now < self._may_grant_at:
                 return False
         elif self.grant.seen or self.grant.founder != id:
@@ -146,14 +148,15 @@ class Bootstrap:
     def waits_for_founder(self, registered: Collection[str]) -> bool:
         """Whether the chosen founder has not reported its cluster yet, and is missing from the `registered` nodes.
 
-        The grant never passes to another node. Say A got it, founded the cluster, and was paused before it registered
-        again. If B got the grant now, there would be two clusters once A resumes. Only a person can know that A is gone
-        for good, and says so by removing the registry's file.
+        The permission to found (the *grant*) never passes to another node. Say A got it, founded the cluster, and was
+        paused before it registered again. If B got the grant now, there would be two clusters once A resumes. Only a
+        person can know that A is gone for good, and says so by removing the registry's file.
         """
         return self.grant.cluster is not None and not self.grant.seen and self.grant.founder not in registered
 
     def change(self, **fields: Any) -> None:
-        """Change these fields of the grant, durably. Raises ReadOnly."""
+        """Change these fields of the registry's saved state. If it can't be saved, nothing changes, and this raises
+        ReadOnly."""
         grant = replace(self.grant, **fields)
         self._file.save(grant)
         self.grant = self._saved = grant

@@ -57,7 +57,7 @@ class Discovery:
         self._waiting: list[Callable[[dict[str, Any]], None]] = []  # the callbacks of unanswered requests, oldest first
         self._channel: Connection | None = None  # `None` between a broken connection and the next attempt
         self._timer: Timer | None = None
-        self._logged = ""  # what was logged last, so that it is not repeated
+        self._logged = ""  # the last message logged, so that it is not repeated
         self._logged_reasons: set[str] = set()  # why connections have failed since the node was last registered
         self._was_refused = False  # the registry has refused this node on the present connection
         self._closed = False

@@ -30,7 +30,8 @@ from ddb.security.tls import TlsSocket, machine_of
 
 log = logging.getLogger("ddb.security.secured_registry")  # the registry prints this name
 
-CONSENT_S: Final = 600.0  # how long the operator's consent to serve another cluster is valid
+# After `ddb invite --cluster-of NODE`, that node has this long to register and make the registry serve its cluster.
+CONSENT_S: Final = 600.0
 ID_CHARACTERS_MIN: Final = 36  # the length of a UUID; a shorter string is probably a node's name, given by mistake
 FOR_MACHINES: Final = frozenset({"register", "unregister", "bootstrap"})
 
@@ -52,7 +53,8 @@ class SecuredRegistry:
 
     def begin(self, hosts: list[str]) -> Issuer:
         """Start acting as the cluster's certificate authority. The first start creates the authority's files. `hosts`
-        are the names and addresses at which clients reach this registry. Raises StartupError."""
+        are the names and addresses at which clients reach this registry. Raises StartupError if the authority's files
+        can't be used."""
         directory = self._directory
         is_new = not (directory / AUTHORITY).exists()
         authority = Authority.new() if is_new else None
@@ -97,7 +99,8 @@ class SecuredRegistry:
     # --- who is served ------------------------------------------------------------------------------------------
 
     def admits(self, machine: str) -> bool:
-        """Whether `machine` has a certificate, and was not removed."""
+        """Whether to serve a connection whose certificate names `machine`, which is "" without a certificate. A machine
+        that was removed from the cluster is refused."""
         return machine != "" and machine not in self._bootstrap.grant.removed
 
     def _is_removed(self, id: str) -> bool:
@@ -127,7 +130,8 @@ class SecuredRegistry:
             )
 
     def may_replace(self, id: str, other: str) -> bool:
-        """Whether the node `id` may push the node `other` off the list by registering with the same address."""
+        """Whether the node `id` may push the node `other` off the registry's list by registering with the same
+        address."""
         # In a secured cluster, both must be on one machine. Otherwise any machine could push any node off the list.
         return self._issuer is None or machine_of(id) == machine_of(other)
 

@@ -36,7 +36,8 @@ PIECE_BYTES: Final = 1 << 20
 NUMBER_MAX: Final = (1 << 31) - 1
 KEPT_S: Final = 600.0
 IN_USE_S: Final = 10.0  # once the copy has not been read for this long, another client's backup may replace it
-CONFIRM_S: Final = 30.0  # how long this node may take to catch up with the leader before it makes the copy
+# Before it makes the copy, this node catches up with the leader. The backup fails if that takes longer than this.
+CONFIRM_S: Final = 30.0
 GONE: Final = "This node has no such copy (any more); begin anew with another number."
 
 
@@ -71,8 +72,8 @@ class BackupCopy:
             self.last = json.loads(read_file(self._disk, self._last_backup_path))
 
     def answer(self, request: dict[str, Any], responder: Waiter) -> None:
-        """Reply with the piece of the copy that begins at the request's `offset`. While the copy is still being made,
-        the reply has `"size":null`, and the client asks again."""
+        """Reply with the piece of the snapshot's copy that begins at the request's `offset`. While the copy is still
+        being made, the reply has `"size":null`, and the client asks again."""
         number = request.get("copy", 0)
         offset = wire.optional(request, "offset", 0)
         if {type(number), type(offset)} != {int} or not (0 < number <= NUMBER_MAX and 0 <= offset < 1 << 62):

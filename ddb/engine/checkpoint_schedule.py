@@ -20,13 +20,17 @@ from ddb.protocol.messages import Batch
 from ddb.raft_state import RaftState
 from ddb.store import Store
 
+# The checkpoint of a large file waits for this many bytes of log per byte of that file, within `policy.stretch_max`.
 LOG_BYTES_PER_FILE_BYTE: Final = 4
-# A stretched checkpoint is due when changed rows take this share of the store's memory. The rest is for headers, and
-# for rows that change during the checkpoint.
+# The checkpoint of a large file is postponed only until changed rows take this share of the store's memory. The rest is
+# for the store's headers, and for rows that change during the checkpoint.
 CHANGED_SHARE: Final = 9 / 16
-# This many deleted keys make a checkpoint due, because scans must skip them as long as they are in the file.
+# A checkpoint is due once this many keys were deleted since the last one began, because scans must skip deleted keys as
+# long as they are in the file.
 REMOVED_DUE: Final = 10_000
-REMOVED_DUE_FULL: Final = 1_500  # the limit on a nearly full disk, where each deletion needs a page or two of space
+# With less than NEARLY_FULL_BYTES free, this many deleted keys already make a checkpoint due, because the checkpoint
+# needs a page or two of disk space for each deletion.
+REMOVED_DUE_FULL: Final = 1_500
 NEARLY_FULL_BYTES: Final = 256 << 20
 
 
@@ -63,7 +67,8 @@ class CheckpointSchedule:
         self._is_overdue = True
 
     def measure_file(self) -> None:
-        """Compute the stretch from the file's current size. If the disk has little free space, the stretch is 1."""
+        """Compute the *stretch*, the factor by which a large snapshot file lengthens the interval between checkpoints.
+        If the disk has little free space, the stretch is 1."""
         store = self._store
         policy = self._policy
         file_bytes = store.disk.size(store.handle)
@@ -82,7 +87,8 @@ class CheckpointSchedule:
         growth = max(count / policy.entries, self._log_bytes / policy.bytes)
         if growth < 1:
             return False
-        # Memory limits the stretch. Changed rows take memory, and so does each batch until the log drops it.
+        # A stretched interval ends early if memory runs short. Changed rows take memory, and so does each batch until
+        # the log drops it.
         memory = max(store.changed.bytes / (CHANGED_SHARE * store.memory_bytes), self._batches / policy.entries)
         progress = max(growth / self._stretch, memory)
         self._is_interval_over = progress >= self._share
@@ -90,8 +96,9 @@ class CheckpointSchedule:
 
     @property
     def _share(self) -> float:
-        """The part of the interval to wait for. At the first fully stretched checkpoint, the first of three voters
-        waits for a third, and the second for two thirds."""
+        """The fraction of the checkpoint interval to wait for, normally 1. When the interval first reaches its maximum,
+        the first of three voters waits for a third, and the second for two thirds. From then on, their checkpoints fall
+        at different times."""
         voters = self._raft.config.voters
         if self._is_staggered or self._stretch < self._policy.stretch_max or self._raft.id not in voters:
             return 1.0

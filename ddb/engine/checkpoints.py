@@ -37,11 +37,15 @@ from ddb.store import Store
 
 log = logging.getLogger(__name__)
 
-COUNTS_MAX: Final = 50  # no range count begins while this many background jobs have the snapshot file open
+# A request to count a large range of keys fails with `overloaded` while this many background jobs use the snapshot
+# file.
+COUNTS_MAX: Final = 50
 RETRY_S: Final = 5.0  # the wait before a failed checkpoint is tried again
 FREE_EVERY_S: Final = 1.0  # how often a node with a full disk tries to free space
+# To slow writes down, the leader holds them back for a part of each period of this length (`holds_writes`).
 HOLD_PERIOD_S: Final = 0.05
-# During a checkpoint, writes slow down once this many more keys are deleted, and stop at twice as many.
+# Keys that are deleted while a checkpoint runs, or after one has failed, wait in memory for the next checkpoint. If
+# more than this many are waiting, the leader slows writes down. At twice as many, it pauses them (`holds_writes`).
 REMOVED_HELD: Final = 20_000
 
 Done = Callable[[Any, Exception | None], None]
@@ -96,7 +100,8 @@ class Checkpoints:
         self._begun: _Begun | None = None
         self._waiters: list[tuple[int, Waiter]] = []  # requests for a checkpoint, each with the index it must cover
         self._jobs_using_file = 0  # the number of background jobs that have the file open
-        self._is_replacement_waiting = False  # a new file waits for those jobs to end; no count may begin meanwhile
+        # Whether a new snapshot file waits for those jobs to end. Meanwhile `count` refuses to start another job.
+        self._is_replacement_waiting = False
         if not store.verified:
             self.verify()
 
@@ -118,8 +123,8 @@ class Checkpoints:
 
         While a checkpoint runs, new changes pile up in memory. Up to half of `_waiting_bytes_max`, no write waits.
         Beyond that, writes wait for a growing share of each HOLD_PERIOD_S: half of the time at three quarters, and all
-        the time at the maximum. The number of deleted keys is limited in the same way. After a failed checkpoint, the
-        rows that it did not write count, too.
+        the time at the maximum. Deleted keys slow writes in the same way, from REMOVED_HELD keys to twice as many.
+        After a failed checkpoint, the rows that it did not write count, too.
 
         On a nearly full disk, writes wait as soon as deletions make a checkpoint due, because a larger checkpoint might
         not fit. If that checkpoint fails anyway, writes resume: once most keys are deleted, the rest fits into a small
@@ -146,7 +151,7 @@ class Checkpoints:
 
     @property
     def _waiting_bytes(self) -> int:
-        """The memory of the changes that wait for the next checkpoint."""
+        """The bytes of memory taken by the changes that wait for the next checkpoint."""
         flushing = self._store.flushing
         return self._store.changed.bytes + (flushing.bytes if flushing is not None and self.failure else 0)
 
@@ -225,7 +230,7 @@ class Checkpoints:
         elif isinstance(error, CorruptStore):
             store.abandon_checkpoint(checkpoint)
             self._replica.mark_corrupt(error.message)
-        # A full disk, a lock or a lack of descriptors may be temporary.
+        # A full disk, another program's lock on the file, or a lack of file descriptors may be temporary.
         elif isinstance(error, ReadOnly | StartupError):
             log.error("%r: the checkpoint failed: %s", self._replica, error)
             store.abandon_checkpoint(checkpoint)
@@ -343,13 +348,15 @@ class Checkpoints:
         return True
 
     def count(self, start: str, end: str | None, done: Done) -> None:
-        """Have a worker count the keys that the range has now. Raises Overloaded."""
+        """Have a worker count the keys that are now in the range from `start` to `end`. Raises Overloaded if too many
+        jobs use the snapshot file, or if that file is about to be replaced."""
         if self._jobs_using_file >= COUNTS_MAX or self._is_replacement_waiting:
             raise Overloaded("Large ranges can't be counted here just now; try again in a moment.")
         self.use_file(self._store.counting(start, end), done, self._background)
 
     def verify(self) -> None:
-        """Read the whole file again. If it is damaged, this member marks its data corrupt."""
+        """Have a worker verify the checksums of the whole snapshot file. If it is damaged, this member marks its data
+        corrupt."""
         self.use_file(self._store.verify, self._verified, self._verification)
 
     def _verified(self, _: object, error: Exception | None) -> None:

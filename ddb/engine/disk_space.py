@@ -1,8 +1,8 @@
 """A node keeps working while its disk is full.
 
-It serves reads, and takes only writes that remove data, for which the ballast keeps space (storage/ballast.py). A
-leader hands over to a member that has free space. If there is none, it stays leader. A leader also hands over if its
-checkpoints fail for another reason, for example because another program has locked the snapshot.
+It serves reads, and takes only writes that remove data, for which a file called the *ballast* reserves space
+(storage/ballast.py). A leader hands over to a member that has free space. If there is none, it stays leader. A leader
+also hands over if its checkpoints fail for another reason, for example because another program has locked the snapshot.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from ddb.storage.log import Log
 log = logging.getLogger("ddb.node")
 
 REFILL_EVERY_S: Final = 1.0
-HAND_OVER_EVERY_S: Final = 2.0  # keeps the leadership from circling quickly if several disks are full
+# A leader with a full or failing disk hands over only after it has led for this long. Otherwise the leadership would
+# circle quickly if several disks are full.
+HAND_OVER_EVERY_S: Final = 2.0
 
 
 class DiskSpace:
@@ -47,8 +49,8 @@ class DiskSpace:
         ballast.take()
 
     def check(self, now: float) -> None:
-        """Update which writes the disk has space for. If it is short of space, try to refill the ballast, and to hand
-        over the leadership."""
+        """Update which writes the disk has space for. If it is short of space, try to grow the ballast (the reserve
+        file) back to its full size, and to hand over the leadership."""
         ballast = self._ballast
         checkpoints = self._checkpoints
         state = self._replica.state

@@ -37,7 +37,8 @@ log = logging.getLogger("ddb.node")
 
 
 class Engine:
-    """Opens the data directory `data` of the member called `name`. Raises StartupError, CorruptLog and CorruptStore.
+    """Opens the data directory `data` of the member called `name`. Raises CorruptLog or CorruptStore if the data is
+    damaged, and StartupError if it can't be used for another reason.
 
     Each step of the start registers its files and threads with the ExitStack `opened`, which closes them if a later
     step fails.
@@ -142,9 +143,9 @@ class Engine:
         wall_ms = self._system.wall_ms
         replica = self.replica
         store = self.store
-        background = self._start_worker(opened)  # for work that somebody waits for
+        background = self._start_worker(opened)  # for work that a client or another member waits for
         maintenance = self._start_worker(opened)  # for checkpoints, and for dropping the log
-        verification = self._start_worker(opened)  # for what may take minutes
+        verification = self._start_worker(opened)  # for verifying the snapshot and for backups; may take minutes
 
         self.checkpoints = Checkpoints(
             replica, store, self.history, background, maintenance, self.log.drop_below, settings.policy, verification
@@ -185,7 +186,8 @@ class Engine:
         self.snapshots.disconnected(peer)
 
     def tick(self, now: float) -> None:
-        """Run the timers of all parts. The node calls this regularly."""
+        """Let each part do its timed work, such as heartbeats, lease expiry and checkpoints. The node calls this every
+        `Timing.tick_s`."""
         self.replica.tick(now)
         self.lease_expiry.tick(now)
         self.checkpoints.tick(now)
@@ -199,7 +201,8 @@ class Engine:
         self.replica.reads.expire(now)
 
     def check_disk(self, now: float) -> None:
-        """Notice a disk that is full, slow or stalled. A leader with such a disk hands over."""
+        """Notice a disk that is full, slow or stalled. A leader with such a disk hands the leadership to another
+        member."""
         self._disk_space.check(now)
         state = self.replica.state
         may_hand_over = state.is_leader and state.raft.transfer_to is None
@@ -217,7 +220,8 @@ class Engine:
         return False
 
     def propose_config(self, config: Configuration, deadline: float) -> None:
-        """As the leader, propose `config`, and don't wait for the outcome. Raises what Raft.change raises."""
+        """As the leader, propose `config`, and don't wait for the outcome. Raises NoLeader, Overloaded or BadRequest if
+        `Raft.change` refuses the change."""
         self.replica.writes.change(config, Continuation(deadline), self._now())
 
     def warnings(self) -> Iterator[str]:
@@ -245,7 +249,8 @@ class Engine:
             )
 
     def close(self) -> None:
-        """Finish the saves under way, and close everything, the newest first. May be called twice."""
+        """Finish the saves under way, and close all files and threads in the reverse order of opening. May be called
+        twice."""
         self._opened.close()
 
 

@@ -47,28 +47,35 @@ from ddb.wire import encode, splice
 log = logging.getLogger(__name__)
 
 SESSION_UNUSED_S: Final = 3600.0
-# Idle sessions expire this soon if the cluster or their user is running out of them.
+# If the cluster or a user has nearly reached its limit of open sessions, its sessions expire after being idle for only
+# this long.
 SESSION_UNUSED_CROWDED_S: Final = 60.0
 SESSIONS_EVERY_S: Final = 10.0  # how often the leader looks for idle sessions
 EXPIRED_AT_ONCE_MAX: Final = 1000  # the most leases or sessions that one entry ends
-# The pause between two checks of all deadlines is this long per lease: 2 s for 100,000 leases.
+# Each check for expired leases goes through all leases. So the leader waits this long per lease before the next check:
+# 2 s for 100,000 leases.
 CHECK_PAUSE_PER_LEASE_S: Final = 2e-5
 
-OVERDUE_SHARE: Final = 0.4  # a lease is overdue after this share of its ttl; a live owner renews after a third
+# A lease is *overdue* after this share of its ttl without a keepalive. The leader then logs when it will end, so that
+# the next leader does not give it a full ttl again. A live owner renews sooner, after a third of the ttl.
+OVERDUE_SHARE: Final = 0.4
 OVERDUE_MIN_S: Final = 1.0  # no lease is overdue sooner, because a busy owner's keepalive may be a little late
 NOTICE_S: Final = 1.0  # the time that a leader may need to take office, find an overdue lease, and commit that fact
 OVERDUE_AT_ONCE_MAX: Final = 10_000  # the most overdue leases that one `lease_time` entry lists
-# While leases are overdue, the leader logs the lease clock at intervals of STEP_SHARE of its time in office, but at
-# least STEP_MIN_S. So a stable leader seldom writes such an entry.
+# While leases are overdue, the leader regularly logs how much time has passed for them (the *lease clock*). The
+# interval is STEP_SHARE of the time for which it has led, but at least STEP_MIN_S. So a stable leader seldom writes
+# such an entry.
 STEP_MIN_S: Final = 0.25
 STEP_SHARE: Final = 1 / 8
 
 LATE_S: Final = 0.25
 """If two ticks are further apart than this, the leader assumes that its process was paused."""
 GRACE_S: Final = 0.25
-"""No lease ends for this long after a pause, so that the leader first reads the keepalives waiting in its sockets."""
+"""No lease ends for this long after the leader's process was paused, so that it first reads the keepalives waiting in
+its sockets."""
 GRACE_EVERY_S: Final = 1.0
-"""The least time between two grace periods. Without it, an overloaded leader would never end a lease."""
+"""A new grace period (GRACE_S) begins at most this often. Otherwise an overloaded leader, whose ticks are always late,
+would never end a lease."""
 
 
 @dataclass(slots=True)
@@ -114,7 +121,7 @@ class LeaseExpiry:
         self._overdue_check_at = 0.0  # when to look for overdue leases again
         self._log_clock_at = 0.0  # when to log the lease clock again
         self._lease_time_index = 0  # the log index of the latest `lease_time` entry; only one is in flight at a time
-        self._proposed_ends: dict[int, int] = {}  # the ends of leases in that entry, until it is applied
+        self._proposed_ends: dict[int, int] = {}  # by lease id: the end time in that entry, until it is applied
         self._renewals: list[_Renewal] = []
         # For each session: the revision of its last use, and when this leader first saw that revision.
         self._last_uses: dict[int, tuple[int, float]] = {}
@@ -124,7 +131,7 @@ class LeaseExpiry:
 
     def answer_keepalive(self, request: dict[str, Any], reader: Waiter, user: int = 0) -> None:
         """Handle a `lease_keepalive` request at the leader. The reply waits until a majority has confirmed that this
-        member still leads. Raises BadRequest."""
+        member still leads. Raises BadRequest if the field `lease` is malformed."""
         lease = whole(request, "lease")
 
         def confirmed() -> bytes | None:
@@ -135,8 +142,9 @@ class LeaseExpiry:
             machine.leases.require(lease, machine.lease_owner(user))
             reply = b'{"ok":true,"lease":%d,"ttl":%b}' % (lease, encode(seconds(self.keep_alive(lease, now))))
             if lease in machine.leases.overdue or lease in self._proposed_ends:
-                # The log has an end for this lease, or soon will. If this leader replied now and then crashed, the next
-                # leader would end the lease at that time. So the reply waits for an entry that withdraws it.
+                # The log says when this overdue lease will end, or soon will. If this leader replied now and then
+                # crashed, the next leader would end the lease at that time. So the reply waits for an entry that
+                # withdraws it.
                 self._renewals.append(_Renewal(lease, reader, reply))
                 return None
             return reply
@@ -145,7 +153,7 @@ class LeaseExpiry:
 
     def answer_list(self, request: dict[str, Any], reader: Waiter, user: int = 0) -> None:
         """Handle a `lease_list` request at any node. It asks for one `lease` with its keys, for the lease of one `key`,
-        or for a page of all leases. Raises BadRequest."""
+        or for a page of all leases. Raises BadRequest if a field is malformed."""
         lease = None if request.get("lease") is None else whole(request, "lease")
         key = request.get("key")
         if key is not None and type(key) is not str:
@@ -230,12 +238,13 @@ class LeaseExpiry:
 
     def may_propose(self, now: float) -> bool:
         """Whether this leader may propose an entry now. It may not while there is no disk space, while it hands over
-        the leadership, or in the grace period after a pause."""
+        the leadership, or for GRACE_S after its process was paused."""
         has_space = self._replica.state.space_for_writes is not FreeSpace.NOTHING
         return has_space and self._replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
 
     def keep_alive(self, lease: int, now: float) -> int:
-        """Give `lease` its full ttl again, and return that in milliseconds. Raises BadRequest.
+        """Give `lease` its full ttl again, and return that in milliseconds. Raises BadRequest if the lease does not
+        exist, or if its end has been proposed.
 
         A majority must have confirmed this leader after the client asked.
         """
@@ -272,9 +281,9 @@ class LeaseExpiry:
         self._proposed_ends = {}
         self._give_up_renewals(math.inf)
         self._measure_leader(now)
-        # If the previous leader lasted 3 s, it could not find a lease overdue that needs 6 s for that, and this leader
-        # may not last longer. Such leases count as overdue at once, unless they were granted in this term. (A lease's
-        # id is the index of the entry that granted it.)
+        # Say a lease becomes overdue after 6 s without a keepalive, and the previous leader lasted only 3 s. That
+        # leader could not notice a dead owner, and this one may not last longer. Such leases count as overdue at once,
+        # unless they were granted in this term. (A lease's id is the index of the entry that granted it.)
         stayed_s = self._previous_leader_s - NOTICE_S
         unchecked = (lease for lease, ttl_ms in leases.ttl_ms.items() if _overdue_after_s(ttl_ms) > stayed_s)
         self._overdue_at_once = {lease for lease in unchecked if self._replica.raft.log.term_at(lease) != term}
@@ -282,8 +291,8 @@ class LeaseExpiry:
     def _track_new_leases(self, now: float) -> None:
         """Set a deadline for each lease that was granted since the last call, or for all leases in a new term.
 
-        An overdue lease keeps the end that the log has. Any other lease gets its full ttl from now, because the
-        previous leader may have answered a keepalive just before it failed.
+        A lease that an earlier leader logged as overdue keeps its logged end time. Any other lease gets its full ttl
+        from now, because the previous leader may have answered a keepalive just before it failed.
         """
         leases = self._replica.machine.leases
         ttl_ms = leases.ttl_ms
@@ -374,7 +383,8 @@ class LeaseExpiry:
         return ends
 
     def _clock_ms(self, at: float) -> float:
-        """The reading of the lease clock when the monotonic clock reads `at`."""
+        """Convert the monotonic time `at` to the *lease clock*, which each leader continues from the last logged
+        reading."""
         return self._began_ms + 1000 * (at - self._began_at)
 
     def _answer_renewals(self) -> None:

@@ -20,7 +20,7 @@ class LogRetention:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._pinned: int | None = None
-        self._catching_up: dict[str, float] = {}  # until when the log is kept for each member
+        self._catching_up: dict[str, float] = {}  # by member id: until when the entries that it lacks are kept
         self._now = 0.0
 
     def pin(self, index: int) -> None:

@@ -61,7 +61,8 @@ GROUP_BYTES: Final = 4 << 20  # the new log is synced after about this many byte
 
 
 def migrate(directory: Path, disk: Disk | None = None) -> None:
-    """Convert the data in `directory` to the current formats, if ddb 4.0.0 wrote it. Raises StartupError."""
+    """Convert the data in `directory` to the current formats, if ddb 4.0.0 wrote it. Raises StartupError if the data is
+    damaged or the new files can't be written."""
     disk = disk or Disk()
     if not _is_old(_identity(directory, disk)) and not os.path.exists(directory / WORK):
         return
@@ -113,8 +114,8 @@ def _is_old(identity: dict[str, Any]) -> bool:
 
 
 def _write_new_files(directory: Path, disk: Disk, has_log: bool) -> None:
-    """Steps 1 and 2: write the new log and snapshot into the work folder, and verify them. Raises CorruptLog and
-    CorruptStore."""
+    """Steps 1 and 2 of the migration: write the new log and snapshot into the folder WORK, and verify them. Raises
+    CorruptLog or CorruptStore if an old file is damaged."""
     log.info("migrating the data of ddb 4.0.0 in %s", directory)
     if os.path.ismount(directory / "log"):
         raise StartupError(f"The migration can't move {directory / 'log'}, a mount point. Make it a plain folder.")
@@ -131,12 +132,13 @@ def _write_new_files(directory: Path, disk: Disk, has_log: bool) -> None:
 
 
 def _replace_identity(directory: Path, disk: Disk, identity: dict[str, Any]) -> None:
-    """Step 3: replace identity.json. A copy of the old file is saved first, for step 4 to set aside."""
+    """Step 3 of the migration, its commit point: replace identity.json. A copy of the old file is saved first, for step
+    4 to set aside."""
     work = directory / WORK
     disk.make_directory(work / OLD)
     replace_durably(disk, work / OLD / "why.txt", WHY.encode())
     replace_durably(disk, work / OLD / "identity.json", read_file(disk, directory / "identity.json"))
-    if disk.exists(directory / OLD):  # somebody went back to 4.0.0 with a copy of it
+    if disk.exists(directory / OLD):  # left by an earlier migration, after which somebody went back to 4.0.0
         names = (directory / f"{OLD}-{number}" for number in count(1))
         _move(disk, directory / OLD, next(name for name in names if not disk.exists(name)))
     new = Identity(identity["id"], identity["cluster"], identity["founding"], born=True)
@@ -144,7 +146,7 @@ def _replace_identity(directory: Path, disk: Disk, identity: dict[str, Any]) -> 
 
 
 def _finish(directory: Path, disk: Disk) -> None:
-    """Step 4: set the old files aside, and move the new ones into their place.
+    """Step 4 of the migration: set the old files aside, and move the new ones into their place.
 
     The log moves last. Until then the directory has the old log or none, so no version can start on half-moved data.
     """
@@ -244,7 +246,8 @@ class _OldLog:
 
 
 def _read_log(directory: Path, disk: Disk, has_log: bool) -> _OldLog:
-    """Read the old log in the data `directory`. A last write that a crash tore is ignored. Raises CorruptLog."""
+    """Read the old log in the data `directory`. A last write that a crash left incomplete is ignored. Raises CorruptLog
+    if the log is missing or has any other damage."""
     path = directory / "log"
     names = disk.list(path) if disk.exists(path) else []
     segments = sorted(name for name in names if re.fullmatch(r"[0-9]{8}\.log", name))
@@ -294,8 +297,9 @@ def _with_same_effects(batches: list[Batch], snapshot: Path, disk: Disk) -> tupl
     batches, and the states that replaying them on `snapshot` must give.
 
     Most logs stay as they are. But today's state machine has more limits, and would refuse some writes that 4.0.0
-    acknowledged. It words some errors differently, which sessions keep. And it does not misread strings. In a log with
-    such an entry, each command whose effect depends on the data is replaced by its outcome.
+    acknowledged. It words some errors differently, and sessions store those replies. And it does not misread strings
+    (see `_Strings`). In a log with such an entry, each command whose effect depends on the data is replaced by its
+    outcome.
     """
     with _open(snapshot, disk) as store:
         machine = _OldStateMachine(store)
@@ -481,7 +485,8 @@ def _is_own_json(value: bytes) -> bool:
 
 
 def _write_snapshot(old_path: Path, path: Path, disk: Disk, strings: _Strings) -> Meta:
-    """Write the state in the snapshot `old_path`, if there is one, to `path`. Raises CorruptStore."""
+    """Write the state in the snapshot `old_path`, if there is one, to `path`. Raises CorruptStore if the old snapshot
+    is damaged."""
     sqlite_snapshot.put_in_place(disk, sqlite_snapshot.make_new(disk, path), path)
     if not disk.exists(old_path):
         return Meta()

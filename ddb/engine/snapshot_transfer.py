@@ -36,10 +36,15 @@ from ddb.store import Store
 
 log = logging.getLogger(__name__)
 
-CHUNKS_IN_FLIGHT: Final = 48  # the send window: enough to keep sending while the receiver waits for an fdatasync
-CHUNKS_AT_ONCE: Final = 2  # chunks sent in one turn of the event loop; more would delay its other work
+# The sender waits once this many chunks are unacknowledged. That is enough to keep sending while the receiver waits for
+# an fdatasync.
+CHUNKS_IN_FLIGHT: Final = 48
+# A member gets at most this many chunks per iteration of the event loop. More would delay the loop's other work.
+CHUNKS_AT_ONCE: Final = 2
 SEND_TIMEOUT_S: Final = 60.0  # a transfer is given up after this long without progress
-PROBE_AFTER_S: Final = 0.25  # the silence before a probe; a message is dropped if there is no connection for it
+# After this long without an acknowledgement, the sender sends an empty chunk as a *probe*. The answer shows whether
+# chunks were lost, which happens if there was no connection when they were sent.
+PROBE_AFTER_S: Final = 0.25
 REQUEST_EVERY_S: Final = 2.0
 SYNC_EVERY_BYTES: Final = 32 << 20  # the receiver syncs this often, to avoid one very long sync at the end
 
@@ -83,8 +88,8 @@ class SnapshotTransfer:
             remove_if_there(self._disk, path)
         self._now = 0.0
         self._wanted_by: set[str] = set()
-        # The copy must reach this index, which was the applied index when a member asked for it. Waiting for the latest
-        # index instead might never end, because writes keep coming.
+        # The snapshot to send must cover this log index, which was the applied index when a member was found to need
+        # it. Waiting for the latest index instead might never end, because writes keep coming.
         self._wanted_index = 0
         self._copying = False
         self._copy: Copy | None = None
@@ -116,8 +121,8 @@ class SnapshotTransfer:
             self._send_chunks(peer, sending)
 
     def tick(self, now: float) -> None:
-        """Probe or give up silent transfers, and retry a pending install. If this member's data is corrupt, ask the
-        leader for a snapshot."""
+        """Probe the receivers that have gone silent, or give their transfers up. Retry the install of a received
+        snapshot that had to wait. If this member's data is corrupt, ask the leader for a snapshot."""
         self._now = now
         self._retention.tick(now)
         for peer, sending in list(self._sendings.items()):
@@ -156,15 +161,15 @@ class SnapshotTransfer:
             self._stop_receiving()
 
     def close(self) -> None:
-        """Remove the files. May be called twice."""
+        """Remove the outgoing copy of the snapshot and the incoming file. May be called twice."""
         self._drop_copy()
         self._stop_receiving()
 
     # --- sending ------------------------------------------------------------------------------------------------
 
     def _serve(self, now: float) -> None:
-        """Start sending the copy to the members that need it. If there is no copy yet, make one, and write a checkpoint
-        first if the last one is too old."""
+        """Start sending a copy of the snapshot to the members that need it. If there is no copy yet, make one, and
+        write a checkpoint first if the last one is too old."""
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
                 log.info("%r: sending the snapshot of %d to %s", self._replica, self._copy.meta.applied, peer)
@@ -274,8 +279,8 @@ class SnapshotTransfer:
         return index <= self._raft.commit and not self._state.corrupt
 
     def _write(self, file: IncomingFile, data: bytes, offset: int) -> None:
-        """Have the worker thread write a chunk, and acknowledge the chunk only afterwards. So the sender's window
-        limits how many chunks wait in this member's memory."""
+        """Have the worker thread write a chunk, and acknowledge the chunk only afterwards. So the sender's
+        CHUNKS_IN_FLIGHT limits how many chunks wait in this member's memory."""
         file.received += len(data)
 
         def written(upto: int | None, error: Exception | None) -> None:
@@ -363,8 +368,8 @@ class IncomingFile:
     def write(self, data: bytes, offset: int) -> int:
         """Append `data` if `offset` is the current end of the file. Returns how many bytes the file has.
 
-        Raises OSError if it can't be written, and `data` may be given again. Raises CorruptStore if the disk failed to
-        keep earlier bytes.
+        Raises OSError if the write fails; the caller may then pass `data` again. Raises CorruptStore if an fdatasync
+        fails, because earlier bytes may then be lost.
         """
         if offset == self.written:
             if self._handle is None:
@@ -379,7 +384,7 @@ class IncomingFile:
 
     def verify(self) -> Meta:
         """Make the complete file durable, and verify its hash and its rows. Returns the snapshot's `Meta`. Raises
-        CorruptStore, StartupError or OSError."""
+        CorruptStore if the file is damaged, and StartupError or OSError if it can't be read."""
         if self._handle is not None:
             self._sync(self._handle)
         self._close()
@@ -389,7 +394,7 @@ class IncomingFile:
         return sqlite_snapshot.verify(self._disk, self._path)
 
     def drop(self) -> None:
-        """Remove the file, unless it has been given another name. May be called twice. Raises OSError."""
+        """Remove the file, unless it was installed as the snapshot. May be called twice. Raises OSError."""
         self._close()
         remove_if_there(self._disk, self._path)
 

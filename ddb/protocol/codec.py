@@ -48,8 +48,10 @@ from ddb.protocol.messages import (
 )
 
 WHOLE_MAX: Final = 1 << 62
-"""The bound for whole numbers in a message, such as terms, indexes and times. SQLite's integers end at 2**63."""
-LARGE_BYTES: Final = 64 << 10  # the value of a put that is longer than this is kept in encoded form (`with_text`)
+"""A message is refused unless its terms, indexes and times are below this. SQLite's integers end at 2**63."""
+# If an entry is longer than this and puts a value, that value stays in encoded form, to save encoding it again
+# (`with_text`).
+LARGE_BYTES: Final = 64 << 10
 LONG_ENTRY_BYTES: Final = 1 << 10  # `_quote_strings` pays off if a batch's entries are longer than this on average
 
 _BOOLS: Final = {False: b"false", True: b"true"}
@@ -259,7 +261,7 @@ def _decode_append(payload: bytes, src: str, dst: str) -> Append:
     round_ = _whole(value["round"])
     batches = tuple(map(decode_batch, texts))
     acknowledged = _whole(value.get("acknowledged", 0))
-    dispensable = value.get("spare") is True  # the field has another name on the wire
+    dispensable = value.get("spare") is True  # on the wire, `dispensable` is called "spare"
     digest = _digest(value.get("digest"))
     prev_at_ms = _whole(value["prev_at"]) if "prev_at" in value else None
     return Append(src, dst, term, *prev, commit, round_, batches, digest, acknowledged, dispensable, prev_at_ms)
@@ -365,7 +367,8 @@ def _encode_fields(message: Message) -> bytes:
 
 
 def _decode_fields(value: dict[str, Any], src: str, dst: str, *data: bytes) -> Message:
-    """Build a message from the decoded JSON object `value`, and check each field. Only a snapshot chunk has `data`."""
+    """Build a message from the decoded JSON object `value`, and check each field's type and range. Only a snapshot
+    chunk has `data`."""
     cls = _KINDS.get(value["m"])
     if cls is None:
         raise ValueError(f"{_short_repr(value['m'])} is no kind of message that is known here")

@@ -159,7 +159,8 @@ class _Sent:
 
 @_immutable
 class RaftMessage(_Sent):
-    """A message of the Raft protocol. Each carries its sender's term, by which stale senders are recognized (§5.1)."""
+    """A message of the Raft protocol. Each carries its sender's term, so the receiver can recognize a stale sender
+    (§5.1)."""
 
     term: int
 
@@ -172,9 +173,9 @@ class Append(RaftMessage):
     prev_index: int  # the index of the entry just before `batches`, which the follower must already have
     prev_term: int  # the term of that entry
     commit: int  # the leader's commit index
-    round: int  # the latest round of read confirmations (replica/reads.py)
+    round: int  # the number of the leader's latest check that it still leads, for reads (replica/reads.py)
     batches: tuple[Batch, ...] = ()
-    digest: Digest | None = None  # the leader's digest; the follower replies with its own
+    digest: Digest | None = None  # the leader's checksum of all rows; the follower replies with its own
     # The next three fields let a follower notice that a disk has lost entries (raft_losses.py). The leader sets them
     # only until it has found where the two logs match, as after a new connection.
     acknowledged: int = 0  # the highest index that this follower has acknowledged to this leader

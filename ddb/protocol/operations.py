@@ -23,7 +23,7 @@ class Action(enum.Enum):
 
 
 class Who(enum.Enum):
-    """The clients that may ask for an operation in a secured cluster. Administrators may ask for all."""
+    """The clients that may ask for an operation in a secured cluster. Administrators may ask for every operation."""
 
     ANYONE = enum.auto()  # also without credentials
     USERS = enum.auto()
@@ -64,7 +64,8 @@ class Operation:
     between_members: bool = False
     """A member may forward the request to another one, usually because only the leader can answer it."""
     takes_user: bool = False
-    """The handler gets the argument `user`. For `BY_KEYS` and `OWNER`, only the handler can check the rights."""
+    """The handler gets the id of the requesting user, as the argument `user`. For `BY_KEYS` and `OWNER`, only the
+    handler can check the rights."""
     local: bool = False
     """The request is about the very server that is asked, so a client does not send it to the leader instead."""
     without_leader: bool = False

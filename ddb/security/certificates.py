@@ -2,8 +2,8 @@
 
 Python's `ssl` can use certificates but can't create them, so this file encodes (DER) and signs (ECDSA) them itself.
 OpenSSL does all handshakes and verification. Python's arithmetic is not constant-time, so the duration of signing could
-leak the key. For that reason only the authority signs with this code, once for each machine that joins, and only after
-that machine has shown a valid join code.
+leak the key. For that reason only the authority signs with this code, and seldom: when the registry starts, and for a
+machine that has shown a valid join code.
 
 A certificate names a machine: `registry`, or `node ID`. It also has the host names and addresses at which clients reach
 the machine. It does not expire: a member that is removed from its cluster is refused by its id.
@@ -74,7 +74,7 @@ class Key:
 
     @classmethod
     def from_pem(cls, text: str) -> Key:
-        """Parse a private key in the format that the property `pem` produces. Raises ValueError."""
+        """Parse a private key in the format that the property `pem` produces. Raises ValueError for any other text."""
         _, found, rest = text.partition("-----BEGIN EC PRIVATE KEY-----")
         der = base64.b64decode(rest.partition("-----END")[0])
         if not found or der[:7] != bytes.fromhex("30770201010420"):
@@ -185,8 +185,8 @@ class Authority:
 
 
 def fingerprint(certificate: str) -> bytes:
-    """The SHA-256 digest of a `certificate` in PEM. A joining node recognises the authority by it. Raises
-    ValueError."""
+    """The SHA-256 digest of a `certificate` in PEM. A joining node recognises the authority by it. Raises ValueError if
+    the text is not PEM."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate)).digest()
 
 
@@ -204,7 +204,8 @@ def is_host(name: str) -> bool:
 
 
 def is_for(certificate: str, host: str) -> bool:
-    """Whether `certificate`, in PEM, is valid for the host name or IP address `host`. Raises ValueError."""
+    """Whether `certificate`, in PEM, is valid for the host name or IP address `host`. Raises ValueError if the text is
+    not PEM."""
     if not is_host(host):
         return False
     wanted, certified = _alternative(host), ssl.PEM_cert_to_DER_cert(certificate)
@@ -213,7 +214,7 @@ def is_for(certificate: str, host: str) -> bool:
 
 
 def is_of(certificate: str, machine: str) -> bool:
-    """Whether `certificate`, in PEM, was issued to `machine`. Raises ValueError."""
+    """Whether `certificate`, in PEM, was issued to `machine`. Raises ValueError if the text is not PEM."""
     return _name(machine) in ssl.PEM_cert_to_DER_cert(certificate)
 
 

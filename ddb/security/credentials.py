@@ -55,7 +55,7 @@ class Credentials:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Credentials:
-        """Read the file `path`. Raises BadRequest."""
+        """Load the credentials in the file `path`. Raises BadRequest if it is unreadable or malformed."""
         try:
             found = json.loads(text.read(path))
             credentials = cls(tuple(found["servers"]), found["authority"], found["token"])
@@ -83,8 +83,8 @@ class Credentials:
         return encode({"op": "auth", "token": self.token})
 
     def context(self) -> ssl.SSLContext:
-        """The TLS context for a client, which trusts only servers that this authority has certified. Raises
-        BadRequest."""
+        """The TLS context for a client, which trusts only servers that this authority has certified. Raises BadRequest
+        if `authority` is not a certificate."""
         return _context(self.authority)
 
 

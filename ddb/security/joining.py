@@ -113,7 +113,7 @@ class Issuer:
         now: Callable[[], float] = time.time,
     ) -> None:
         """Save the given `authority`, or without one load the saved one. Then issue the registry a new certificate.
-        Raises StartupError."""
+        Raises StartupError if the authority's files are damaged, or can't be read or written."""
         self._now = now
         self._codes_path = directory / "codes.json"
         path = directory / AUTHORITY
@@ -152,7 +152,8 @@ class Issuer:
 
     def join(self, request: dict[str, Any]) -> tuple[str, bool]:
         """Exchange the join code in `request` for a certificate. Returns the certificate, and whether it is new: a node
-        that repeats its request gets the one that it was issued before. Raises Forbidden or BadRequest."""
+        that repeats its request gets the one that it was issued before. Raises BadRequest if the request is malformed.
+        Raises Forbidden if the code is unknown, expired or used up, or if this node has joined with another key."""
         hash = sha256(_bytes(request, "secret")).hexdigest()
         code = self._codes.get(hash)
         if code is None:
@@ -197,7 +198,7 @@ class Issuer:
 
 
 def _wanted(request: dict[str, Any]) -> tuple[str, bytes, list[str]]:
-    """The `id`, `key` and `hosts` of the certificate that `request` asks for. Raises BadRequest."""
+    """The `id`, `key` and `hosts` of the certificate that `request` asks for. Raises BadRequest if one is malformed."""
     id, hosts, public = request.get("id"), request.get("hosts"), _bytes(request, "key")
     if len(public) != 65 or type(id) is not str or not 1 <= len(id) <= 50 or not id.isprintable():
         raise BadRequest("`id` must be that of a node, and `key` an uncompressed point of the curve P-256.")
@@ -240,7 +241,7 @@ def own_certificate(
 
     `code` is a join code, or a file that contains one. It is not used if the node already has a certificate from the
     same authority that covers all its `hosts`. A new certificate also covers `addresses`, the IP addresses of those
-    hosts. Raises StartupError.
+    hosts. Raises StartupError if the node has no usable certificate and can't get one.
     """
     path = directory / CERTIFICATE
     if isinstance(code, Path) and not os.path.lexists(code) and BEGIN in _content(path):
@@ -293,7 +294,7 @@ def check_certificate(directory: Path, advertised: str, others: Iterable[str]) -
 
 
 def _content(path: Path) -> str:
-    """The text of a file, which is empty if there is no such file. Raises StartupError."""
+    """The text of a file, which is empty if there is no such file. Raises StartupError if it can't be read."""
     try:
         return text.read(path, "replace")  # tolerate bad bytes: the key may be intact even if a certificate is damaged
     except FileNotFoundError:
@@ -308,7 +309,8 @@ def _issued(path: Path) -> str:
 
 
 def _code_in(path: Path) -> str:
-    """Find the join code in a file, which may contain the whole output of `ddb invite`. Raises StartupError."""
+    """Find the join code in a file, which may contain the whole output of `ddb invite`. Raises StartupError if the file
+    has no code, or several."""
     content = _content(path)
     # If the file has a whole command, search only after --join. A host name before it could look like a code.
     codes = CODE.findall(content.partition("--join ")[2] or content)
@@ -320,7 +322,8 @@ def _code_in(path: Path) -> str:
 
 
 def _parts(code: str) -> tuple[bytes, bytes]:
-    """Split a join `code` into the first bytes of the authority's fingerprint, and the secret. Raises StartupError."""
+    """Split a join `code` into the first bytes of the authority's fingerprint, and the secret. Raises StartupError if
+    it is malformed."""
     with contextlib.suppress(ValueError):
         # The code may come from "$(cat FILE)", so it may have a byte order mark or a line ending.
         raw = b32decode(text.decode(os.fsencode(code)).upper().replace("-", "").strip())

@@ -31,7 +31,8 @@ RECORD_BYTES: Final = 1 << 14  # the most plaintext that one TLS record can hold
 RECORD_HEAD_BYTES: Final = 5  # the header of a record; its last two bytes are the record's length
 ENCRYPTED_BYTES_MAX: Final = RECORD_BYTES + 2048  # the largest record, without its header (RFC 5246 §6.2.3)
 SEND_BYTES: Final = 1 << 16  # how much data is encrypted for one `send` system call
-EMPTY_RECORDS_MAX: Final = 100  # how many records without data a connection may send; the handshake needs a few
+# A connection is closed once it has sent more than this many TLS records without data. The handshake needs a few.
+EMPTY_RECORDS_MAX: Final = 100
 NO_TLS: Final = "it does not speak TLS"
 CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
@@ -66,7 +67,8 @@ class TlsSocket(socket.socket):
         self._empty_records = 0
 
     def shake_hands(self, timeout_s: float) -> None:
-        """Do the client's part of the handshake. This blocks, so the loop must not call it. Raises OSError."""
+        """Do the client's part of the handshake. This blocks, so the event loop must not call it. Raises OSError if the
+        handshake fails or takes longer than `timeout_s`."""
         assert self._tls is not None
         deadline = clock.now() + timeout_s
         while (left_s := deadline - clock.now()) > 0:
@@ -238,7 +240,7 @@ class Certificate:
 
     def dial(self, sock: socket.socket, machine: str) -> TlsSocket:
         """Do the TLS handshake as the client, and check that the server's certificate names `machine`. Blocks for up to
-        the timeout of `sock`, which must have one. Raises OSError."""
+        the timeout of `sock`, which must have one. Raises OSError if the handshake or that check fails."""
         timeout_s = sock.gettimeout()
         assert timeout_s is not None
         encrypted = TlsSocket(sock, self.client, is_server=False)
