@@ -144,7 +144,7 @@ LEASES: list[Mutant] = [
         "a grant that took long to commit has no time left when it is answered",
         EXPIRY + "_track_new_leases",
         "now + ttl_ms[lease] / 1000",
-        "now + ttl_ms[lease] / 1000 - (self._wall_ms() - __import__('ddb.protocol.codec').codec.decode_batch("
+        "now + ttl_ms[lease] / 1000 - (self._wall_ms() - __import__('ddb.protocol.codec').protocol.codec.decode_batch("
         "self._replica.raft.log.bytes_of(lease)).at_ms) / 1000",
         claim="engine/test_lease_expiry.py::test_the_ttl_begins_when_the_grant_is_applied_not_when_it_is_proposed",
     ),
