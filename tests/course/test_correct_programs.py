@@ -6,18 +6,14 @@ import pytest
 
 from course import check
 from tests.course.programs import program
-from tests.support.parallel import groups, in_parallel
-from tests.support.proving import times
+from tests.support.proving import few, times
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("_", times(5))
-@pytest.mark.parametrize("versions", groups(["3.3", "3.2", "3.1", "3.0", "2.2", "2.0"], "2.1", "1.0"))
-def test_each_version_passes(versions: list[str], _: int) -> None:
-    def passes(version: str) -> None:
-        assert check.main([version, str(program(version))]) == 0
-
-    in_parallel(passes, versions, at_once=2)
+@pytest.mark.parametrize("version", few(["2.1", "1.0", "3.3", "3.2", "3.1", "3.0", "2.2", "2.0"], 2))
+def test_each_version_passes(version: str, _: int) -> None:
+    assert check.main([version, str(program(version))]) == 0
 
 
 @pytest.mark.slow

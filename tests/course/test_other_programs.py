@@ -8,7 +8,6 @@ import pytest
 
 from course import check
 from tests.course.programs import VARIANTS, changed, program
-from tests.support.parallel import in_parallel
 from tests.support.proving import times
 
 OTHER_CHOICES = [
@@ -25,12 +24,14 @@ OTHER_CHOICES = [
 @pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.parametrize("_", times(5))
-def test_raft_with_other_choices_or_written_differently_passes(tmp_path: Path, _: int) -> None:
+def test_raft_with_other_choices_passes(tmp_path: Path, _: int) -> None:
+    assert check.check(changed(program("3.1"), OTHER_CHOICES, tmp_path), "3.1", check.groups_of("3.1")) is None
+
+
+@pytest.mark.proof
+@pytest.mark.slow
+@pytest.mark.parametrize("_", times(5))
+@pytest.mark.parametrize("file", sorted(VARIANTS.glob("[a-z]*.py")), ids=lambda file: file.stem)
+def test_raft_that_is_written_differently_passes(file: Path, _: int) -> None:
     everything = check.groups_of("3.3") | {"Reading": check.STAGES["reading"]}
-    checks = {changed(program("3.1"), OTHER_CHOICES, tmp_path): ("3.1", check.groups_of("3.1"))}
-    checks |= {str(path): ("3.3", everything) for path in sorted(VARIANTS.glob("[a-z]*.py"))}
-
-    def passes(file: str) -> None:
-        assert check.check(file, *checks[file]) is None
-
-    in_parallel(passes, checks, at_once=2)
+    assert check.check(str(file), "3.3", everything) is None
