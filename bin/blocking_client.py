@@ -89,6 +89,7 @@ def with_threads(text: str) -> str:
         code, mark, comment = ("", "", line) if in_docstring or '"""' in line else line.partition("# ")
         if not line.lstrip().startswith((">>>", "...")):
             comment = re.sub(r"\btask(?=s?\b)", "thread", comment)
+            comment = re.sub(r"\bTasks\b", "Threads", comment)  # `Task` is a class of the queues
         lines.append(code + mark + comment)
         in_docstring ^= line.count('"""') % 2 == 1
     return "\n".join(lines)

@@ -105,6 +105,7 @@ def test_ddb_itself_uses_no_earlier_path() -> None:
         ("from ddb.client.aio.watch import Watch", "from ddb.client.generated.watch import Watch"),
         ("from ddb.client.runtime.aio import Monitor, opening", "from ddb.client.runtime.threads import Monitor"),
         ("from ddb.client.runtime.aio import opening\nx = 1", "x = 1"),
+        ('"""Tasks share a `Task`."""', '"""Threads share a `Task`."""'),
         ('"""The task ends."""\ntask = 1  # the task', '"""The thread ends."""\ntask = 1  # the thread'),
     ],
 )

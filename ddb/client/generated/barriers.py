@@ -21,7 +21,7 @@ from ddb.errors import BadRequest, LockLost
 
 
 class Barrier(Holdable):
-    """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Tasks may share the object."""
+    """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Threads may share the object."""
 
     kind = "barrier"
 
@@ -99,7 +99,7 @@ class Barrier(Holdable):
 
 
 class DoubleBarrier(Semaphore):
-    """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Tasks
+    """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Threads
     that share the object count as several participants.
 
     It works like a lock that all participants acquire together, as soon as `count` of them are waiting.

@@ -40,7 +40,7 @@ PRIORITY: Final = 100  # the default priority of an item
 
 class ExactlyOnceRecipe(Recipe):
     """A recipe whose writes are applied exactly once, in the caller's `session` block if there is one, or else in a
-    session that the client opens. Tasks may share it. It works in a `with` statement, but needs no closing."""
+    session that the client opens. Threads may share it. It works in a `with` statement, but needs no closing."""
 
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
