@@ -13,7 +13,7 @@ from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
 from ddb.service import handlers
 from ddb.state import commands, history, kv, leases, sessions, users
-from ddb.storage import log_writer, sqlite_snapshot
+from ddb.storage import group_commit, sqlite_snapshot
 from ddb.tools.consul import api, layout, queries, server, verbs
 from tests.support.processes import REPOSITORY
 
@@ -78,7 +78,7 @@ LIMITS: dict[str, list[float]] = {
         NODE.policy.stretch_max,
     ],
     "Disk reserve": [NODE.ballast_bytes],
-    "Stalled fsync": [log_writer.STALLED_S],
+    "Stalled fsync": [group_commit.STALLED_S],
     "Path of the database file": [sqlite_snapshot.PATH_BYTES_MAX],
     "Interrupted backup": [backup_copy.KEPT_S],
     "Consul key": [layout.KEY_BYTES_MAX],

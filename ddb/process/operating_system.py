@@ -20,8 +20,8 @@ from ddb.net.limits import Limits
 from ddb.net.loop import Loop
 from ddb.net.server import Server
 from ddb.storage.disk import Disk
+from ddb.storage.group_commit import LogWriter
 from ddb.storage.log import Log
-from ddb.storage.log_writer import LogWriter
 
 Done = Callable[[Any, Exception | None], None]
 

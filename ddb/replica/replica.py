@@ -44,7 +44,7 @@ from ddb.replica.replica_state import ReplicaState
 from ddb.replica.writes import Writes
 from ddb.state.commands import overwritten_keys, written_keys
 from ddb.state.kv import StateMachine, answer
-from ddb.storage.log_writer import STALLED_S, LogWriter
+from ddb.storage.group_commit import STALLED_S, LogWriter
 
 log = logging.getLogger(__name__)
 

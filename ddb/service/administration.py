@@ -1,8 +1,8 @@
 """The operations for administrators: changing the members, moving the leadership, raising the feature level, and
 requiring TLS.
 
-The leader alone decides about these (forwarding.py passes the requests on to it). It refuses a change that no majority
-could commit.
+The leader alone decides about these (leader_requests.py passes the requests on to it). It refuses a change that no
+majority could commit.
 """
 
 from __future__ import annotations

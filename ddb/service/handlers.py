@@ -33,7 +33,7 @@ from ddb.replica.reads import NOTHING
 from ddb.service.administration import Administration
 from ddb.service.authentication import Authentication
 from ddb.service.deadlines import DeadlineClock
-from ddb.service.forwarding import Forwarding
+from ddb.service.leader_requests import Forwarding
 from ddb.service.live_page import LivePage
 from ddb.service.metrics import Metrics
 from ddb.service.reading import Reading

@@ -15,7 +15,7 @@ from ddb.protocol.messages import Command
 from ddb.protocol.waiter import Waiter
 from ddb.replica.reads import Then
 from ddb.replica.replica import Replica
-from ddb.service.forwarding import Forwarding
+from ddb.service.leader_requests import Forwarding
 from ddb.state.commands import prepare_read, whole
 from ddb.state.history import prepare_history
 

@@ -16,7 +16,7 @@ from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
 from ddb.replica.reads import Reads, Then
 from ddb.replica.writes import Writes
-from ddb.service.forwarding import Forwarding
+from ddb.service.leader_requests import Forwarding
 from ddb.state.commands import prepare
 
 Request = dict[str, Any]

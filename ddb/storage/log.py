@@ -17,7 +17,7 @@ A failed fsync is never retried. The system may have discarded the unwritten dat
 success for entries that are lost. The process ends instead.
 
 The log is a series of files, the segments `00000001.log` and on, with one record a line (log_record.py). log_segment.py
-writes one segment, and recovers it after a crash. log_writer.py decides which thread calls `sync`.
+writes one segment, and recovers it after a crash. group_commit.py decides which thread calls `sync`.
 
 Invariants:
 - Records are only ever appended, so a crash can't damage records that are already durable. If a new leader overwrites

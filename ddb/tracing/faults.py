@@ -1,7 +1,7 @@
 """Fault injection: on the live page of a cluster that `ddb up` runs, visitors can break nodes and watch the effect.
 
 A node can't restart itself. So to kill, freeze or restart a node, it appends a line to a file that `ddb up` reads
-(tools/local/fault_injection.py). Only isolation is done by the node itself: it drops the messages to and from other
+(tools/local/faults_and_restarts.py). Only isolation is done by the node itself: it drops the messages to and from other
 members but keeps its connections open, as in a network partition. Requests for traces and faults still get through.
 
 Each fault heals after HEAL_S. The page's guided tour keeps prolonging its faults, so they end at most HEAL_S after the

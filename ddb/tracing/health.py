@@ -10,7 +10,7 @@ from ddb.net.calls import Calls
 from ddb.net.loop import Loop
 from ddb.protocol.waiter import Continuation
 from ddb.replica.replica import Replica
-from ddb.storage.log_writer import LogWriter
+from ddb.storage.group_commit import LogWriter
 from ddb.store import Store
 from ddb.tracing.prometheus import memory_bytes
 from ddb.util.histogram import Histogram

@@ -13,7 +13,7 @@ from ddb.protocol.messages import Batch
 from ddb.raft_state import Ready
 from ddb.replica.replica import Replica
 from ddb.state.kv import StateMachine
-from ddb.storage.log_writer import LogWriter
+from ddb.storage.group_commit import LogWriter
 
 Undo = Callable[[], None]
 

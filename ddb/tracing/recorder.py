@@ -38,7 +38,7 @@ from ddb.protocol.messages import (
 from ddb.raft_state import Ready
 from ddb.replica.replica import Replica
 from ddb.state.kv import StateMachine
-from ddb.storage.log_writer import LogWriter
+from ddb.storage.group_commit import LogWriter
 from ddb.tracing.log_tail import LogTail, kind_of
 from ddb.tracing.observer import Observer, hook, observe
 

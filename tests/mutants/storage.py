@@ -48,7 +48,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log_segment:Segment.append",
         "disk.fdatasync(self.handle)",
         "try:\n        disk.fdatasync(self.handle)\n    except OSError:\n        disk.fdatasync(self.handle)",
-        claim="storage/test_log_writer.py::test_a_failed_fdatasync_is_reported_and_never_followed_by_a_write",
+        claim="storage/test_group_commit.py::test_a_failed_fdatasync_is_reported_and_never_followed_by_a_write",
     ),
     mutant(
         "a log goes on after a failed disk",
@@ -141,10 +141,10 @@ STORAGE: list[Mutant] = [
     mutant(
         "a full disk acknowledges",
         "a save in place that found no room is reported like one that did",
-        "ddb.storage.log_writer:LogWriter.save",
+        "ddb.storage.group_commit:LogWriter.save",
         "self._sync_watched()\n        self.saved = self._last_save_id",
         "self.saved = self._last_save_id\n        self._sync_watched()",
-        claim="storage/test_log_writer.py::test_a_save_in_place_on_a_full_disk_is_left_to_the_thread",
+        claim="storage/test_group_commit.py::test_a_save_in_place_on_a_full_disk_is_left_to_the_thread",
     ),
     mutant(
         "a checkpoint knows more than the log",

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from ddb.tools.local.child import LISTENING, Child
-from ddb.tools.local.fault_injection import FaultInjector
+from ddb.tools.local.faults_and_restarts import FaultInjector
 from tests.support.alone import proc
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import wait
@@ -84,7 +84,7 @@ def test_a_fault_lasts_while_it_is_prolonged(tmp_path: Path, monkeypatch: pytest
         with (tmp_path / "faults").open("a") as file:
             file.write(request and f"{request} n1\n")
         with monkeypatch.context() as patch:
-            patch.setattr("ddb.tools.local.fault_injection.time", SimpleNamespace(monotonic=lambda: now))
+            patch.setattr("ddb.tools.local.faults_and_restarts.time", SimpleNamespace(monotonic=lambda: now))
             injector.poll()
         return node.running
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ddb.tools.admin import cluster_status
 from ddb.tools.local.child import FAULTS, Child
-from ddb.tools.local.fault_injection import FaultInjector
+from ddb.tools.local.faults_and_restarts import FaultInjector
 from ddb.tools.local.interrupts import Interrupts
 from ddb.tools.local.local_cluster import Say, Settings, addresses_of, cluster, views_of
 

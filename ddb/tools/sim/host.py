@@ -23,8 +23,8 @@ from ddb.net.limits import Limits
 from ddb.net.server import Server
 from ddb.process.operating_system import OperatingSystem, Worker
 from ddb.storage.disk import Disk
+from ddb.storage.group_commit import LogWriter
 from ddb.storage.log import Log
-from ddb.storage.log_writer import LogWriter
 from ddb.tools.sim.clock import Clock
 from ddb.tools.sim.disk import Crash, SimDisk
 from ddb.tools.sim.network import Connection, Listener, Network

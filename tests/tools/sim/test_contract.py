@@ -22,8 +22,8 @@ from ddb.net.loop import Loop
 from ddb.net.server import Server
 from ddb.process.operating_system import Worker
 from ddb.protocol.messages import Batch, HardState
+from ddb.storage.group_commit import LogWriter
 from ddb.storage.log import Log
-from ddb.storage.log_writer import LogWriter
 from ddb.tools.sim.clock import Clock
 from ddb.tools.sim.disk import SimDisk
 from ddb.tools.sim.host import PORT, Host, SimOperatingSystem
@@ -186,7 +186,7 @@ def test_what_is_reported_saved_survives_power_loss(bench: Bench, log: Log) -> N
 def test_an_idle_writer_saves_in_place_and_reports_nothing(
     bench: Bench, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.storage.log_writer.QUICK_SYNC_S", 60.0)  # whatever else this machine's disk does
+    monkeypatch.setattr("ddb.storage.group_commit.QUICK_SYNC_S", 60.0)  # whatever else this machine's disk does
     writer = bench.writer(log)
     assert writer.save(None, [batch(1)], in_place=True) == 1
     assert writer.saved == 1 and log.last == (1, 1)

@@ -14,8 +14,8 @@ import pytest
 from ddb.errors import InvariantError
 from ddb.protocol.messages import HardState
 from ddb.storage.disk import Disk
+from ddb.storage.group_commit import SLOW_SYNCS, LogWriter
 from ddb.storage.log import Log
-from ddb.storage.log_writer import SLOW_SYNCS, LogWriter
 from tests.support.log_batches import batch
 
 
@@ -183,7 +183,7 @@ def test_closing_does_not_wait_for_room(tmp_path: Path, disk: GatedDisk) -> None
 def test_a_save_in_place_is_durable_when_it_returns(
     tmp_path: Path, disk: GatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.storage.log_writer.QUICK_SYNC_S", 60.0)  # however busy the machine is
+    monkeypatch.setattr("ddb.storage.group_commit.QUICK_SYNC_S", 60.0)  # however busy the machine is
     loop = Loop()
     log = Log(tmp_path / "log", disk=disk)
     writer = loop.writer(log)
@@ -215,10 +215,10 @@ def test_a_slow_disk_is_waited_for_in_the_thread_until_it_has_been_quick_for_a_w
 ) -> None:
     loop = Loop()
     writer = loop.writer(Log(tmp_path / "log", disk=disk))
-    monkeypatch.setattr("ddb.storage.log_writer.QUICK_SYNC_S", 0.0)
+    monkeypatch.setattr("ddb.storage.group_commit.QUICK_SYNC_S", 0.0)
     writer.save(HardState(1), [batch(1, 1)], in_place=True)
     assert (writer.saved, writer.is_quick) == (1, False)
-    monkeypatch.setattr("ddb.storage.log_writer.QUICK_SYNC_S", 60.0)
+    monkeypatch.setattr("ddb.storage.group_commit.QUICK_SYNC_S", 60.0)
     for i in range(2, 2 + SLOW_SYNCS):
         writer.save(None, [batch(i, i)], in_place=True)
         assert loop.next() == ("saved", i)
@@ -259,8 +259,8 @@ def test_a_save_in_place_on_a_failing_disk_is_a_failure_at_once_and_the_last_tha
 
 
 def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("ddb.storage.log_writer.STALLED_S", 0.02)
-    monkeypatch.setattr("ddb.storage.log_writer.WATCH_EVERY_S", 0.01)
+    monkeypatch.setattr("ddb.storage.group_commit.STALLED_S", 0.02)
+    monkeypatch.setattr("ddb.storage.group_commit.WATCH_EVERY_S", 0.01)
     disk, threads = GatedDisk(), []
     writer = Loop().writer(Log(tmp_path, disk))
 
@@ -280,7 +280,7 @@ def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, mo
 
 
 def test_the_thread_speaks_for_the_loop_long_before_a_slow_save_counts_as_stalled(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("ddb.storage.log_writer.WATCH_EVERY_S", 0.01)
+    monkeypatch.setattr("ddb.storage.group_commit.WATCH_EVERY_S", 0.01)
     disk, calls = GatedDisk(), []
     writer = Loop().writer(Log(tmp_path, disk))
     writer.on_loop_held_up = lambda: (calls.append("held up"), disk.gate.set())
