@@ -21,7 +21,8 @@ log = logging.getLogger("ddb.node")
 
 @dataclass(frozen=True)
 class NodeIdentity:
-    """Who this node is. The facts that must survive a restart are in identity.json, in the data directory `data`."""
+    """This node's id, name and address. The facts that must survive a restart are in identity.json, in the data
+    directory `data`."""
 
     data: DataDirectory
     name: str

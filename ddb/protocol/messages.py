@@ -64,7 +64,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Who belongs to the cluster. The newest one in the log is in force, committed or not (diss. §4.1)."""
+    """The members of the cluster. The newest configuration in the log is in force, committed or not (diss. §4.1)."""
 
     cluster: str
     election: str = "bully"

@@ -27,7 +27,7 @@ class _FullDisk(NamedTuple):
 
 
 class ReplicaState:
-    """What the member that runs `raft` knows about the leader, its connections and the disks. `now` is its start."""
+    """The leader, the connections and the disks, as the member that runs `raft` knows them. `now` is its start."""
 
     def __init__(self, raft: Raft, send: Callable[[Message], None], now: float) -> None:
         self.raft = raft

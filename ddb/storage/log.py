@@ -264,7 +264,7 @@ class Log:
         self._is_segment_due = True
 
     def close(self) -> None:
-        """Cut off the unused space at the end of the files, and close them. What was written but not synced is lost.
+        """Cut off the unused space at the end of the files, and close them. Records that were not synced are lost.
         May be called twice."""
         segments = self.segments
         self.segments = []

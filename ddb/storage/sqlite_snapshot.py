@@ -281,7 +281,7 @@ def _meta_checksum(texts: dict[str, Any]) -> str:
 def check_schema(connection: sqlite3.Connection, path: Path) -> None:
     """Raise CorruptStore if the database lacks one of this program's tables, or is not in UTF-8.
 
-    People work on the file with `sqlite3`. What they add, such as an index or a view, does no harm.
+    People work on the file with `sqlite3`. An index or a view that they add does no harm.
     """
     if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone():
         read_meta(connection, path)  # check the format first, or another format would be reported as damage

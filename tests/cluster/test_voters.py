@@ -1,4 +1,4 @@
-"""Who should be a member: every rule of cluster/voters.py, on plain values."""
+"""Every rule of cluster/voters.py, on plain values."""
 
 from __future__ import annotations
 

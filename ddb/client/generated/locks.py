@@ -106,7 +106,7 @@ def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
 
 
 class Recipe:
-    """What locks, barriers and queues have in common: a name, and the keys below their prefix."""
+    """The base of locks, barriers and queues: a name, and the keys below their prefix."""
 
     kind: ClassVar[str]
 

@@ -25,7 +25,7 @@ _NAME: Final = re.compile(r"([^\W\d][\w.]*)(\[)?")
 
 
 class Shape:
-    """What inspection tells about `cls`: the `classes` that its annotations and those of its `commands` name, where its
+    """The results of inspecting `cls`: the `classes` that its annotations and those of its `commands` name, where its
     state may hold sets, and whether its methods catch exceptions."""
 
     def __init__(self, cls: type, commands: Mapping[str, Callable[..., Any]]) -> None:

@@ -54,7 +54,7 @@ UNDAMAGED: Final = "a node never refuses an undamaged disk (docs/architecture.md
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a run consists of: the settings of the programs, and the numbers of clients."""
+    """The setup of a run: the settings of the programs, and the numbers of clients."""
 
     nodes: int
     election: str

@@ -257,7 +257,7 @@ class SimDisk(Disk):
         return offset
 
     def content(self, path: Path) -> bytes:
-        """What the file holds now."""
+        """The present content of the file."""
         return bytes(self.names[path].now)
 
     def put(self, path: Path, content: bytes) -> None:

@@ -1,4 +1,4 @@
-"""What must be true of a cluster after every step. Each invariant names its source.
+"""The rules that a cluster must keep after every step. Each invariant names its source.
 
 Raft's paper proves five properties (figure 3). They hold only if the right things are durable before a message is
 sent (figure 2), so both are checked here. Clients may never notice a broken invariant; these checks see it in the
@@ -77,7 +77,7 @@ class Violation(AssertionError):
 
 
 class History:
-    """What all members of a cluster have done so far. It survives their crashes."""
+    """A record of all that the members of a cluster have done so far. It survives their crashes."""
 
     def __init__(self) -> None:
         self.committed = 0  # the highest index that was ever committed

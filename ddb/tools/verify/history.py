@@ -30,7 +30,7 @@ class BadHistory(DdbError):
 
 
 class Outcome(Enum):
-    """What a client knows about its operation."""
+    """The outcome of an operation, as far as its client knows it."""
 
     DONE = "done"
     UNKNOWN = "unknown"

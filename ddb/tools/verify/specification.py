@@ -41,7 +41,7 @@ Reply = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """What the search assumes about one run of a command: `rev` is its revision, and `choice` is the result of its
+    """The search's assumptions about one run of a command: `rev` is its revision, and `choice` is the result of its
     condition in case that depends on an unknown revision."""
 
     rev: int

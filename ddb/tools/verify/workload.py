@@ -37,7 +37,7 @@ REMEMBERED_KEYS_MAX: Final = 64
 
 Request = dict[str, Any]
 Seen = Mapping[str, Any]
-"""What a reply has revealed about a key: `found`, and if that is true, `value`, `rev` and `version`."""
+"""The facts that a reply has revealed about a key: `found`, and if that is true, `value`, `rev` and `version`."""
 
 
 class Fault(Enum):
