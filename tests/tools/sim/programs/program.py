@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from typing import TYPE_CHECKING, Any
 
 from ddb import aio
+from ddb.client.transport.timeouts import READ_ATTEMPT_S
 from ddb.tools.sim.invariants import Violation
 from tests.tools.sim.programs.faults import Conditions, Trouble
 
@@ -126,7 +127,9 @@ class Program:
             run.note(self.name, f"{what}: {error!r}")
             needed_s = run.conditions.request_s(size) + (requests - 1) * run.conditions.request_s()
             took_s = run.sim.now - began_at
-            had_no_time = needed_s > self.timeout_s or self.was_unserved(needed_s)
+            # A client that was idle when a node went silent must still wait for that node once, however late it calls.
+            leave_s = READ_ATTEMPT_S if self._met_a_silent_node(began_at) else 0.0
+            had_no_time = leave_s + needed_s > self.timeout_s or self.was_unserved(needed_s)
             is_excused = had_no_time and took_s >= self.timeout_s - UNUSED_S - 2 * run.conditions.round_trip_s
             is_excused &= not (limited and requests == 1 and size < 1000 and self._had_only_a_failover(began_at))
             # The next write waits until a cancelled one can't begin any more, and a fault makes that take long.
@@ -185,6 +188,10 @@ class Program:
     def was_unserved(self, within_s: float) -> bool:
         """Whether a fault may have kept the cluster from serving this program during the last `within_s`."""
         return any(trouble.served_at > self.run.sim.now - within_s for trouble in self._troubles)
+
+    def _met_a_silent_node(self, at: float) -> bool:
+        """Whether a node answered nothing at that moment, without closing its connections."""
+        return any(one.kind in ("pause", "power") and one.began_at <= at < one.ends_at for one in self._troubles)
 
     def _had_only_a_failover(self, since_at: float) -> bool:
         """Whether a connected client with the default timeout has only lost one node. The manual promises that it
