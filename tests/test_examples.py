@@ -14,9 +14,9 @@ Host \1 has died\. The job runs on host (?!\1)[abc]\.
 Every round ran once: True
 """,
     "live_config": re.escape(
-        """At the start: {'banner': 'Welcome', 'discount': 0}
-After a put: {'banner': 'Welcome', 'discount': 20}
-After a delete: {'discount': 20}
+        """At the start: {'shop/banner': 'Welcome', 'shop/discount': 0}
+After a put: {'shop/banner': 'Welcome', 'shop/discount': 20}
+After a delete: {'shop/discount': 20}
 """
     ),
     "workflow": re.escape(

@@ -1,4 +1,4 @@
-"""The keys of locks, barriers, queues, counters and replicated objects, all below `ddb/`.
+"""The keys of locks, barriers, queues, counters, jobs and replicated objects, all below `ddb/`.
 
 To get a lock, a program puts a key below `ddb/lock/NAME/` with a lease. The key's name ends with the lease's id.
 Programs get the lock in the order of the revisions that created their keys. That revision is also the fencing token.
@@ -25,6 +25,8 @@ from ddb.util.plural import plural
 
 ROOT: Final = "ddb/"
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # so that a recipe's longest key still fits
+RECORD: Final = "record"  # after the prefix of a job: the key with its last runs
+ASKED: Final = "asked"  # after the prefix of a job: the key that each caller writes to learn the leader's time
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 _HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
@@ -43,7 +45,7 @@ class Leader:
 def prefix_of(kind: str, name: str) -> str:
     """Return the key prefix of the recipe of this `kind`, such as "lock", called `name`. Raises BadRequest if the
     name is empty or not a valid string, and TooLarge if it is too long for a key."""
-    whose = {"double": "double barrier", "rwlock": "lock"}.get(kind, kind)
+    whose = {"double": "double barrier", "rwlock": "lock", "once": "job"}.get(kind, kind)
     if not isinstance(name, str):
         raise BadRequest(f"The {whose}'s name must be a string, not of type {type(name).__name__}.")
     if not name:

@@ -8,6 +8,7 @@ from ddb.client.aio.queues import Counter, Queue, Task
 from ddb.client.aio.replicated import Replicated
 from ddb.client.aio.sessions import Session
 from ddb.client.aio.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.aio.view import View
 from ddb.client.aio.watch import Watch
 from ddb.client.recipe_keys import Leader
 from ddb.client.replicated.user_class import Migration, command
@@ -100,6 +101,7 @@ __all__ = [
     "TxnResult",
     "Unauthorized",
     "Unreachable",
+    "View",
     "Watch",
     "WriteLock",
     "WrongVersion",

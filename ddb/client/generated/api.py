@@ -11,6 +11,7 @@ from ddb.client.generated.queues import Counter, Queue, Task
 from ddb.client.generated.replicated import Replicated
 from ddb.client.generated.sessions import Session
 from ddb.client.generated.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.generated.view import View
 from ddb.client.generated.watch import Watch
 from ddb.client.recipe_keys import Leader
 from ddb.client.replicated.user_class import Migration, command
@@ -103,6 +104,7 @@ __all__ = [
     "TxnResult",
     "Unauthorized",
     "Unreachable",
+    "View",
     "Watch",
     "WriteLock",
     "WrongVersion",

@@ -19,9 +19,11 @@ from typing import Any, Final, TypeVar, Unpack
 from ddb.client.generated.barriers import Barrier, DoubleBarrier
 from ddb.client.generated.core import Core
 from ddb.client.generated.locks import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.once import Once
 from ddb.client.generated.queues import Counter, Queue
 from ddb.client.generated.replicated import Replicated
 from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
+from ddb.client.generated.view import View
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.transport.connections import Connections
@@ -159,6 +161,21 @@ class Client(Core):
                     )
         return done
 
+    # ------------------------------------------------------ a local copy
+
+    def view(self, prefix: str, *, timeout_s: float | None = None) -> View:
+        """Return a read-only mapping of all keys with `prefix` to their values, which stays current in the background.
+
+        Reading it never waits for the network. Use it in a `with` statement, or keep it for as long as the
+        client. Raises TooLarge if the prefix has more than 100,000 keys or 64 MiB.
+
+        >>> with db.view("flags/") as flags:
+        ...     written = db.put("flags/dark", True)
+        ...     flags.wait(written.rev), flags["flags/dark"]
+        (True, True)
+        """
+        return View(self, prefix)._open(timeout_s)
+
     # ----------------------------------------------------------- recipes
 
     def lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> Lock:
@@ -264,6 +281,31 @@ class Client(Core):
         (1, 6)
         """
         return Counter(self, name)
+
+    def once(
+        self,
+        name: str,
+        job: Callable[[], object],
+        *,
+        every_s: float,
+        retry: bool = False,
+        ttl_s: float = 10.0,
+        on_lost: Callable[[], object] | None = None,
+    ) -> bool:
+        """Call `job`, unless a program has already run the job `name` in this period or is running it now. Returns
+        whether this call ran it. An exception of `job` is recorded and raised.
+
+        Call this from the scheduler of each host. If the program that runs the job dies, the run is missed. With
+        `retry`, the other programs wait for its end, and one of them makes another attempt if it dies. The job runs
+        under a lock, and `ttl_s` and `on_lost` work as in `lock`.
+
+        >>> def report():
+        ...     print("sent")
+        >>> db.once("report", report, every_s=3600), db.once("report", report, every_s=3600)
+        sent
+        (True, False)
+        """
+        return Once(self, name, every_s, retry, ttl_s, on_lost).run(job)
 
     def replicated(
         self,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import inspect
 import itertools
@@ -16,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from ddb.client.runtime.owner import Owner
+from ddb.errors import BadRequest
 
 _log = logging.getLogger("ddb.client")
 E = TypeVar("E")
@@ -62,6 +64,39 @@ async def run_callback(name: str, callback: Callable[..., object], *arguments: o
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
             raise  # this task was cancelled; any other CancelledError is the callback's own failure
         _log.exception("a callback of %s failed", name)
+
+
+def as_job(job: Callable[[], object]) -> Callable[[], Coroutine[Any, Any, None]]:
+    """Return a function that runs a program's `job` to its end. Raises BadRequest if calling `job` would not run it.
+
+    A plain function runs in a thread, because it would otherwise keep the event loop from renewing the job's lock. If
+    it returns an awaitable, as `lambda: send(report)` may, that is awaited.
+    """
+    if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
+        raise BadRequest("The job must be a function, and no generator. Pass `report`, and not `report()`.")
+
+    async def run() -> None:
+        result = job() if inspect.iscoroutinefunction(job) else await _in_thread(job)
+        if inspect.isawaitable(result):
+            await result
+
+    return run
+
+
+async def _in_thread(function: Callable[[], object]) -> object:
+    """Call `function` in a thread. Nothing can stop a thread, so a cancellation takes effect only at the first `await`
+    after its end."""
+    future = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, function)
+    is_cancelled = False
+    while not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError:
+            is_cancelled = True
+    if is_cancelled and (task := asyncio.current_task()) is not None:
+        task.uncancel()  # so that `asyncio.timeout` counts one cancellation, and not two
+        task.cancel()
+    return future.result()
 
 
 class Monitor:
@@ -115,6 +150,11 @@ class Background:
         """Whether the task can't run here any more: its event loop is closed, or this process is a forked child."""
         return self._loop.is_closed() or self._owner.is_inherited
 
+    @property
+    def stands_still(self) -> bool:
+        """Whether the task is `gone`, has ended, or belongs to an event loop that does not run at the moment."""
+        return self.gone or self._task.done() or not self._loop.is_running()
+
     async def sleep(self, seconds: float) -> None:
         """Sleep, as `work` does between its steps. If the task is stopped meanwhile, this raises CancelledError."""
         await asyncio.sleep(seconds)
@@ -135,6 +175,15 @@ class Background:
         self.end()
         if not self.gone and self._task is not asyncio.current_task(self._loop):
             await asyncio.wait([self._task])
+
+
+def can_start_background() -> bool:
+    """Whether the caller can start a `Background`. That takes a running event loop."""
+    return _running_loop() is not None
+
+
+def resume_after_fork(work: object) -> None:
+    """Do nothing, because a forked child has no event loop yet. The blocking client restarts `work` in the child."""
 
 
 class Starter:

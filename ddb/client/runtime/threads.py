@@ -10,8 +10,11 @@ imports names from them, but looks each one up when it is needed.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import contextvars
+import importlib
+import inspect
 import itertools
 import logging
 import os
@@ -23,6 +26,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 from ddb.client.runtime.owner import Owner
+from ddb.errors import BadRequest
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -31,6 +35,9 @@ INTERRUPTS = (BaseException,)
 such as a test runner's timeout."""
 MISSING: Final = object()
 STOP_S: Final = 3.0  # how long `Background.stop` waits for a thread
+# Work resumes this long after a fork. By then the child has set itself up: it may close the files that it has
+# inherited, or let gevent patch Python, and neither is safe while another thread works.
+RESUME_S: Final = 1.0
 POLL_S: Final = 1.0  # how often a Starter checks whether postponed work is due
 
 
@@ -135,6 +142,23 @@ def run_callback(name: str, callback: Callable[..., object], *arguments: object)
         _log.exception("a callback of %s failed", name)
 
 
+def as_job(job: Callable[[], object]) -> Callable[[], None]:
+    """Return a function that runs a program's `job` to its end. Raises BadRequest if calling `job` would not run it."""
+    is_async = "The blocking client can't run an async job. Use the client of `ddb.aio`."
+    if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
+        raise BadRequest("The job must be a function, and no generator. Pass `report`, and not `report()`.")
+    if inspect.iscoroutinefunction(job):
+        raise BadRequest(is_async)
+
+    def run() -> None:
+        result = job()
+        if inspect.iscoroutine(result):  # as from `lambda: send(report)`
+            result.close()
+            raise BadRequest(is_async)
+
+    return run
+
+
 class Monitor:
     """Guards state that threads share, and wakes those who wait for it to change.
 
@@ -183,9 +207,60 @@ renewed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 """The objects that must be reset after a fork, such as monitors and connections. The child calls `_renew` on each."""
 
 
+_resumed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+
+
+def resume_after_fork(work: object) -> None:
+    """In each forked child, call `work.resume()` after RESUME_S, if `work.stands_still` by then."""
+    _resumed_after_fork.add(work)
+
+
+def can_start_background() -> bool:
+    """Whether the caller can start a `Background`. Any thread can."""
+    return True
+
+
 def _forked() -> None:
     for one in list(renewed_after_fork):
         one._renew()
+    # With `preexec_fn`, `subprocess` runs this hook, too. Its child is about to become another program.
+    forker = sys._getframe().f_back
+    is_subprocess = forker is not None and forker.f_globals.get("__name__") in ("subprocess", "gevent.subprocess")
+    if not is_subprocess and any(work.stands_still for work in _resumed_after_fork):
+        _Resumption().start()
+
+
+class _Resumption:
+    """Resumes the work of `resume_after_fork` in a forked child, on a thread that first sleeps for RESUME_S.
+
+    The child may let gevent or eventlet patch Python meanwhile, as gunicorn's workers do. The real thread must then do
+    nothing, because a green socket that two real threads share can crash the process. gevent announces its patch, so a
+    green thread takes over. Under eventlet, the work resumes when it is next used.
+    """
+
+    def __init__(self) -> None:
+        self._starter: object = None  # the function that has started the thread which may resume the work
+        if "gevent" in sys.modules:
+            importlib.import_module("gevent.events").subscribers.append(self._on_gevent)
+
+    def start(self) -> None:
+        """Start the thread. `threading` would wait for that, and so let other green threads run within the fork."""
+        self._starter = _thread.start_new_thread
+        with contextlib.suppress(RuntimeError):
+            _thread.start_new_thread(self._resume, (self._starter,))
+
+    def _on_gevent(self, event: object) -> None:
+        if type(event).__name__ == "GeventWillPatchAllEvent":
+            self._starter = None
+        elif type(event).__name__ == "GeventDidPatchAllEvent":
+            self.start()
+
+    def _resume(self, started_by: object) -> None:
+        time.sleep(RESUME_S)
+        if started_by is self._starter is _thread.start_new_thread:
+            for work in [work for work in _resumed_after_fork if work.stands_still]:
+                with contextlib.suppress(RuntimeError):  # no thread can start, so the work resumes when it is next used
+                    work.resume()
 
 
 if hasattr(os, "register_at_fork"):
@@ -246,6 +321,11 @@ class Background:
     def gone(self) -> bool:
         """Whether this process is a forked child, in which the work does not continue."""
         return self._owner.is_inherited
+
+    @property
+    def stands_still(self) -> bool:
+        """The same as `gone`. Only a task of asyncio can stand still for other reasons."""
+        return self.gone
 
     def sleep(self, seconds: float) -> None:
         """Sleep, as `work` does between its steps. If the work is stopped meanwhile, this raises Stopped."""

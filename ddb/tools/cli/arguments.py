@@ -24,6 +24,7 @@ from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
 from ddb.tools.cli.console import UsageError, is_utf8
 
+UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 TIMEOUT_S: Final = 5.0
 DEFAULT_SERVER: Final = "127.0.0.1:8050"
 NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
@@ -150,7 +151,7 @@ class Command:
 GROUPS: Final = (
     {"data": ("put", "get", "del", "scan", "count", "incr", "txn")},
     {"changes": ("watch", "history", "diff")},
-    {"locks": ("lock", "elect", "lease")},
+    {"locks": ("lock", "elect", "lease"), "once": ("once",)},
     {
         "import_export.export_data": ("export",),
         "import_export.import_data": ("import",),
@@ -169,7 +170,7 @@ GROUPS: Final = (
 """All commands, in the groups in which `ddb --help` lists them. Each group maps a module to the commands in it."""
 
 COMMANDS: Final = {name: file for group in GROUPS for file, names in group.items() for name in names}
-UNIX_ONLY: Final = ("lock", "elect", "backup", "restore", "recover", "up", "invite", "verify", "sim", "consul")
+UNIX_ONLY: Final = ("lock", "elect", "once", "backup", "restore", "recover", "up", "invite", "verify", "sim", "consul")
 """The commands that control other processes, use the files of servers, or are servers."""
 _LOADED: Final[dict[str, Command]] = {}
 
@@ -257,6 +258,15 @@ def integer(text: str) -> int:
     except ValueError:
         wrong = f"{text!r} is not a whole number" if len(text) < 1000 else "the number is too long"
         raise argparse.ArgumentTypeError(wrong) from None
+
+
+def duration(text: str) -> float:
+    """Parse a time such as `90s` or `1.5h`, and return its seconds. A number without a unit is seconds."""
+    found = re.fullmatch(r"([0-9]*\.?[0-9]+)([smhdw]?)", text)
+    duration_s = float(found[1]) * UNITS_S[found[2]] if found else 0.0
+    if not 0.001 <= duration_s <= 1e9:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 90s, 5m, 1h, 1d or 1w, above 0")
+    return duration_s
 
 
 revision: Final = whole(0, (1 << 63) - 1)

@@ -1,4 +1,4 @@
-"""Runs the COMMAND of `ddb lock` and `ddb elect`.
+"""Runs the COMMAND of `ddb lock`, `ddb elect` and `ddb once`.
 
 Invariants:
 - If the lock may be lost, or this process is killed, COMMAND and all processes that it has started are killed
@@ -16,7 +16,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -32,16 +32,16 @@ POLL_S: Final = 0.05  # how often to check that the lock is still held
 _GUARD: Final = "import sys; sys.path.append(sys.argv[1]); from ddb.tools.cli.job_guard import main; main()"
 
 
-def run(words: Sequence[str], lock: Lock) -> int:
+def run(words: Sequence[str], lock: Lock, on_signal: Callable[[int], object] = lambda number: None) -> int:
     """Run COMMAND while `lock` is held, and forward the signals in PASSED_ON. Returns its exit code, as a shell
-    would."""
+    would. `on_signal` gets each such signal that this process receives."""
     env = {**os.environ, "DDB_LOCK": lock.name, "DDB_TOKEN": str(lock.token), "DDB_LOCK_KEY": lock.key}
     at_terminal = sys.stdin.isatty()
     # Even if standard input is a pipe, this process may be the foreground job of a terminal.
     with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:
         at_terminal = at_terminal or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
     sys.stdout.flush()
-    with _signals() as received, _guard() as (guard, pipe):
+    with _signals(on_signal) as received, _guard() as (guard, pipe):
 
         def tell_guard() -> None:  # runs in the child between fork and exec, so COMMAND never runs unguarded
             os.write(pipe, b"%d %d" % (os.getpid(), os.getsid(0)))
@@ -87,12 +87,17 @@ def run(words: Sequence[str], lock: Lock) -> int:
 
 
 @contextlib.contextmanager
-def _signals() -> Iterator[list[int]]:
+def _signals(on_signal: Callable[[int], object]) -> Iterator[list[int]]:
     """Catch the signals in PASSED_ON during the `with` block, and append them to the list that this yields. So a signal
     that arrives before COMMAND has started is not lost."""
     received: list[int] = []
+
+    def catch(number: int, frame: object) -> None:
+        received.append(number)
+        on_signal(number)
+
     before = {
-        number: signal.signal(number, lambda number, frame: received.append(number))
+        number: signal.signal(number, catch)
         for number in PASSED_ON
         if signal.getsignal(number) is not signal.SIG_IGN  # an ignored signal stays ignored, as nohup expects
     }

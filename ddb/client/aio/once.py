@@ -1,0 +1,247 @@
+"""A job that runs once in each period, however many programs ask for it. docs/recipes.md shows how to use it.
+
+A job has a lock, and a record of its runs. periods.py says what the record holds, and when a run is due. A caller
+learns the leader's time and reads the record. If a run is due, it takes the lock, records the start, calls the job,
+records the end, and releases the lock.
+
+Invariants:
+- Only the leader's clock tells the time of day. A caller's own clock only measures how much time has passed.
+- The moment at which a caller asked decides whether it may run the job, however long it has waited since.
+- A job begins only after its start is recorded, and only the holder of the lock can record a start.
+- A caller gives up because of the record, never because the lock is taken. The holder may yet die before it starts.
+- Each change of the record is conditional on the revision that was read, and has no further effect if it is repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import traceback
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ddb.client import periods, requests, results
+from ddb.client.aio.core import Core
+from ddb.client.aio.locks import OUTAGE_PAUSE_S, OUTAGE_S, Lock, Recipe
+from ddb.client.periods import Record, Run
+from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
+from ddb.client.requests import Condition
+from ddb.client.results import TxnResult
+from ddb.client.runtime.aio import as_job, sleep
+from ddb.client.transport.timeouts import Deadline, seconds
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost
+from ddb.util.clock import now
+
+T = TypeVar("T")
+_log = logging.getLogger("ddb.client")
+CLOCK_TRIES: Final = 5  # a busy cluster may drop a write from its history before the caller has read its time
+ERROR_CHARACTERS_MAX: Final = 200
+
+
+class JobLock(Lock):
+    """The lock of a job. Its keys are next to the job's record, so that one scan reads both."""
+
+    kind = "once"
+
+
+class State(NamedTuple):
+    """The keys of a job at the revision `rev`. `token` is that of the lock's holder, or None if the lock is free. The
+    condition `unchanged` holds until somebody writes the record."""
+
+    record: Record | None
+    token: int | None
+    rev: int
+    unchanged: Condition
+
+
+async def read_state(db: Core, prefix: str, timeout_s: float | None = None) -> State:
+    """Read the record and the lock of the job whose keys have `prefix`."""
+    items, rev = await db._read(prefix, timeout_s)
+    token = next((item.created for item in line_of(items, prefix)), None)
+    for item in items:
+        if item.key == prefix + RECORD:
+            return State(periods.record_of(item.key, item.value), token, rev, {"key": item.key, "rev": item.rev})
+    return State(None, token, rev, {"key": prefix + RECORD, "exists": False})
+
+
+async def read_time(db: Core) -> float:
+    """Return the cluster's time without a write, for a program that only looks at a job. It is the leader's time if the
+    client can reach the leader, and else that of another node."""
+    if (leader := db._cluster.leader) in db.servers:
+        with contextlib.suppress(DdbError):
+            return float((await db.ping(at=leader, timeout_s=db._brief_s))["time"])
+    return float((await db.ping())["time"])
+
+
+class Once(Recipe):
+    """One call of `Client.once`."""
+
+    kind = JobLock.kind
+
+    def __init__(
+        self, db: Core, name: str, every_s: float, retry: bool, ttl_s: float, on_lost: Callable[[], object] | None
+    ) -> None:
+        super().__init__(db, name)
+        if seconds(ttl_s, "ttl_s") <= 0:  # say so now, and not only in the call that is due
+            raise BadRequest("`ttl_s` must be more than 0 seconds.")
+        self.lock = JobLock(db, name, 1, ttl_s, on_lost=on_lost)
+        self._every_s = periods.period(every_s)
+        self._retry = retry
+        self._leader_ahead_s = 0.0  # add this to `now()` to get the leader's time
+        self._asked_at = 0.0  # by the leader's clock
+
+    async def run(self, job: Callable[[], object]) -> bool:
+        """Call `job` if it is this caller's turn. Returns whether it was."""
+        work = as_job(job)
+        if not self._wants_to_run(await self._ask()):
+            return False
+        while True:
+            state = await read_state(self._db, self.prefix)
+            if not self._wants_to_run(state.record):
+                return False
+            if periods.is_running(state.record, state.token) and self._is_due(state.record):
+                return False  # the run of an earlier period is still under way
+            if state.token is not None:
+                # The holder is about to start the job, or has just ended it. Or this caller waits to retry it.
+                await self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
+            elif await self.lock.acquire(wait_s=0):
+                try:
+                    return await self._run_with_lock(work)
+                finally:
+                    await self.lock.release()
+
+    def _is_due(self, record: Record | None) -> bool:
+        return periods.is_due(record, self._every_s, self._asked_at)
+
+    def _wants_to_run(self, record: Record | None) -> bool:
+        """Whether this caller would start the job now, if it had the lock."""
+        return self._is_due(record) or (self._retry and periods.is_unfinished(record, self._every_s, self._asked_at))
+
+    # ------------------------------------------------------- the leader's time
+
+    async def _ask(self) -> Record | None:
+        """Find out when this call began by the leader's clock, and return the job's record."""
+        began_at = now()
+        key = self.prefix + RECORD
+        found, now_at = await self._get_with_time(key)
+        self._asked_at = round(began_at + self._leader_ahead_s, 3)
+        if not found["found"]:
+            return None
+        record = periods.record_of(key, found["value"])
+        adjusted = periods.adjusted(record, self._every_s, now_at)
+        if adjusted != record:
+            # If another program has changed the record meanwhile, this does nothing, and the next call tries again.
+            await self._txn([{"key": key, "rev": found["rev"]}], [requests.put(key, adjusted)])
+        return adjusted
+
+    async def _get_with_time(self, key: str) -> tuple[dict[str, Any], float]:
+        """Return the reply to a get of `key`, and the leader's time at that get.
+
+        A ping would tell the time of whichever node answers. But the leader stamps each write, and the history shows
+        that stamp at every node. So the get shares a transaction with a write.
+        """
+        asked = self.prefix + ASKED
+        for _ in range(CLOCK_TRIES):
+            done = await self._txn([], [requests.put(asked, whoami()), requests.get(key)])
+            answered_at = now()
+            try:
+                page = await self._db.history(key=asked, from_rev=done.rev, to_rev=done.rev)
+            except Compacted:
+                continue
+            for change in page.changes:
+                self._leader_ahead_s = change.at_ms / 1000 - answered_at
+                return done.results[1], change.at_ms / 1000
+        raise Compacted("The cluster drops its history too quickly to tell the time of a write. Keep more history.")
+
+    # ------------------------------------------------------------------ a run
+
+    async def _run_with_lock(self, work: Callable[[], Awaitable[object]]) -> bool:
+        """Record the start, call `work`, and record the end. Returns False if another caller has been quicker."""
+        started_at = round(now() + self._leader_ahead_s, 3)
+        run = Run(
+            host=whoami(), token=self.lock.token, started_at=started_at, duration_s=None, result="running", error=None
+        )
+        if not await self._outlasting(lambda: self._record_start(run)):
+            return False
+        began_at = now()
+        try:
+            self._check_lock("before the job began")
+            await work()
+            self._check_lock("while the job ran, so another program may have run it, too")
+            run["result"] = "ok"
+        except BaseException as error:
+            run["result"] = "lost" if self.lock.lost else "failed" if isinstance(error, Exception) else "interrupted"
+            # Python keeps undecodable bytes in a message as lone surrogates, which JSON can't carry.
+            run["error"] = self._describe(error).encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
+            raise
+        finally:
+            run["duration_s"] = round(now() - began_at, 3)
+            await self._end_run(run)
+        return True
+
+    def _check_lock(self, when: str) -> None:
+        if self.lock.lost:
+            raise LockLost(f"The lock of the job {self.name!r} was lost {when}.")
+
+    def _describe(self, error: BaseException) -> str:
+        """Return what the record says about a job that has raised `error`."""
+        return "".join(traceback.format_exception_only(error)).strip()
+
+    async def _record_start(self, run: Run) -> bool:
+        """Add `run` to the record, if this caller still wants to run. Returns whether the record has it."""
+        while True:
+            state = await read_state(self._db, self.prefix)
+            if periods.place_of(state.record, run) is not None:
+                return True  # an earlier attempt was applied, and only its reply was lost
+            if not self._wants_to_run(state.record):
+                return False
+            if state.token != run["token"]:
+                raise LockLost(f"The lock of the job {self.name!r} was lost before the job began.")
+            record = periods.started(state.record, self._every_s, self._asked_at, run)
+            if await self._txn([state.unchanged, self.lock.guard], [requests.put(self.prefix + RECORD, record)]):
+                return True
+
+    async def _end_run(self, run: Run) -> None:
+        """Record the end of `run`. A failure is only logged, because the caller must learn what the job has done."""
+        is_recorded = False
+        try:
+            if run["result"] != "interrupted":  # a program that is told to end should not wait through an outage
+                with contextlib.suppress(DdbError):
+                    await self._outlasting(lambda: self._record_end(run))
+                    is_recorded = True
+        finally:
+            # Try briefly even after an interrupt. Without its result, a job that is done would get another attempt.
+            try:
+                if not is_recorded:
+                    await self._record_end(run, self._db._brief_s)
+            except DdbError as error:
+                _log.warning("the result of the job %r may be missing from its record: %s", self.name, error.message)
+
+    async def _record_end(self, run: Run, timeout_s: float | None = None) -> None:
+        """Put the result of `run` into the record. That needs no lock, because it changes no other run."""
+        while True:
+            state = await read_state(self._db, self.prefix, timeout_s)
+            if state.record is None or (record := periods.ended(state.record, run)) == state.record:
+                return
+            if await self._txn([state.unchanged], [requests.put(self.prefix + RECORD, record)], timeout_s):
+                return
+
+    # --------------------------------------------------------------- requests
+
+    async def _txn(self, if_: list[Condition], then: list[dict[str, Any]], timeout_s: float | None = None) -> TxnResult:
+        """Send a transaction that is safe to repeat. It bypasses any session, which would repeat an old reply."""
+        request = requests.txn(if_, then, ())
+        reply = await self._db._connections.call(request, None, timeout_s, True)
+        return results.read(request, results.txn_result, reply)
+
+    async def _outlasting(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Call `step`, and call it again while the cluster does not answer: for OUTAGE_S, or for as long as the lock
+        may last if that is longer."""
+        end_at = now() + max(OUTAGE_S, self.lock.ttl_s)
+        while True:
+            try:
+                return await step()
+            except DdbError as error:
+                if (error.definite and not error.retry) or now() >= end_at:
+                    raise
+            await sleep(OUTAGE_PAUSE_S)

@@ -1,0 +1,342 @@
+"""The background work of a view (view.py): it loads the keys of a prefix, and follows their changes with a watch.
+
+Invariants:
+- Each published `Snapshot` holds the prefix exactly as it was at one revision. It is never changed afterwards (copy on
+  write), so readers need no lock, and a forked child can go on from it.
+- A snapshot has every write that was acknowledged before its `fresh_at`. Only a linearizable read moves that moment. A
+  watch proves nothing, because a node that is cut off from its leader still sends progress events.
+- Changes from one cluster are never applied to the keys of another, as after a restore at the same addresses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeVar
+
+from ddb import wire
+from ddb.client import requests, results
+from ddb.client.aio.watch import Feed
+from ddb.client.results import Event, Item
+from ddb.client.runtime.aio import Background, Closing, Monitor, can_start_background, close_with
+from ddb.client.transport.aio_connections import Connections
+from ddb.client.transport.timeouts import BACKOFF_MAX_S, countdown
+from ddb.errors import Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
+from ddb.state.commands import SCAN_LIMIT_MAX
+from ddb.util.clock import now
+
+_log = logging.getLogger("ddb.client")
+T = TypeVar("T")
+KEYS_MAX: Final = 100_000
+BYTES_MAX: Final = 64 << 20  # of keys and values, as JSON
+CONFIRM_S: Final = 1.0  # how often the follower asks the cluster for its revision
+BEHIND_S: Final = 2.0  # the watch leaves a node that has not reached such a revision after this long
+REQUEST_S: Final = 5.0  # a request in the background gets at least this long, however short the client's timeout is
+# Each change copies all keys. So the follower rests this long for each key afterwards, and more changes share a copy.
+REST_PER_KEY_S: Final = 4e-7
+OLD_S: Final = 10.0  # a view that has stood still for this long logs a warning when it is used
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The keys of a prefix with their `values`, at the revision `rev` of the cluster `cluster_id`."""
+
+    values: dict[str, Any]
+    sizes: dict[str, int]  # the bytes of each key and its value
+    size: int  # the sum of `sizes`
+    rev: int
+    cluster_id: object
+    fresh_at: float
+
+    def after(self, changes: Sequence[Event | Item]) -> Snapshot:
+        """Return a copy that has the `changes`. An item counts as a put. Raises TooLarge if the copy is too large."""
+        if not changes:
+            return self
+        values, sizes, size = self.values.copy(), self.sizes.copy(), self.size
+        for change in changes:
+            key = change.key
+            size -= sizes.pop(key, 0)
+            if isinstance(change, Event) and change.kind == "delete":
+                values.pop(key, None)
+            else:
+                values[key] = change.value
+                sizes[key] = len(wire.encode([key, results.to_wire(change.value)]))
+                size += sizes[key]
+        _check_limits(len(values), size)
+        return replace(self, values=values, sizes=sizes, size=size)
+
+
+def _check_limits(keys: int, size: int) -> None:
+    if keys > KEYS_MAX or size > BYTES_MAX:
+        limit = f"{KEYS_MAX:,} keys" if keys > KEYS_MAX else f"{BYTES_MAX >> 20} MiB"
+        raise TooLarge(f"A view holds at most {limit}, and this prefix has more. Use a longer prefix, or `scan_all`.")
+
+
+class ViewFeed(Feed):
+    """A watch that also leaves a node which stays behind the cluster."""
+
+    _due_rev = 0
+    _due_at = math.inf
+
+    @property
+    def rev(self) -> int:
+        """The revision up to which all changes have arrived."""
+        return (self.next_rev or 1) - 1
+
+    def expect(self, rev: int) -> None:
+        """Note that the cluster has reached `rev`, so the node should soon send it."""
+        if self.rev >= self._due_rev:
+            self._due_rev, self._due_at = rev, now() + BEHIND_S
+
+    def take_until(self, rev: int) -> list[Event]:
+        """Remove the changes up to the revision `rev` from the buffer, and return them."""
+        changes = []
+        with self.state.lock:
+            while self.events and self.events[0][0].rev <= rev and (change := self.take()) is not None:
+                changes.append(change)
+        return changes
+
+    def _buffer(self, address: str, payloads: list[bytes], incomplete: list[tuple[Event, int]]) -> None:
+        super()._buffer(address, payloads, incomplete)
+        # Don't leave in the middle of a revision. On a slow line, a large one would never arrive.
+        if payloads and not incomplete and self.rev < self._due_rev and now() > self._due_at:
+            self._due_at = now() + BEHIND_S
+            raise Unreachable(f"{address} stays behind its cluster.")
+
+
+class Follower:
+    """The state that a `View` shares with its background task, and the code of that task.
+
+    It holds no reference to the `View`. So a view that the program has dropped is garbage collected, which ends the
+    task.
+    """
+
+    def __init__(self, connections: Connections, prefix: str) -> None:
+        self.prefix = prefix
+        self.state = Monitor()  # wakes the callers of `View.wait`
+        self.snapshot = Snapshot({}, {}, 0, 0, None, -math.inf)
+        self.changes = 0  # how often the keys have changed
+        self.error: DdbError | None = None  # why the view can't be kept current, though the cluster answers
+        self.closed = False
+        # From this moment on `time.monotonic`, a read checks `closed` and `error`, and calls `resume`.
+        self.check_at = -math.inf
+        self._connections = connections
+        self._background: Background | None = None
+        self._feed: ViewFeed | None = None
+        self._is_awaited = False  # a caller waits for a revision that the watch has not sent
+        self._has_warned = False
+
+    @property
+    def stands_still(self) -> bool:
+        """Whether the view is open, but its background task does not run, as after a fork."""
+        return not self.closed and (self._background is None or self._background.stands_still)
+
+    def resume(self) -> bool:
+        """Start the background task if the view `stands_still`. Returns False if none can start here."""
+        with self.state.lock:
+            if not self.stands_still:
+                return True
+            age_s = now() - self.snapshot.fresh_at
+            if self._background is not None and age_s > OLD_S and not self._has_warned:
+                self._has_warned = True
+                _log.warning(
+                    "The view of %r is %.0f s old, because its background work has not run in this process. Open the "
+                    "view in the process and the event loop that use it.",
+                    self.prefix,
+                    age_s,
+                )
+            if not can_start_background():
+                return False
+            self._feed = None
+            started = Background(self._run, "ddb-view")
+            earlier, self._background = self._background, started
+            if earlier is not None and not earlier.gone:
+                earlier.end()
+            return True
+
+    async def wait_until_started(self) -> None:
+        """Wait until the background task has started its watch. A program often forks right after opening a view, and
+        under gevent, a thread that is only half started then fails in the child."""
+        with self.state.lock:
+            await self.state.wait_for(lambda: self._feed is not None or self.closed, CONFIRM_S)
+
+    def hurry(self) -> None:
+        """Make the background task ask for the latest changes now."""
+        self._is_awaited = True
+        if (feed := self._feed) is not None:
+            with feed.state.lock:
+                feed.state.notify()
+
+    def close(self) -> Closing:
+        """End the background task, and wake those who wait."""
+        background = self._background
+        if background is not None and background.gone:
+            background = self._feed = None  # they belong to the parent process, or to a closed event loop
+        return close_with(self._end, background)
+
+    def _end(self) -> None:
+        with self.state.lock:
+            self.closed = True
+            self.check_at = -math.inf
+            self.state.notify()
+        self.hurry()
+
+    # ---------------------------------------------------------------- loading
+
+    async def load(self, timeout_s: float | None) -> Snapshot:
+        """Read all keys. Raises a DdbError if that fails or they are too many."""
+        left_s = countdown(timeout_s)
+        cluster_id = await self._cluster_id(left_s())
+        asked_at = now()
+        request = requests.ranged("scan", self.prefix, limit=SCAN_LIMIT_MAX)
+        page = await self._ask(request, results.scan_result, left_s())
+        snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, asked_at).after(page.items)
+        if not page.more:
+            return snapshot
+        # Each page shows another revision. So apply all changes since the first page, at least up to the last one.
+        with self._watching(page.rev) as feed:
+            count = requests.ranged("count", self.prefix)
+            _check_limits(await self._ask(count, lambda reply: int(reply["count"]), left_s()), 0)
+            while page.more:
+                page = await self._ask(requests.next_page(request, page.items[-1].key), results.scan_result, left_s())
+                snapshot = snapshot.after(page.items)
+            feed.expect(page.rev)
+            while snapshot.rev < page.rev:
+                wait_s = left_s()
+                with feed.state.lock:
+                    has_news = await feed.state.wait_for(
+                        lambda: feed.events or feed.rev >= page.rev or feed.error,
+                        self._connections.timeout_s + REQUEST_S if wait_s is None else wait_s,
+                    )
+                if feed.error is not None or not has_news:
+                    raise feed.error or feed.final_error()
+                rev = feed.rev
+                snapshot = replace(snapshot.after(feed.take_until(rev)), rev=rev)
+        return snapshot
+
+    async def _ask(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None) -> T:
+        return results.read(request, read, await self._connections.call(request, None, timeout_s))
+
+    async def _cluster_id(self, timeout_s: float | None) -> object:
+        return await self._ask({"op": "status"}, lambda reply: reply.get("cluster"), timeout_s)
+
+    @contextlib.contextmanager
+    def _watching(self, rev: int) -> Iterator[ViewFeed]:
+        """Watch the changes after `rev` during the block."""
+        feed = ViewFeed(self._connections, {"op": "watch", "prefix": self.prefix}, rev + 1, REQUEST_S)
+        try:
+            feed.start()
+            yield feed
+        finally:
+            feed.end()
+
+    # ------------------------------------------------------ in the background
+
+    async def _run(self, background: Background) -> None:
+        """Keep the snapshot current until the view is closed, whatever fails."""
+        must_load = self.error is not None
+        try:
+            while not self.closed:
+                began_at = now()
+                pause_s = random.uniform(0, BACKOFF_MAX_S)
+                try:
+                    if must_load:
+                        await self._publish(background, await self.load(None))
+                        must_load = False
+                    with self._watching(self.snapshot.rev) as feed:
+                        with self.state.lock:
+                            self._feed = feed
+                            self.state.notify()
+                        await self._follow(background, feed)
+                    return
+                except Compacted:
+                    must_load = True
+                except (TooLarge, Forbidden, Unauthorized) as error:
+                    # A load may read 64 MiB before it fails. Spend at most a tenth of the time on such attempts.
+                    pause_s += CONFIRM_S + (10 * (now() - began_at) if must_load and isinstance(error, TooLarge) else 0)
+                    must_load = True
+                    self._refuse(error)
+                except (DdbError, RuntimeError) as error:  # a RuntimeError says that no thread could start
+                    _log.debug("the view of %r keeps its last state: %s", self.prefix, error)
+                await background.sleep(pause_s)
+        finally:
+            self.check_at = -math.inf
+
+    async def _follow(self, background: Background, feed: ViewFeed) -> None:
+        """Publish the changes that `feed` receives. Raises Compacted if the view must load its keys again."""
+        timeout_s = max(self._connections.timeout_s, REQUEST_S)
+        confirm_at = self.snapshot.fresh_at + CONFIRM_S
+        # The revisions that the cluster has reported and the view has not reached, and when the view asked for each.
+        reported: deque[tuple[int, float]] = deque(maxlen=100)
+        checked_stream = None
+        while True:
+            with feed.state.lock:
+                await feed.state.wait_for(
+                    lambda: feed.rev > self.snapshot.rev or feed.error or self._is_awaited or self.closed,
+                    max(confirm_at - now(), 0.0),
+                )
+            if self.closed:
+                return
+            if feed.error is not None:
+                raise feed.error
+            before = snapshot = self.snapshot
+            if self._is_awaited:
+                self._is_awaited = False
+                snapshot = await self._caught_up(snapshot, timeout_s)
+            if (asked_at := now()) >= confirm_at:
+                confirm_at = asked_at + CONFIRM_S
+                request = requests.ranged("scan", self.prefix, limit=1, keys_only=True)
+                rev = await self._ask(request, results.rev, timeout_s)
+                if rev < snapshot.rev:
+                    raise Compacted("The cluster has gone back to an earlier revision.")
+                reported.append((rev, asked_at))
+                feed.expect(rev)
+            rev = max(feed.rev, snapshot.rev)
+            # A new cluster at the same addresses breaks the watch's connection. So the view must ask which cluster
+            # answers only if that connection is missing or new.
+            stream = feed._stream
+            if stream is None or stream is not checked_stream:
+                if await self._cluster_id(timeout_s) != snapshot.cluster_id:
+                    raise Compacted("Another cluster answers at these addresses.")
+                checked_stream = stream
+            changes = [change for change in feed.take_until(rev) if change.rev > snapshot.rev]
+            fresh_at = snapshot.fresh_at
+            while reported and reported[0][0] <= rev:
+                _, fresh_at = reported.popleft()
+            snapshot = replace(snapshot.after(changes), rev=rev, fresh_at=fresh_at)
+            await self._publish(background, snapshot)
+            if snapshot.values is not before.values:
+                await background.sleep(REST_PER_KEY_S * len(snapshot.values))
+
+    async def _caught_up(self, snapshot: Snapshot, timeout_s: float) -> Snapshot:
+        """Return `snapshot` with the latest changes from the history, or as it is if they are too many. The watch would
+        tell of a revision outside the prefix only with its next progress event."""
+        request = {"op": "history", "prefix": self.prefix, "from": snapshot.rev + 1}
+        page = await self._ask(request, results.history_page, timeout_s)
+        if page.more or page.rev < snapshot.rev:
+            return snapshot
+        return replace(snapshot.after(page.changes), rev=page.rev)
+
+    async def _publish(self, background: Background, snapshot: Snapshot) -> None:
+        await background.sleep(0)  # a green thread that has survived a fork ends here, because another has taken over
+        with self.state.lock:
+            is_change = snapshot.values is not self.snapshot.values
+            self.snapshot = snapshot
+            self.changes += is_change
+            self.error = None
+            self._has_warned = False
+            self.state.notify()
+
+    def _refuse(self, error: DdbError) -> None:
+        """Make reads raise `error`, until the next snapshot is published."""
+        if self.error is None:
+            _log.warning("The view of %r can't be read for now: %s", self.prefix, error)
+        with self.state.lock:
+            self.error = error.with_traceback(None)  # the traceback holds all keys that were loaded
+            self.check_at = -math.inf
+            self.state.notify()

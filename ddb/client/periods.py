@@ -1,0 +1,168 @@
+"""When a job of `Client.once` is due, and the record of its runs. Nothing here does I/O: aio/once.py does that.
+
+The rule is the generic cell rate algorithm (GCRA), a leaky bucket. The record has an *anchor*, the moment for which the
+last run counts. The next run is due one period later, and may start up to a quarter of a period early. An early run
+counts for the moment at which it was due, so a caller gains nothing by asking often. A late run moves the anchor to its
+own time. There is no fixed grid, such as full hours, whose edge could fall between the clocks of two hosts.
+
+Invariants, while the period stays the same and the leader's clock does not jump:
+- Two runs are asked for at least three quarters of a period apart, unless the second is another attempt at the first.
+- From the first to the last of n + 1 runs, at least n periods pass, less half a period.
+- Callers that come once a period, each up to a tenth of it early or late, get exactly one run each time.
+
+All moments are seconds since 1970 by the leader's clock. The record is plain JSON, and docs/recipes.md describes it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Literal, TypedDict, cast
+
+from ddb.errors import BadRequest
+
+EARLY: Final = 0.25  # a run may start this share of a period before it is due
+OVERDUE: Final = 1.5  # a job is overdue after this many periods without a success
+EVERY_S_MIN: Final = 0.001  # the leader's clock counts milliseconds
+EVERY_S_MAX: Final = 1e9
+RUNS_MAX: Final = 20
+
+Result = Literal["running", "ok", "failed", "interrupted", "lost", "died"]
+FINISHED: Final = ("ok", "failed")
+"""The results of a job that has come to its own end. Such a run gets no other attempt."""
+
+
+class Run(TypedDict):
+    """One attempt at a job. `token` is the fencing token of the lock under which it ran."""
+
+    host: str
+    token: int
+    started_at: float
+    duration_s: float | None
+    result: Result
+    error: str | None
+
+
+class Record(TypedDict):
+    """What the cluster knows about a job. `runs` has the last runs, oldest first, and is never empty."""
+
+    every_s: float
+    anchor_at: float
+    anchor_is_provisional: bool
+    created_at: float
+    succeeded_at: float | None
+    runs: list[Run]
+
+
+def period(every_s: float) -> float:
+    """Return the argument `every_s`. Raises BadRequest if it can't be a period."""
+    if not isinstance(every_s, int | float) or isinstance(every_s, bool) or not EVERY_S_MIN <= every_s <= EVERY_S_MAX:
+        raise BadRequest(f"`every_s` must be a number of seconds from {EVERY_S_MIN} to {EVERY_S_MAX:.0f}.")
+    return every_s
+
+
+def record_of(key: str, value: Any) -> Record:
+    """Return the `value` of `key` as a record. Raises BadRequest if some other program has written it."""
+    runs = value.get("runs") if _has_fields(value, Record) else None
+    if not (isinstance(runs, list) and runs and all(_has_fields(run, Run) for run in runs)):
+        raise BadRequest(f"The key {key!r} does not hold the record of a job. Delete it to start over.")
+    return cast(Record, value)
+
+
+def _has_fields(value: Any, kind: type) -> bool:
+    return isinstance(value, dict) and value.keys() >= kind.__annotations__.keys()
+
+
+# ------------------------------------------------------------------ questions
+
+
+def is_due(record: Record | None, every_s: float, asked_at: float) -> bool:
+    """Whether a caller that has asked at `asked_at` may start the run of a new period."""
+    return record is None or asked_at >= record["anchor_at"] + (1 - EARLY) * every_s
+
+
+def is_unfinished(record: Record | None, every_s: float, asked_at: float) -> bool:
+    """Whether the last run belongs to the period of `asked_at`, and has not come to its own end so far."""
+    if record is None or is_due(record, every_s, asked_at):
+        return False
+    # A caller of an earlier period leaves this run to the callers of its own. So waiters do not pile up.
+    return asked_at >= record["anchor_at"] - EARLY * every_s and record["runs"][-1]["result"] not in FINISHED
+
+
+def is_running(record: Record | None, token: int | None) -> bool:
+    """Whether the last run is still under way, if the job's lock is now held with `token`."""
+    return record is not None and record["runs"][-1]["result"] == "running" and record["runs"][-1]["token"] == token
+
+
+def overdue_at(record: Record) -> float:
+    """The moment from which the job is overdue, unless a run succeeds."""
+    since_at = record["created_at"] if record["succeeded_at"] is None else record["succeeded_at"]
+    return since_at + OVERDUE * record["every_s"]
+
+
+def place_of(record: Record | None, run: Run) -> int | None:
+    """Return the index of `run` among the record's runs, whatever its result is by now, or None if it is not there."""
+    starts = [(one["token"], one["started_at"]) for one in record["runs"]] if record else []
+    start = run["token"], run["started_at"]
+    return starts.index(start) if start in starts else None
+
+
+def marked_dead(runs: list[Run]) -> list[Run]:
+    """Return `runs`, none of which holds the lock any more, with "died" in place of "running"."""
+    return [{**run, "result": "died"} if run["result"] == "running" else run for run in runs]
+
+
+# -------------------------------------------------------------------- changes
+
+
+def adjusted(record: Record, every_s: float, now_at: float) -> Record:
+    """Return the record, adapted to a new period or to a clock that was set back.
+
+    `now_at` must not be from before the record was read. An older time would look like a clock that was set back.
+    """
+    record = record.copy()
+    if record["every_s"] != every_s:
+        # The anchor may be ahead by a quarter of the old period, which may be many of the new ones.
+        record["anchor_at"] = min(record["anchor_at"], record["runs"][-1]["started_at"])
+        record["anchor_is_provisional"] = True
+        record["every_s"] = every_s
+    if record["anchor_at"] > now_at + every_s:
+        # The clock was set back, so nobody knows how long ago the last run was. Count a period from now. Otherwise a
+        # clock that was a year ahead for a moment would block the job for a year.
+        record["anchor_at"] = record["created_at"] = now_at
+        record["anchor_is_provisional"] = True
+        if record["succeeded_at"] is not None:
+            record["succeeded_at"] = min(record["succeeded_at"], now_at)
+    return record
+
+
+def started(record: Record | None, every_s: float, asked_at: float, run: Run) -> Record:
+    """Return the record after the start of `run`. If no new run is due, it is another attempt at the last one."""
+    if record is None:
+        return Record(
+            every_s=every_s,
+            anchor_at=asked_at,
+            anchor_is_provisional=True,
+            created_at=run["started_at"],
+            succeeded_at=None,
+            runs=[run],
+        )
+    record = record.copy()
+    if is_due(record, every_s, asked_at):
+        due_at = record["anchor_at"] + every_s
+        # Beyond GCRA: the first run, or one that is very late, may have been started by hand at any moment. Its anchor
+        # is provisional, and the next run replaces it. Otherwise cron could stay almost a quarter of a period early for
+        # good, and lose a run months later, when daylight saving makes a day shorter.
+        record["anchor_at"] = asked_at if record["anchor_is_provisional"] else max(due_at, asked_at)
+        record["anchor_is_provisional"] = asked_at > due_at + EARLY * every_s
+    record["every_s"] = every_s
+    record["runs"] = [*marked_dead(record["runs"]), run][-RUNS_MAX:]
+    return record
+
+
+def ended(record: Record, run: Run) -> Record:
+    """Return the record with the result of `run`. It is unchanged if newer runs have pushed that one out."""
+    record = record.copy()
+    if (place := place_of(record, run)) is not None:
+        record["runs"] = [run if index == place else one for index, one in enumerate(record["runs"])]
+        if run["result"] == "ok":
+            record["succeeded_at"] = round(run["started_at"] + (run["duration_s"] or 0.0), 3)
+    return record
