@@ -154,7 +154,7 @@ add(RAFT, "a former leader says that nothing was done", committing.refuses_only_
 
 ALONE = "index = len(self.log)\n", "index = self.committed = len(self.log)\n            self.apply_committed()\n"
 
-add("3.1", "each request for a vote restarts the timer", partitions.elects_despite_a_stale_candidate, "granted = may_vote and", "self.heard_at = time.monotonic()\n            granted = may_vote and", "(2 - NAMES.index(name) / 2)", "(5, 3, 0.5)[NAMES.index(name)]")
+add("3.1", "each request for a vote restarts the timer", partitions.elects_despite_a_stale_candidate, "granted = may_vote and", "self.heard_at = time.monotonic()\n            granted = may_vote and", "(2 - NAMES.index(name) / 2)", "(12, 4, 0.5)[NAMES.index(name)]")
 add("3.1", "a leader commits alone", partitions.survives_the_return_of_an_old_leader, *ALONE)
 add("3.1", "a leader commits alone, under concurrent clients", partitions.writes_are_linearizable, *ALONE, "if index < self.committed:", "if False:")
 
