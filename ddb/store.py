@@ -34,15 +34,18 @@ from typing import Final
 
 from ddb.errors import CorruptStore, ReadOnly, invariant
 from ddb.protocol.messages import Configuration
+from ddb.state.expiry import was_ttl_used
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
 from ddb.state.table import VALUE, Row, Rows
 from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
+from ddb.storage.expiry_index import ExpiryIndex
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.memtable import UNKNOWN, Memtable, RowCache
 from ddb.storage.snapshot_file import SnapshotFile
+from ddb.storage.sqlite_rows import ENDS_FORMAT
 from ddb.storage.sqlite_snapshot import Meta
 
 PREFETCHED_AT_ONCE: Final = 512
@@ -152,7 +155,7 @@ class Store:
         return row
 
     def header(self, key: str) -> Row | None:
-        """Like `row`, but the result may have an empty value and the revision 0. That often saves reading the file."""
+        """Like `row`, but the result may have an empty value, no revision and no end. That saves reading the file."""
         # Only checkpoints update the header cache. If a key went from version 3 to 4 since then, the cache still says
         # 3, and the next put would create version 4 again.
         return (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
@@ -252,6 +255,11 @@ class Store:
         limit = -1 if most is None else most + hidden + 1
         return lambda: count_in_file(limit) + growth
 
+    def ended(self, clock_ms: int) -> tuple[list[str], int | None]:
+        """The first keys whose time is over when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
+        heaps = [memtable.ends for memtable in (self.changed, self.flushing) if memtable is not None]
+        return self._expiry_index.ended(clock_ms, heaps, self.row)
+
     def _is_changed(self, key: str) -> bool:
         """Whether memory has something newer for `key` than the file has."""
         return key in self.recent or (self.flushing is not None and key in self.flushing.rows)
@@ -301,9 +309,10 @@ class Store:
         self._set_changed(Memtable())
         if self.flushing.rows:
             self._file_has_rows = True
+        format = ENDS_FORMAT if was_ttl_used(self.system_records) else self.meta.format
         self._checkpoint = Checkpoint(
             self._file,
-            Meta(applied, term, configuration, self.digest, self.key_count),
+            Meta(applied, term, configuration, self.digest, self.key_count, format=format),
             self.flushing.rows,
             self.system_records.take_changes(),
             extract or Extract([], applied, 0),
@@ -319,6 +328,7 @@ class Store:
         if checkpoint.new is not None:
             self._file.replace_with(checkpoint.new, self._is_changed)
         self._file.meta = checkpoint.meta
+        self._expiry_index = ExpiryIndex(self._file.ends_after)
         # If x=1 was prefetched or cached before x=2 was put, only `flushing` has hidden the old row from reads. So drop
         # the prefetched rows (`fit_memory` does that), and let the written rows override those in the cache.
         self.fit_memory()
@@ -379,6 +389,7 @@ class Store:
         self._file_has_rows = self.meta.count > 0
         self.flushing = None
         self._set_changed(Memtable())
+        self._expiry_index = ExpiryIndex(self._file.ends_after)
         self._cache = RowCache(self.memory_bytes)
         self._headers = HeaderCache(self.memory_bytes // HEADERS_PART)
         self._prefetched = {}

@@ -574,7 +574,7 @@ while True:
             continue
         old = target.row(key)
         created, version = (rev, 1) if old is None else (old[2], old[3] + 1)
-        row = (b"%d" % rev, rev, created, version, checksum(key, b"%d" % rev, rev, created, version))
+        row = (b"%d" % rev, rev, created, version, checksum(key, b"%d" % rev, rev, created, version), 0)
         target.put(key, row, old)
         target.digest = (target.digest + row[4] ** 2 - (0 if old is None else old[4] ** 2)) % 2**64
     begun = target.begin_checkpoint(rev, 1, None)
@@ -1077,11 +1077,11 @@ def test_a_truncated_file_is_refused(path: Path, healthy: tuple[bytes, dict[str,
             Store.open(path)
 
 
-def test_a_file_of_a_later_version_is_refused_kindly(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite_snapshot, "FORMAT", 9)
+def test_a_file_of_a_later_version_is_refused_kindly(path: Path) -> None:
     Store.open(path).close()
-    monkeypatch.undo()
-    with pytest.raises(StartupError, match="format 9, but this version of ddb reads only format 5"):
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        sqlite_snapshot.write_meta(connection, Meta(format=9))
+    with pytest.raises(StartupError, match="format 9, but this version of ddb reads only the formats 5 and 6"):
         Store.open(path)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol, TypedDict, TypeVar
 
@@ -70,17 +71,33 @@ class HasId(Protocol):
         """The lease's id."""
 
 
-def put(key: str, value: Any, if_: Conditions | None = None, lease: int | HasId | None = None) -> dict[str, Any]:
+def put(
+    key: str, value: Any, if_: Conditions | None = None, lease: int | HasId | None = None, ttl_s: float | None = None
+) -> dict[str, Any]:
     """Build the request that sets a key. With `if_`, the put is applied only if all those conditions hold."""
     request = {"op": "put", "key": key, "value": to_wire(value), **leased(lease)}
     if if_ is not None:
         request["if"] = _conditions(if_)
+    if ttl_s is not None:
+        request["ttl"] = _ttl(ttl_s)
     return request
 
 
 def leased(lease: int | HasId | None) -> dict[str, Any]:
     """Return `{"lease": id}` to merge into a put, or `{}` if there is no lease."""
     return {} if lease is None else {"lease": lease if isinstance(lease, int) else getattr(lease, "id", lease)}
+
+
+def expiring(ttl_s: float | None) -> dict[str, Any]:
+    """Return `{"ttl": ttl_s}` to merge into a put or an incr, or `{}` if the key shall not expire."""
+    return {} if ttl_s is None else {"ttl": _ttl(ttl_s)}
+
+
+def _ttl(ttl_s: object) -> object:
+    # The server checks the range. But JSON could not even carry a timedelta or an infinity there.
+    if not isinstance(ttl_s, int | float) or not -math.inf < ttl_s < math.inf:
+        raise BadRequest(f"`ttl_s` is a number of seconds, not {ttl_s!r:.60}.")
+    return ttl_s
 
 
 def get(
@@ -95,11 +112,11 @@ def delete(key: str, if_: Conditions | None = None) -> dict[str, Any]:
     return given(op="delete", key=key, **{"if": None if if_ is None else _conditions(if_)})
 
 
-def incr(key: str, by: int = 1) -> dict[str, Any]:
+def incr(key: str, by: int = 1, ttl_s: float | None = None) -> dict[str, Any]:
     """Build the request that adds `by` to the integer under `key`."""
     if by is None:  # the server treats null as a missing field, and would add 1
         raise BadRequest("`by` must be a whole number, not None.")
-    return {"op": "incr", "key": key, "by": by}
+    return {"op": "incr", "key": key, "by": by, **expiring(ttl_s)}
 
 
 def ranged(

@@ -7,7 +7,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from typing import Any, Final, Literal, Self, TypeVar
 
 from ddb.errors import BadFrame, BadRequest
@@ -20,13 +20,15 @@ KINDS: Final[Mapping[str, Kind]] = {"put": "put", "delete": "delete"}
 @dataclass(frozen=True, slots=True)
 class Item:
     """A key and its value. `rev` is the revision of the key's last put, and `created` that of the put which created
-    it. `version` is 1 when the key is created, and grows by one with each put."""
+    it. `version` is 1 when the key is created, and grows by one with each put. `ttl_s` is how many seconds the
+    key has left, or None if it does not expire."""
 
     key: str
     value: Any
     rev: int
     created: int
     version: int
+    ttl_s: float | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,17 +62,18 @@ class DeleteResult:
 
 class IncrResult(int):
     """A key's value after `incr`. It prints and compares as an integer. `value` is the plain integer, and `rev` its
-    revision."""
+    revision. `ttl_s` is how many seconds the key has left, or None if it does not expire."""
 
     # It is not a dataclass, or `asdict` would turn it into a dictionary in a program's own records.
     __match_args__ = ("value", "rev")
 
-    def __new__(cls, value: int, rev: int = 0) -> Self:
+    def __new__(cls, value: int, rev: int = 0, ttl_s: float | None = None) -> Self:
         return super().__new__(cls, value)
 
-    def __init__(self, value: int, rev: int = 0) -> None:
+    def __init__(self, value: int, rev: int = 0, ttl_s: float | None = None) -> None:
         self.value = int(self)
         self.rev = rev
+        self.ttl_s = ttl_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,13 +103,17 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A change reported by a watch. `kind` is "put" or "delete". A delete has no value, and version 0."""
+    """A change reported by a watch. `kind` is "put" or "delete". A delete has no value, and version 0. Its
+    `reason` is "expired" if the key's time was over. A put has `ttl_s`, the seconds that are left, if the key
+    expires."""
 
     kind: Kind
     key: str
     value: Any
     rev: int
     version: int
+    ttl_s: float | None = field(default=None, kw_only=True)
+    reason: str | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +125,18 @@ class Change(Event):
     term: int
     at_ms: int
     client: int | None = None
+
+
+def _unpickle(self: Any, values: list[Any]) -> None:
+    """Set the fields from a pickle. One that 5.1.0 or an earlier release has written lacks the keyword-only fields."""
+    is_old = len(values) < len(fields(self))
+    rest = iter(values)
+    for one in fields(self):
+        object.__setattr__(self, one.name, None if is_old and one.kw_only else next(rest))
+
+
+for _class in (Item, Event, Change):
+    _class.__setstate__ = _unpickle  # type: ignore[union-attr]  # before Python 3.11.4, `dataclass` replaces a method
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +253,8 @@ def rev(reply: Mapping[str, Any]) -> int:
 
 def item(reply: Mapping[str, Any]) -> Item:
     """Read an item from a reply to `get`, or from the list of a `scan`."""
-    return Item(reply["key"], from_wire(reply.get("value")), reply["rev"], reply["created"], reply["version"])
+    value = from_wire(reply.get("value"))
+    return Item(reply["key"], value, reply["rev"], reply["created"], reply["version"], ttl_s=reply.get("ttl"))
 
 
 def found_item(reply: Mapping[str, Any]) -> Item | None:
@@ -256,7 +276,7 @@ def delete_result(reply: Mapping[str, Any]) -> DeleteResult:
 
 def incr_result(reply: Mapping[str, Any]) -> IncrResult:
     """Read a reply to `incr`."""
-    return IncrResult(reply["value"], reply["rev"])
+    return IncrResult(reply["value"], reply["rev"], reply.get("ttl"))
 
 
 def scan_result(reply: Mapping[str, Any]) -> ScanResult:
@@ -271,8 +291,8 @@ def txn_result(reply: Mapping[str, Any]) -> TxnResult:
 
 def event(message: Mapping[str, Any]) -> Event:
     """Read a message of a watch."""
-    kind = KINDS[message["event"]]
-    return Event(kind, message["key"], from_wire(message.get("value")), message["rev"], message.get("version", 0))
+    change = KINDS[message["event"]], message["key"], from_wire(message.get("value")), message["rev"]
+    return Event(*change, message.get("version", 0), ttl_s=message.get("ttl"), reason=message.get("reason"))
 
 
 def history_page(reply: Mapping[str, Any]) -> HistoryPage:
@@ -283,7 +303,7 @@ def history_page(reply: Mapping[str, Any]) -> HistoryPage:
 def _change(record: Mapping[str, Any]) -> Change:
     base = event(record)
     more = record.get("created"), record["term"], record["at"], record.get("client")
-    return Change(base.kind, base.key, base.value, base.rev, base.version, *more)
+    return Change(base.kind, base.key, base.value, base.rev, base.version, *more, ttl_s=base.ttl_s, reason=base.reason)
 
 
 def leases(reply: Mapping[str, Any]) -> tuple[LeaseInfo, ...]:

@@ -25,7 +25,7 @@ LEVELS: Final = (1, 3)
 """The lowest and the highest feature level that this version knows. A new cluster begins with the highest.
 
 Level 2 came with 5.1.0. Level 3 came with 5.2.0, for a session's write that is applied only after another one
-(state/commands.py)."""
+(state/commands.py), and for keys that expire (state/expiry.py)."""
 LEASE_TIME_LEVEL: Final = 2
 """The level from which a leader may log the entry `lease_time` (state/leases.py). It came with 5.1.0, as did the entry
 `level` (state/commands.py)."""

@@ -15,6 +15,7 @@ from ddb.election import STRATEGIES, Election
 from ddb.engine.backup_copy import BackupCopy
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.engine.disk_space import DiskSpace
+from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
@@ -134,11 +135,12 @@ class Engine:
         )
         first_request_id = system.rng.getrandbits(48)
         self.replica = Replica(state, machine, self.log_writer, callbacks, system.wall_ms, self._now, first_request_id)
+        self.history.clock_ms = self.replica.clock.read_ms
         self.log_writer.on_loop_held_up = self.replica.loop_held_up
         self.log_writer.on_loop_stalled = self.replica.loop_stalled
 
     def _start_upkeep(self, data: DataDirectory, opened: ExitStack) -> None:
-        """Start the worker threads, and build the parts for checkpoints, snapshots, backups, leases and disk space."""
+        """Start the worker threads, and build the parts for checkpoints, snapshots, backups, expiry and disk space."""
         settings = self._settings
         wall_ms = self._system.wall_ms
         replica = self.replica
@@ -157,6 +159,7 @@ class Engine:
         self.backup = BackupCopy(replica, store, self.checkpoints, data.path, verification, wall_ms)
         opened.callback(self.backup.close)
         self.lease_expiry = LeaseExpiry(replica, self._now, wall_ms, settings.session_unused_s)
+        self.key_expiry = KeyExpiry(replica, store, wall_ms)
         self._disk_space = DiskSpace(
             replica, self.checkpoints, data.ballast, self.log, maintenance, self._transfer_leadership
         )
@@ -190,6 +193,7 @@ class Engine:
         `Timing.tick_s`."""
         self.replica.tick(now)
         self.lease_expiry.tick(now)
+        self.key_expiry.tick(now)
         self.checkpoints.tick(now)
         self.snapshots.tick(now)
         self.backup.tick(now)

@@ -428,7 +428,10 @@ class _OldStateMachine(StateMachine):
         results = []
         bytes_left = 16 << 20
         for part in then if succeeded else otherwise:
-            result = kv.answer(self.table, part, rev) if part[OP] in READS else self._apply_by_op[part[OP]](rev, part)
+            if part[OP] in READS:
+                result = kv.answer(self.table, part, rev, self.clock.read_ms)
+            else:
+                result = self._apply_by_op[part[OP]](rev, part)
             bytes_left -= len(result)
             if bytes_left < 0:
                 raise TooLarge(f"The results of the transaction are over {16 << 20} bytes; read less in it.")
@@ -469,7 +472,7 @@ class _Strings:
             text = value[1:-1]
             if text == self._written.get((rev, key)) or not _is_own_json(value):
                 value = wire.encode_string(text.decode())
-        return value, rev, created, version, checksum(key, value, rev, created, version)
+        return value, rev, created, version, checksum(key, value, rev, created, version), 0
 
 
 def _has_escapes(value: bytes) -> bool:
@@ -502,7 +505,7 @@ def _write_snapshot(old_path: Path, path: Path, disk: Disk, strings: _Strings) -
             history = _read_history(old, old_path, meta, strings)
         except (AttributeError, LookupError, TypeError) as error:
             raise corrupt(old_path, "it holds something of the wrong type") from error
-        meta = replace(meta, digest=digest, kept=sqlite_history.write(new, history, Kept(), 0))
+        meta = replace(meta, digest=digest, kept=sqlite_history.write(new, meta.format, history, Kept(), 0))
         sqlite_snapshot.write_meta(new, meta)
         new.execute("COMMIT")
     return meta
@@ -532,7 +535,7 @@ def _copy_rows(old: sqlite3.Connection, path: Path, meta: Meta, new: sqlite3.Con
     records = dict(sqlite_snapshot.select_records(old, path))
     sqlite_snapshot.write_records(new, {**records})
     old_digest = digest = sum(record_checksum(name, value) ** 2 for name, value in records.items())
-    writer = RowWriter(new)
+    writer = RowWriter(new, meta.format)
     found = old.execute("SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM kv ORDER BY key")
     while some := list(islice(found, ROWS_AT_ONCE)):
         rows = {}

@@ -263,7 +263,8 @@ def get(request: Request) -> NativeRequest:
         as_json = not is_text or JSON_TYPE in request.headers.get("accept", "")
         tag = f'"{"0" if is_text and as_json else ""}{content["rev"]}"'
         version = ("X-Ddb-Version", str(content["version"]))
-        headers = (("ETag", tag), ("Cache-Control", "no-cache"), ("Vary", "Accept"), version)
+        ttl = [("X-Ddb-Ttl", str(content["ttl"]))] if "ttl" in content else []
+        headers = (("ETag", tag), ("Cache-Control", "no-cache"), ("Vary", "Accept"), version, *ttl)
         cached = request.headers.get("if-none-match", "")
         if cached == "*" or tag in cached:
             return Response(304, headers=headers)
@@ -348,7 +349,7 @@ def _write(
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
         content["if"] = conditions
-    return NativeRequest(request, {**content, **_query(request, *COMMON_FIELDS, "client", "seq", "lease")}, show)
+    return NativeRequest(request, {**content, **_query(request, *COMMON_FIELDS, "client", "seq", "lease", "ttl")}, show)
 
 
 def _value(request: Request) -> Any:
@@ -423,7 +424,7 @@ READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
 RANGE_FIELDS: Final = ("prefix", "start", "end")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("key", "prefix", "start", "end", "read"), lambda text, name: text),
-    **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "timeout", "max_lag"), _number),
+    **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "ttl", "timeout", "max_lag"), _number),
     **dict.fromkeys(("forward", "reverse", "keys_only"), _flag),
 }
 """For each parameter of a query string, the function that converts its text to the value of the request's field."""

@@ -155,7 +155,7 @@ def _quote_strings(commands: list[Command]) -> None:
         match command:
             case ["put", _, str(value), *_]:
                 command[2] = b'"%b"' % value.encode()
-            case ["as" | "once", *_, inner]:
+            case ["as" | "once" | "timed", *_, inner]:
                 _quote_strings([inner])
 
 

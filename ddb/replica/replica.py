@@ -41,9 +41,11 @@ from ddb.raft_state import Ready
 from ddb.replica.digests import Digests
 from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
+from ddb.replica.running_clock import RunningClock
 from ddb.replica.writes import Writes
 from ddb.state.commands import overwritten_keys, written_keys
-from ddb.state.kv import StateMachine, answer
+from ddb.state.history import History
+from ddb.state.kv import StateMachine
 from ddb.storage.group_commit import STALLED_S, LogWriter
 
 log = logging.getLogger(__name__)
@@ -72,7 +74,7 @@ class _Saving:
 class Callbacks:
     """The calls that a replica makes to its engine. The defaults suit one without history and snapshot file."""
 
-    look_up: LookUp = answer
+    look_up: LookUp = History().answer
 
     may_apply: Callable[[], bool] = lambda: True
     """Whether more entries may be applied. False while too many changed rows wait in memory for a checkpoint."""
@@ -93,9 +95,9 @@ class Callbacks:
 class Replica:
     """One member of the cluster, without its sockets, clocks and files.
 
-    `wall_ms` returns the time of day that a leader stamps into entries. `clock` only measures how long a turn has
-    taken; in the simulator, no time passes in a turn. Requests to the leader are numbered from `first_request_id` on.
-    These numbers must differ from those before a restart, because replies to old requests may still arrive.
+    `wall_ms` returns the time of day that a leader stamps into entries. `clock` is the monotonic clock. It runs the
+    expiry clock, and measures how long a turn has taken. Requests to the leader are numbered from `first_request_id`
+    on. These numbers must differ from those before a restart, because replies to old requests may still arrive.
     """
 
     def __init__(
@@ -112,7 +114,8 @@ class Replica:
         self.state = state
         self.raft = raft
         self.machine = machine
-        self.writes = Writes(state, machine, callbacks.holds_writes, wall_ms, first_request_id)
+        self.clock = RunningClock(raft, machine.clock, clock)
+        self.writes = Writes(state, machine, self.clock, callbacks.holds_writes, wall_ms, first_request_id)
         self.reads = Reads(state, machine, callbacks.look_up, self.mark_corrupt, clock, first_request_id)
         self.digests = Digests()
         self.digests.applied(machine.applied, machine.table.digest)
@@ -289,6 +292,7 @@ class Replica:
         except CorruptStore as error:
             self.mark_corrupt(error.message)
             return
+        self.clock.applied(batch.term)
         self.writes.applied(batch, replies, now)
         if batch.commands:
             batch.commands.clear()  # frees memory: the log still has the encoded batch
@@ -395,6 +399,7 @@ class Replica:
         self.state.set_corrupt(False)
         self.digests.forget()
         self.digests.applied(machine.applied, machine.table.digest)
+        self.clock.follow(machine.clock)
         self.reads.restored(machine)
         self.writes.restored(machine)
 

@@ -35,7 +35,18 @@ from ddb.protocol import codec
 from ddb.protocol.messages import Batch, Command, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica_state import ReplicaState
-from ddb.state.commands import WRAPPERS, at_level, cost, removes, well_formed
+from ddb.replica.running_clock import RunningClock
+from ddb.state.commands import (
+    EXPIRY_LEVEL,
+    WRAPPERS,
+    at_level,
+    cost,
+    has_only_ttl,
+    has_ttl,
+    removes,
+    timed,
+    well_formed,
+)
 from ddb.state.kv import StateMachine
 from ddb.util.histogram import Histogram
 
@@ -63,6 +74,7 @@ class Write:
     size: int  # the bytes that it counts towards the queue's limit, about half of the memory that it takes
     is_plain_put: bool  # a put without a condition or a lease: the most common write, which skips some steps
     begin_by: float  # the client's deadline: the write must not be proposed after this moment
+    has_ttl: bool = False  # it needs a reading of the expiry clock
 
 
 @dataclass(slots=True)
@@ -97,6 +109,7 @@ class Writes:
         self,
         state: ReplicaState,
         machine: StateMachine,
+        clock: RunningClock,
         holds_writes: Callable[[float], bool],
         wall_ms: Callable[[], int],
         first_request_id: int,
@@ -106,6 +119,7 @@ class Writes:
         self._raft = state.raft
         self._bounds = state.raft.bounds
         self._machine = machine
+        self._clock = clock
         self._holds_writes = holds_writes
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
@@ -137,7 +151,7 @@ class Writes:
         inner = command
         while inner[0] in WRAPPERS:  # look inside the wrappers that name a user, a session or a level
             inner = inner[-1]
-        is_plain_put = inner[0] == "put" and len(inner) == 3
+        is_plain_put = inner[0] == "put" and (len(inner) == 3 or has_only_ttl(inner))
         size = len(entry) if is_plain_put and type(inner[2]) is bytes else _size(entry)
         # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
         is_half_full = len(self._queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
@@ -145,7 +159,8 @@ class Writes:
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
         self._last_number += 1
-        self._queue.append(Write(entry, command, waiter, self._last_number, size, is_plain_put, begin_by))
+        with_ttl = len(inner) > 3 if is_plain_put else has_ttl(inner)
+        self._queue.append(Write(entry, command, waiter, self._last_number, size, is_plain_put, begin_by, with_ttl))
         self._queue_bytes += size
 
     def send(self, now: float) -> None:
@@ -169,6 +184,8 @@ class Writes:
                 self._refuse_for_full_disks(state.space_for_writes)
             if self._holds_writes(now):
                 return
+            if not self._clock.may_log and any(write.has_ttl for write in self._queue):
+                return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
             while self._queue and raft.accepts_writes:
                 self._propose(now)
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
@@ -207,11 +224,14 @@ class Writes:
 
     def _propose(self, now: float) -> None:
         """As the leader, append the next batch of writes to the log (§5.3). Their replies wait for `applied`."""
+        level = self._raft.config.level
         writes = self._take_batch(now)
+        if level < EXPIRY_LEVEL:
+            writes = _refuse_ttl(writes)
         if writes:
-            level = self._raft.config.level
             entries: list[bytes] = []
             commands: list[Command] = []
+            is_timed = False  # one reading of the expiry clock serves the rest of the batch
             for write in writes:
                 # The effect of some writes depends on the cluster's feature level (cluster/upgrades.py). Their entries
                 # record the level, so that a replay after an upgrade has the same effect. No plain put depends on it.
@@ -219,6 +239,9 @@ class Writes:
                     entry, command = write.entry, write.command
                 else:
                     entry, command = at_level(level, write.entry, write.command)
+                if write.has_ttl and not is_timed:
+                    entry, command = timed(self._clock.read_ms(), entry, command)
+                    is_timed = True
                 entries.append(entry)
                 commands.append(command)
             batch = self._raft.propose(entries, commands, self._wall_ms())
@@ -483,6 +506,14 @@ class Writes:
 def _expires_at(write: Write) -> float:
     """The moment from which `write` must not be proposed any more."""
     return min(write.waiter.deadline, write.begin_by)
+
+
+def _refuse_ttl(writes: list[Write]) -> list[Write]:
+    """Fail those of `writes` that have a `ttl`, which older members could not apply. Returns the others."""
+    for write in writes:
+        if write.has_ttl:
+            write.waiter.fail(BadRequest("Keys can have a `ttl` only after `ddb upgrade`, so nothing was done."))
+    return [write for write in writes if not write.has_ttl]
 
 
 def _time_out(writes: list[Write], message: str) -> None:

@@ -27,7 +27,7 @@ from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
 from ddb.protocol.messages import Command
 from ddb.replica.replica import Replica
 from ddb.state.commands import prefix_end
-from ddb.state.history import History, Page, event, first_revision, key_range
+from ddb.state.history import History, Page, Record, event, first_revision, key_range
 
 log = logging.getLogger(__name__)
 
@@ -263,12 +263,13 @@ class Watchers:
         if `ends_at` passes before those watchers are found."""
         find = self._index.find
         found: dict[Watcher, list[Event]] = {}
-        for rev, key, row, *_ in page.records:
+        for record in page.records:
+            rev, key, *_ = record
             if self._now() > ends_at:
                 return False
             watchers = find(key)
             if watchers:
-                one = Event(b"delete" if row is None else b"put", event(key, row, rev), rev)
+                one = self._event(record)
                 for watcher in watchers:
                     if watcher.seen < rev:
                         found.setdefault(watcher, []).append(one)
@@ -278,6 +279,10 @@ class Watchers:
             else:
                 self._fall_behind(watcher, page.first - 1)
         return True
+
+    def _event(self, record: Record) -> Event:
+        rev, _, row, _, _, _ = record
+        return Event(b"delete" if row is None else b"put", event(record, self._history.clock_ms), rev)
 
     def _fall_behind(self, watcher: Watcher, sent_rev: int) -> None:
         """Stop sending new changes directly to `watcher`, and make it catch up from the history. It has been sent
@@ -324,12 +329,13 @@ class Watchers:
         are complete. It never stops in the middle of a revision."""
         events: list[Event] = []
         size = 0
-        for scanned, (rev, key, row, *_) in enumerate(self._history.records(seen)):
+        for scanned, record in enumerate(self._history.records(seen)):
+            rev, key, *_ = record
             if rev != seen and (scanned >= CHANGES_A_TURN or size >= STREAM_BYTES_MAX):
                 return events, seen
             seen = rev
             if wanted.includes(key):
-                events.append(Event(b"delete" if row is None else b"put", event(key, row, rev), rev))
+                events.append(self._event(record))
                 size += len(events[-1].body)
         return events, max(seen, self._applied)
 

@@ -3,7 +3,7 @@
 A *command* is a JSON array that begins with its name (`?` marks a part that may be missing):
 
     ["put", KEY, VALUE, OPTIONS?]                     ["delete", KEY, {"if": [CONDITION, …]}?]
-    ["incr", KEY, BY]                                 ["batch", [PUT or DELETE, …]]
+    ["incr", KEY, BY, {"ttl": TTL in ms}?]            ["batch", [PUT or DELETE, …]]
     ["delete_range", START, END or null]              deletes the first keys of the range, or all of them in a txn
     ["txn", [CONDITION, …], [COMMAND, …], [COMMAND, …]]
     ["get", KEY]    ["scan", RANGE]    ["count", RANGE]
@@ -13,9 +13,10 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
     ["user_add", NAME, HASH OF THE TOKEN, ALLOW]      ["user_allow", NAME, ALLOW]     ["user_remove", NAME]
     ["as", USER, COMMAND]                             any write of the user with this id
     ["level", 2, COMMAND]                             a whole entry, under the rules of this feature level: `at_level`
+    ["timed", CLOCK, COMMAND]                         a whole entry, at this reading of the expiry clock (expiry.py)
     ["outcome", [PUT or DELETE, …], REPLY]            what a command did under older rules; only a migration writes it
 
-    OPTIONS:   {"if": [CONDITION, …]}, {"lease": LEASE}, or both in one
+    OPTIONS:   {"if": [CONDITION, …]}, and {"lease": LEASE} or {"ttl": TTL in ms}, each alone or together in one
     CONDITION: {"key": KEY, "op": "=", "rev": 12}, or "version", "value" or "exists" in the place of "rev",
                or {"start": KEY, "end": KEY or null, "op": "=", "rev": 12}, or "count" in the place of "rev"
     ALLOW:     {PREFIX: "r", "rw" or "", …}, {"": "admin"} or {"": "metrics"}
@@ -25,8 +26,8 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
 
 Invariants:
 - A request is checked as a whole before anything is proposed. Whether a command succeeds depends on the data alone.
-- A request is refused if it has a `client`, `seq` or `lease` that would have no effect, so that nobody relies on it.
-  The same goes for a field that looks like a misnamed condition or branch (protocol/foreign_fields.py).
+- A request is refused if it has a `client`, `seq`, `lease` or `ttl` that would have no effect, so that nobody relies on
+  it. The same goes for a field that looks like a misnamed condition or branch (protocol/foreign_fields.py).
 """
 
 from __future__ import annotations
@@ -60,10 +61,11 @@ RANGES_MAX: Final = 20
 LIMITS_LEVEL: Final = 2
 # From this feature level on, a write in a session can name the write that must be applied before it.
 ORDER_LEVEL: Final = 3
+EXPIRY_LEVEL: Final = 3  # from this feature level on, a key can have a `ttl`
 SCAN_LIMIT: Final = 1000  # how many items a scan returns if the request gives no limit
 SCAN_LIMIT_MAX: Final = 10_000
 
-TTL_MS_MAX: Final = 365 * 24 * 3600 * 1000  # the longest time to live of a lease: one year
+TTL_MS_MAX: Final = 365 * 24 * 3600 * 1000  # the longest time to live of a lease or a key: one year
 WHOLE_MAX: Final = 2**53  # larger integers lose precision in languages that read JSON numbers as floats
 USER_NAME_MAX: Final = 100  # characters
 PREFIXES_MAX: Final = 100  # the most prefixes in one `allow` object
@@ -72,7 +74,8 @@ RIGHTS: Final = ("r", "rw", "")
 # Positions in a command, for code that does not unpack the whole list.
 OP: Final = 0  # the name of any command
 KEY: Final = 1  # in a put, delete, incr or get
-OPTIONS: Final = -1  # in a put or delete that has options
+PUT_VALUE: Final = 2
+OPTIONS: Final = -1  # in a put, delete or incr that has options
 RANGE: Final = 1  # in a scan or count
 INNER: Final = -1  # the wrapped command in one of the WRAPPERS
 BATCH_PARTS: Final = 1
@@ -83,7 +86,7 @@ PLAIN_PUT_LENGTH: Final = 3  # a *plain put* has no options: ["put", KEY, VALUE]
 
 REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
 READS: Final = frozenset({"get", "scan", "count"})
-WRAPPERS: Final = frozenset({"level", "as", "once"})  # commands whose last element is another command
+WRAPPERS: Final = frozenset({"timed", "level", "as", "once"})  # commands whose last element is another command
 COMPOUND: Final = WRAPPERS | {"batch", "txn"}  # commands that contain other commands
 ON_RANGES: Final = frozenset({"scan", "count", "delete_range"})
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
@@ -91,12 +94,12 @@ SUBJECTS: Final = ("rev", "version", "value", "exists")
 RANGE_SUBJECTS: Final = ("rev", "count")
 CONDITION_FIELDS: Final = frozenset({"op", "key", "prefix", "start", "end", *SUBJECTS, *RANGE_SUBJECTS})
 OPERATION_FIELDS: Final = frozenset(
-    {"op", "key", "value", "lease", "by", "prefix", "start", "end", "limit", "reverse", "keys_only"}
+    {"op", "key", "value", "lease", "ttl", "by", "prefix", "start", "end", "limit", "reverse", "keys_only"}
     | {"if", "client", "seq", "rev"}  # refused later, with a more helpful error than "no such field"
 )
 """An operation within a batch or txn may have these fields."""
 _COMMON_PART_FIELDS: Final = OPERATION_FIELDS - {"rev"}
-_COMMON_FIELDS: Final = _COMMON_PART_FIELDS | {"id", "timeout", "timeout_max", "deadline", "after", "forward", "ttl"}
+_COMMON_FIELDS: Final = _COMMON_PART_FIELDS | {"id", "timeout", "timeout_max", "deadline", "after", "forward"}
 """A request with only these fields can skip the search for misnamed conditions and branches (`refuse_foreign`)."""
 
 Prepared = tuple[bytes, "Command"]
@@ -158,6 +161,23 @@ def at_level(level: int, entry: bytes, command: Command) -> Prepared:
         if depends_on_level:
             return b'["level",%d,%b]' % (LIMITS_LEVEL, entry), ["level", LIMITS_LEVEL, command]
     return entry, command
+
+
+def timed(clock_ms: int, entry: bytes, command: Command) -> Prepared:
+    """Wrap a write in a `timed` command. The leader does this with the first write of a batch that `has_ttl`."""
+    return b'["timed",%d,%b]' % (clock_ms, entry), ["timed", clock_ms, command]
+
+
+def has_only_ttl(put: Command) -> bool:
+    """Whether `put`, which has options, has a `ttl` and no other. Like a plain put, it can't fail."""
+    return len(put[OPTIONS]) == 1 and "ttl" in put[OPTIONS]
+
+
+def has_ttl(write: Command) -> bool:
+    """Whether `write`, which is none of the WRAPPERS, may give a key a time to live."""
+    if write[OP] in COMPOUND:
+        return any(map(has_ttl, write[BATCH_PARTS] if write[OP] == "batch" else write[TXN_THEN] + write[TXN_ELSE]))
+    return len(write) > PLAIN_PUT_LENGTH and write[OP] in ("put", "incr") and "ttl" in write[OPTIONS]
 
 
 def may_reply_much(command: Command) -> bool:
@@ -234,7 +254,8 @@ def well_formed(entry: bytes, command: Any) -> bool:
 
 def written_keys(commands: Sequence[Command]) -> set[str]:
     """The keys that `commands` may put, increment or delete by name. Keys in ranges or on leases are not included."""
-    return {command[KEY] for command in with_parts(commands) if command[OP] in ("put", "incr", "delete")}
+    keys = {command[KEY] for command in with_parts(commands) if command[OP] in ("put", "incr", "delete")}
+    return keys.union(*[command[-1] for command in commands if command[OP] == "expire"])
 
 
 def overwritten_keys(commands: Sequence[Command]) -> set[str]:
@@ -258,7 +279,7 @@ def prefix_end(prefix: str) -> str | None:
 
 
 def _refuse_useless(request: dict[str, Any]) -> None:
-    """Raise BadRequest if the request has an `if`, `lease`, `client` or `seq` that its operation would ignore."""
+    """Raise BadRequest if the request has a field that its operation would ignore, such as `if` or `ttl`."""
     for field, (ops, refusal) in _REFUSED_BY.items():
         if request.get(field) is not None and request["op"] in ops:
             raise BadRequest(refusal)
@@ -299,8 +320,15 @@ def _put(request: dict[str, Any]) -> Prepared:
             options["if"] = conditions
         if request.get("lease") is not None:
             options["lease"] = whole(request, "lease")
+        if request.get("ttl") is not None:
+            if "lease" in options:
+                raise BadRequest("A key ends with its `lease` or after its `ttl`; give only one of them.")
+            options["ttl"] = _ttl_ms(request, "ttl")
         if options:
             return b'["put",%b,%b,%b]' % (encode_string(key), data, encode(options)), ["put", key, data, options]
+    elif "ttl" in request and request["ttl"] is not None:  # the same bytes as above, but quicker
+        ttl_ms = _ttl_ms(request, "ttl")
+        return b'["put",%b,%b,{"ttl":%d}]' % (encode_string(key), data, ttl_ms), ["put", key, data, {"ttl": ttl_ms}]
     return b'["put",%b,%b]' % (encode_string(key), data), ["put", key, data]
 
 
@@ -323,6 +351,9 @@ def _incr(request: dict[str, Any]) -> Prepared:
     key, by = _key(request), optional(request, "by", 1)
     if type(by) is not int:
         raise BadRequest(f"`by` must be a whole number, not {_shown(by)}.")
+    if request.get("ttl") is not None:
+        command: Command = ["incr", key, by, {"ttl": _ttl_ms(request, "ttl")}]
+        return encode(command), command
     return b'["incr",%b,%b]' % (encode_string(key), encode(by)), ["incr", key, by]
 
 
@@ -353,11 +384,9 @@ def _with_listed_fields(request: dict[str, Any]) -> Prepared:
 def _ttl_ms(request: dict[str, Any], field: str) -> int:
     ttl_s: Any = request.get(field)
     if ttl_s.__class__ not in (int, float) or not 0.001 <= ttl_s <= TTL_MS_MAX / 1000:
-        raise BadRequest(
-            f"`ttl` is how long a lease lives without a keep-alive: 0.001 to {TTL_MS_MAX // 1000} seconds, "
-            f"not {_shown(ttl_s)}."
-        )
-    return math.ceil(round(ttl_s * 1000, 3))
+        what = "a lease lives without a keep-alive" if request["op"] == "lease_grant" else "the key lives"
+        raise BadRequest(f"`ttl` is how long {what}: 0.001 to {TTL_MS_MAX // 1000} seconds, not {_shown(ttl_s)}.")
+    return ttl_s * 1000 if type(ttl_s) is int else math.ceil(round(ttl_s * 1000, 3))
 
 
 def _user_name(request: dict[str, Any], field: str) -> str:
@@ -528,11 +557,11 @@ def _request_for(command: Any) -> dict[str, Any]:
     error or returns a request that does not give the same command again."""
     match command:
         case ["put", key, value, *options]:
-            return {"op": "put", "key": key, "value": value, **(options[0] if options else {})}
+            return {"op": "put", "key": key, "value": value, **_fields_for(options)}
         case ["delete", key, *options]:
-            return {"op": "delete", "key": key, **(options[0] if options else {})}
-        case ["incr", key, by]:
-            return {"op": "incr", "key": key, "by": by}
+            return {"op": "delete", "key": key, **_fields_for(options)}
+        case ["incr", key, by, *options]:
+            return {"op": "incr", "key": key, "by": by, **_fields_for(options)}
         case ["delete_range", start, end]:
             return {"op": "delete_range", "start": start, "end": end}
         case ["batch", list(commands)]:
@@ -557,6 +586,14 @@ def _request_for(command: Any) -> dict[str, Any]:
         case [op, *values]:
             return {"op": op, **dict(zip(_FIELDS[op], values, strict=True))}
     raise TypeError
+
+
+def _fields_for(options: list[Any]) -> dict[str, Any]:
+    """The fields of a request that give a command's `options`, which are one object or none."""
+    fields = {**options[0]} if options else {}
+    if "ttl" in fields:
+        fields["ttl"] /= 1000
+    return fields
 
 
 # ------------------------------------------------------------------- parts
@@ -621,6 +658,7 @@ _REFUSED_BY: Final = {
         "This op takes no `if`; put it into a txn, whose `if` guards it.",
     ),
     "lease": ({"delete", "incr", "batch", "delete_range", "txn"}, "Only a put takes a `lease`."),
+    "ttl": ({"batch", "txn"}, "Give the `ttl` to each put or incr inside, not to the whole request."),
     "client": ({"session_open", *_REPEATABLE}, "This op works without `client`; it may be repeated."),
     "seq": ({"session_open", "session_close", *_REPEATABLE}, "This op works without `seq`; it may be repeated."),
 }

@@ -30,6 +30,7 @@ from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.protocol.messages import Batch, Command
 from ddb.state.commands import KEY, OP, RANGE, prepare_read, whole
+from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import SCAN_BYTES_MAX, Change, answer, get_reply
 from ddb.state.table import CREATED, REV, VERSION, Row, Rows, Table
 from ddb.wire import encode_string, optional
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 
 Record = tuple[int, str, Row | None, int, int, int]
 """One change in the history: `(rev, key, row, session, term, at_ms)`. The row is None for a deletion, and the session
-is 0 for a write outside of sessions. `at_ms` is the leader's time of day, in milliseconds since 1970."""
+is 0 for a write outside of sessions, or EXPIRED. `at_ms` is the leader's time of day, in milliseconds since 1970."""
 
 # Positions in a `Record`, for code that needs only one field.
 RECORD_REV: Final = 0
@@ -63,15 +64,22 @@ class Page(NamedTuple):
     records: tuple[Record, ...]
     size_bytes: int
 
+    @property
+    def entries(self) -> int:
+        """How many entries the batch has."""
+        return self.last - self.first + 1
+
 
 @dataclass(frozen=True, slots=True)
 class Extract:
     """The history for one checkpoint to write. The checkpoint adds the changes in `pages` to the file, and drops all
-    changes up to the revision `floor`. If the rest takes more than `bytes_max`, it drops more of the oldest."""
+    changes up to the revision `floor`. If the rest takes more than `bytes_max`, or has more than `revisions_max`
+    revisions, it drops more of the oldest."""
 
     pages: list[Page]
     floor: int
     bytes_max: int
+    revisions_max: int = 1 << 62
 
 
 class StoredHistory(Protocol):
@@ -99,7 +107,7 @@ class History:
 
     `on_page(page)` is called after each batch that changed something. `on_reset(old_applied)` is called before a
     snapshot or a restore replaces the history; `old_applied` is the last revision that watchers could get from the old
-    history.
+    history. `clock_ms` reads the expiry clock, for the `ttl` in replies.
     """
 
     def __init__(
@@ -110,8 +118,10 @@ class History:
         self.stored = stored
         self.on_page: Callable[[Page], object] | None = None
         self.on_reset: Callable[[int], None] | None = None
+        self.clock_ms: ReadClock = lambda: 0
         self._pages: deque[Page] = deque()
         self._bytes = 0
+        self._entries = 0  # how many entries the batches of `_pages` have
 
     # --- record -------------------------------------------------------------------------------------------------
 
@@ -129,12 +139,16 @@ class History:
         pages = self._pages
         pages.append(page)
         self._bytes += size
+        # A batch that changes no key does not count. Otherwise the readings of the expiry clock would push a quiet
+        # cluster's changes out of the history.
+        self._entries += page.entries
         policy = self.policy
-        while pages[0].last <= batch.last - policy.retain_entries or (
+        while self._entries - pages[0].entries >= policy.retain_entries or (
             self._bytes > policy.retain_bytes and len(pages) > 1
         ):
             old = pages.popleft()
             self._bytes -= old.size_bytes
+            self._entries -= old.entries
             self.base = old.last
             if not pages:
                 break
@@ -154,7 +168,7 @@ class History:
         before = self.floor
         self.base = applied
         self._pages.clear()
-        self._bytes = 0
+        self._bytes = self._entries = 0
         return before < applied
 
     def extract(self, applied: int) -> Extract:
@@ -162,9 +176,11 @@ class History:
         written = self.base
         if self.stored is not None:
             _, written = self.stored.history_span
-        floor = max(self.floor, applied - self.policy.retain_entries)
+        policy = self.policy
+        # If memory alone has all that is kept, the checkpoint need not count the file's older changes.
+        floor = self.base if self._entries >= policy.retain_entries else self.floor
         begin = bisect_right(self._pages, max(written, floor), key=_last)
-        return Extract(list(islice(self._pages, begin, None)), floor, self.policy.retain_bytes)
+        return Extract(list(islice(self._pages, begin, None)), floor, policy.retain_bytes, policy.retain_entries)
 
     # --- read ---------------------------------------------------------------------------------------------------
 
@@ -222,7 +238,7 @@ class History:
         dropped, and TooLarge if it exceeds LOOKED_AT_MAX."""
         op = command[OP]
         if op not in ("history", "at"):
-            return answer(table, command, applied)
+            return answer(table, command, applied, self.clock_ms)
         floor = self.floor
         try:
             if op == "history":
@@ -258,7 +274,7 @@ class History:
                     more = b"true"
                     break
                 rev = record[RECORD_REV]
-            found.append(_change_json(record))
+            found.append(_change_json(record, self.clock_ms))
             size += len(found[-1])
         changes = b",".join(found)
         return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
@@ -272,13 +288,13 @@ class History:
             end = start + "\0"
             now = table.row(start)
             if now is not None and now[REV] <= rev and rev >= self.floor:
-                return get_reply(start, now)
+                return get_reply(start, now, self.clock_ms)
             most = 1  # only the key's first change after `rev` is needed
         else:
             start = read[RANGE]["start"]
             end = read[RANGE]["end"]
             most = None
-        return answer(PastRows(table, self._rows_before_change(rev, start, end, most)), read, rev)
+        return answer(PastRows(table, self._rows_before_change(rev, start, end, most)), read, rev, self.clock_ms)
 
     def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> Rows:
         """Find the keys in the range that changed after the revision `rev`, and return the rows that they had at `rev`.
@@ -339,20 +355,24 @@ class PastRows:
         return self._table.count(start, end) + more
 
 
-def event(key: str, row: Row | None, rev: int) -> bytes:
+def event(record: Record, clock_ms: ReadClock) -> bytes:
     """A change, encoded for watchers."""
+    rev, key, row, client, _, _ = record
+    name = encode_string(key)
     if row is None:
-        return b'{"event":"delete","key":%b,"rev":%d}' % (encode_string(key), rev)
-    value, _, _, version, _ = row
-    return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d}' % (encode_string(key), value, rev, version)
+        reason = b',"reason":"expired"' if client == EXPIRED else b""
+        return b'{"event":"delete","key":%b,"rev":%d%b}' % (name, rev, reason)
+    value, _, _, version, _, ends_ms = row
+    ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
+    return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d%b}' % (name, value, rev, version, ttl)
 
 
-def _change_json(record: Record) -> bytes:
+def _change_json(record: Record, clock_ms: ReadClock) -> bytes:
     """A change, encoded for a reply to `history`."""
-    rev, key, row, client, term, at_ms = record
-    writer = b',"client":%d' % client if client else b""
+    _, _, row, client, term, at_ms = record
+    writer = b',"client":%d' % client if client > 0 else b""
     created = b"" if row is None else b',"created":%d' % row[CREATED]
-    return b'%b%b,"term":%d,"at":%d%b}' % (event(key, row, rev)[:-1], created, term, at_ms, writer)
+    return b'%b%b,"term":%d,"at":%d%b}' % (event(record, clock_ms)[:-1], created, term, at_ms, writer)
 
 
 # ---------------------------------------------------------------- requests

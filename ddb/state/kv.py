@@ -32,17 +32,32 @@ from ddb.state.commands import (
     OP,
     OPTIONS,
     PLAIN_PUT_LENGTH,
+    PUT_VALUE,
     RANGE,
     READS,
     SCAN_LIMIT_MAX,
     WRAPPERS,
+    has_only_ttl,
     may_reply_much,
     with_parts,
 )
+from ddb.state.expiry import EXPIRED, LoggedClock, ReadClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
-from ddb.state.table import CHECKSUM, CREATED, DIGEST_MASK, REV, VALUE, VERSION, ReadableTable, Row, Table, checksum
+from ddb.state.table import (
+    CHECKSUM,
+    CREATED,
+    DIGEST_MASK,
+    ENDS,
+    REV,
+    VALUE,
+    VERSION,
+    ReadableTable,
+    Row,
+    Table,
+    checksum,
+)
 from ddb.state.users import User, Users
 from ddb.wire import decode_trusted, encode, encode_string, failure
 
@@ -50,8 +65,8 @@ _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<"
 
 Change = tuple[int, str, Row | None, Row | None, int]
 """One change to one key: `(rev, key, new row, old row, session)`. The new row is None for a deletion, the old row is
-None for a new key, and the session is 0 for a write outside of sessions. After a put without options, the old row may
-lack its value and revision (see `Table.header`)."""
+None for a new key, and the session is 0 for a write outside of sessions, or EXPIRED. After a put without a condition,
+the old row may lack its value, its revision and its end (see `Table.header`)."""
 
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
 OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
@@ -93,6 +108,7 @@ class StateMachine:
         self.sessions = Sessions(table.system_records)
         self.leases = Leases(table.system_records)
         self.users = Users(table.system_records)
+        self.clock = LoggedClock(table.system_records)
         self.on_changes: Callable[[Batch, list[Change]], None] | None = None
         self._changes: list[Change] = []
         self._attached: list[tuple[str, int]] = []  # (key, old lease) for each change of a key's lease, for `_undo`
@@ -109,6 +125,8 @@ class StateMachine:
             "batch": self._batch,
             "txn": self._txn,
             "level": self._at_level,
+            "timed": self._timed,
+            "expire": self._expire,
             "once": self._once,
             "session_open": self._session_open,
             "session_close": self._session_close,
@@ -201,8 +219,9 @@ class StateMachine:
         # This is the hot path, and locals are quicker than attributes.
         table = self.table
         recent = table.recent
-        # A command inside an entry may be undone, and that needs the whole old row. A put without options that is an
-        # entry of its own never fails, so it needs only `created`, the version and the checksum: the row's header.
+        # A command inside an entry may be undone, and that needs the whole old row. A put without a condition or a
+        # lease that is an entry of its own never fails, so it needs only `created`, the version and the checksum: the
+        # row's header.
         row_of = table.header if step else table.row
         put = table.put
         quote = encode_string
@@ -221,24 +240,30 @@ class StateMachine:
                 if op == "as" and self._is_allowed_plain_put(command):
                     command = command[INNER]  # once it is allowed, a plain put does not depend on its user
                     op = "put"
-                if op == "put" and len(command) == PLAIN_PUT_LENGTH:
-                    # This branch does the work of `_put` and `_change` inline, because most writes are puts without
-                    # options. It replaces a recently changed row directly in `recent`, which saves a third of the time.
-                    _, key, value = command
+                if op == "put" and ((is_plain := len(command) == PLAIN_PUT_LENGTH) or has_only_ttl(command)):
+                    # This branch does the work of `_put` and `_change` inline, because most writes are such puts. It
+                    # replaces a recently changed row directly in `recent`, which saves a third of the time.
+                    key = command[KEY]
+                    value = command[PUT_VALUE]
                     if type(value) is not bytes:
                         value = quote(value) if type(value) is str else encode(value)
                     old = recent.get(key)
                     replaces = old is not None
                     if old is not None or (old := row_of(key)) is not None:
-                        old_value, _, created, version, old_crc = old
+                        old_value, _, created, version, old_crc, old_ends_ms = old
                         version += 1
                         digest_growth -= old_crc * old_crc
                     else:
                         created = rev
                         version = 1
-                    crc = crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
-                    row = (value, rev, created, version, crc)
-                    if replaces:
+                    if is_plain:
+                        ends_ms = 0
+                        crc = crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
+                    else:
+                        ends_ms = self._end_for(command[OPTIONS])
+                        crc = checksum(key, value, rev, created, version, ends_ms)
+                    row = (value, rev, created, version, crc, ends_ms)
+                    if replaces and (is_plain or 0 < old_ends_ms <= ends_ms):
                         recent[key] = row
                         grown_bytes += len(value) - len(old_value)
                     else:
@@ -290,7 +315,7 @@ class StateMachine:
         if self._client and self._level < LIMITS_LEVEL:
             check_reply(reply)
         elif op not in WRAPPERS:
-            # A `level`, `as` or `once` passes on the reply of its inner command, which was counted already. Refusing it
+            # A wrapper such as `once` passes on the reply of its inner command, which was counted already. Refusing it
             # now could also undo a write that a session has just recorded as done.
             self._spend_reply_budget(len(reply))
 
@@ -335,11 +360,12 @@ class StateMachine:
         if old != lease:
             self._attached.append((key, old))
 
-    def _write(self, rev: int, key: str, old: Row | None, value: bytes) -> Row:
-        """Put `value` under `key`. Each write is a new version, even the second one in the same entry."""
+    def _write(self, rev: int, key: str, old: Row | None, value: bytes, ends_ms: int = 0) -> Row:
+        """Put `value` under `key`, until `ends_ms` if that is not 0. Each write is a new version, even the second one
+        in the same entry."""
         created = rev if old is None else old[CREATED]
         version = 1 if old is None else old[VERSION] + 1
-        row = (value, rev, created, version, checksum(key, value, rev, created, version))
+        row = (value, rev, created, version, checksum(key, value, rev, created, version, ends_ms), ends_ms)
         self._change(rev, key, old, row)
         return row
 
@@ -359,7 +385,7 @@ class StateMachine:
         if not self._all_hold(options.get("if", ())):
             return _not_applied(b"", old)
         data = value if type(value) is bytes else encode(value)
-        row = self._write(rev, key, old, data)
+        row = self._write(rev, key, old, data, self._end_for(options))
         self._attach(key, lease)
         applied = b',"applied":true' if "if" in options else b""
         return b'{"ok":true%b,"rev":%d,"version":%d}' % (applied, rev, row[VERSION])
@@ -415,11 +441,14 @@ class StateMachine:
             self._compared_bytes_left -= values.bytes
 
     def _incr(self, rev: int, command: Command) -> bytes:
-        _, key, by = command
+        _, key, by, *options = command
         old = self.table.row(key)
         value = (0 if old is None else _integer(key, old[VALUE])) + by
-        data, _, _, version, _ = self._write(rev, key, old, encode(value))
-        return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (data, rev, version)
+        # Only the `incr` that creates a counter sets its end. Otherwise a rate limit would never end for a busy client.
+        ends_ms = self._end_for(options[0] if options else {}) if old is None else old[ENDS]
+        row = self._write(rev, key, old, encode(value), ends_ms)
+        ttl = ttl_field(ends_ms, self.clock.read_ms) if ends_ms else b""
+        return b'{"ok":true,"value":%b,"rev":%d,"version":%d%b}' % (row[VALUE], rev, row[VERSION], ttl)
 
     def _batch(self, rev: int, command: Command) -> bytes:
         _, parts = command
@@ -439,10 +468,12 @@ class StateMachine:
         results: list[bytes] = []
         bytes_left = REPLY_BYTES_MAX
         rows_left = TXN_ROWS_MAX
+        clock_ms = self.clock.read_ms
         for operation in then if succeeded else otherwise:
             op = operation[OP]
             if op == "scan":
-                result, rows_read = _scan(self.table, operation[RANGE], rev, rows_left // SCANNED_ROW_WORK + 1)
+                most = rows_left // SCANNED_ROW_WORK + 1
+                result, rows_read = _scan(self.table, operation[RANGE], rev, clock_ms, most)
                 rows_left -= SCANNED_ROW_WORK * rows_read
             elif op == "count":
                 result, rows_read = _count(self.table, operation[RANGE], rev, rows_left)
@@ -450,8 +481,10 @@ class StateMachine:
             elif op == "delete_range":
                 result, deleted = self._delete_whole_range(rev, operation)
                 rows_left -= deleted
+            elif op == "get":
+                result = answer(self.table, operation, rev, clock_ms)
             else:
-                result = answer(self.table, operation, rev) if op == "get" else self._apply_by_op[op](rev, operation)
+                result = self._apply_by_op[op](rev, operation)
             if rows_left < 0:
                 raise TooLarge(
                     f"A transaction may look at {TXN_ROWS_MAX} keys in ranges, or return "
@@ -463,6 +496,29 @@ class StateMachine:
             results.append(result)
         outcome = b"true" if succeeded else b"false"
         return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (outcome, b",".join(results), rev)
+
+    # --- keys that expire ---------------------------------------------------------------------------------------
+
+    def _timed(self, rev: int, command: Command) -> bytes:
+        _, clock_ms, inner = command
+        self.clock.set(rev, clock_ms)
+        return self._apply(rev, inner)
+
+    def _end_for(self, options: dict[str, Any]) -> int:
+        """When a key ends that is written now with these `options`. It is 0 if they have no `ttl`."""
+        return self.clock.read_ms() + options["ttl"] if "ttl" in options else 0
+
+    def _expire(self, rev: int, command: Command) -> bytes:
+        _, clock_ms, keys = command
+        self.clock.set(rev, clock_ms)
+        self._client = EXPIRED
+        for key in keys:
+            # A client may have deleted the key, or written it again, after the leader proposed this entry.
+            row = self.table.row(key)
+            if row is not None and has_ended(row, clock_ms):
+                self._change(rev, key, row, None)
+        self._client = 0
+        return b'{"ok":true,"rev":%d}' % rev
 
     # --- users --------------------------------------------------------------------------------------------------
 
@@ -745,27 +801,28 @@ def json_equal(a: Any, b: Any) -> bool:
 # ------------------------------------------------------------------- reads
 
 
-def answer(table: ReadableTable, command: Command, rev: int) -> bytes:
-    """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`. Raises CorruptStore if a
-    stored row is damaged."""
+def answer(table: ReadableTable, command: Command, rev: int, clock_ms: ReadClock) -> bytes:
+    """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`, and `clock_ms` is asked
+    only about keys that expire. Raises CorruptStore if a stored row is damaged."""
     op = command[OP]
     if op == "get":
-        return get_reply(command[KEY], table.row(command[KEY]))
+        return get_reply(command[KEY], table.row(command[KEY]), clock_ms)
     if op == "count":
         reply, _ = _count(table, command[RANGE], rev)
         return reply
     invariant(op == "scan", f"{op!r} is a read")
-    reply, _ = _scan(table, command[RANGE], rev)
+    reply, _ = _scan(table, command[RANGE], rev, clock_ms)
     return reply
 
 
-def get_reply(key: str, row: Row | None) -> bytes:
+def get_reply(key: str, row: Row | None, clock_ms: ReadClock) -> bytes:
     """The reply to a `get` of `key`, which has this `row`."""
     name = encode_string(key)
     if row is None:
         return b'{"ok":true,"found":false,"key":%b,"value":null,"rev":0,"created":0,"version":0}' % name
-    value, rev, created, version, _ = row
-    end = b',"rev":%d,"created":%d,"version":%d}' % (rev, created, version)
+    value, rev, created, version, _, ends_ms = row
+    ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
+    end = b',"rev":%d,"created":%d,"version":%d%b}' % (rev, created, version, ttl)
     # `join` allocates the exact size. Formatting with `%` allocates a quarter more at first, which fragments the heap
     # if values are large.
     return b"".join((b'{"ok":true,"found":true,"key":', name, b',"value":', value, end))
@@ -779,21 +836,25 @@ def _count(table: ReadableTable, range: dict[str, Any], rev: int, most: int | No
     return b'{"ok":true,"count":%d,"rev":%d}' % (count, rev), rows_read
 
 
-def _scan(table: ReadableTable, range: dict[str, Any], rev: int, most: int = SCAN_LIMIT_MAX) -> tuple[bytes, int]:
+def _scan(
+    table: ReadableTable, range: dict[str, Any], rev: int, clock_ms: ReadClock, most: int = SCAN_LIMIT_MAX
+) -> tuple[bytes, int]:
     """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
     limit = min(range["limit"], most)
     keys_only = range["keys_only"]
     items: list[bytes] = []
     size = 0
     more = b"false"
-    for key, (data, row_rev, created, version, _) in table.rows(range["start"], range["end"], range["reverse"]):
+    for key, row in table.rows(range["start"], range["end"], range["reverse"]):
+        data, row_rev, created, version, _, ends_ms = row
         value = b"" if keys_only else b'"value":%b,' % data
-        item = b'{"key":%b,%b"rev":%d,"created":%d,"version":%d}' % (
+        item = b'{"key":%b,%b"rev":%d,"created":%d,"version":%d%b}' % (
             encode_string(key),
             value,
             row_rev,
             created,
             version,
+            ttl_field(ends_ms, clock_ms) if ends_ms else b"",
         )
         size += len(item)
         if len(items) == limit or (items and size > SCAN_BYTES_MAX):

@@ -65,7 +65,7 @@ def needs(command: Command) -> Iterator[Range | str]:
             yield _key(key, writes=True)
             for option in options:
                 yield from _conditions(option.get("if", ()))
-        case ["incr", key, _]:
+        case ["incr", key, *_]:
             yield _key(key, writes=True)
         case ["delete_range", start, end]:
             yield Range(start, end, writes=True)

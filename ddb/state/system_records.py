@@ -8,6 +8,7 @@ A record is a short compact JSON text under a name that begins with its kind:
     leased/KEY       the lease that KEY is attached to
     overdue/14       when lease 14 ends, by the lease clock
     lease_clock      the reading of the lease clock in milliseconds (leases.py)
+    expiry_clock     the reading of the expiry clock in milliseconds (expiry.py)
     user/NAME        [ID, HASH OF THE TOKEN, {PREFIX: RIGHT, …}]
 
 There is one record for each fact, so a write costs the same however many replies a session keeps, or keys a lease has.

@@ -1,7 +1,8 @@
 """The table: what the state machine needs of the place where its data is kept.
 
 A table maps each key to a *row*. The row holds the value as compact JSON, the revision of its last change, the revision
-that created it, its version (how often it was written since), and a checksum over all of these and the key.
+that created it, its version (how often it was written since), and when the key ends, if it has a `ttl` (expiry.py). A
+checksum covers all of these and the key.
 
 A node's table is its `Store` (store.py). Simulations and tests also use a `MemoryTable` (tools/sim/memory_table.py).
 """
@@ -14,9 +15,10 @@ from zlib import crc32
 
 from ddb.state.system_records import SystemRecords
 
-Row = tuple[bytes, int, int, int, int]
-"""The data of one key: `(value, rev, created, version, checksum)`. A row is a plain tuple because the garbage collector
-skips tuples of bytes and numbers. A million objects of a class would add 155 ms to each collection."""
+Row = tuple[bytes, int, int, int, int, int]
+"""The data of one key: `(value, rev, created, version, checksum, ends)`. `ends` is a reading of the expiry clock in
+milliseconds, or 0 if the key does not expire. A row is a plain tuple because the garbage collector skips tuples of
+bytes and numbers. A million objects of a class would add 155 ms to each collection."""
 
 # The positions in a `Row`, for code that needs only one field.
 VALUE: Final = 0
@@ -24,6 +26,7 @@ REV: Final = 1
 CREATED: Final = 2
 VERSION: Final = 3
 CHECKSUM: Final = 4
+ENDS: Final = 5
 
 Rows = dict[str, Row | None]
 """Rows by key. None means that the key does not exist."""
@@ -34,9 +37,11 @@ digests to find corrupt data. Because it is a sum, a write can update it without
 squares, two wrong checksums could more easily cancel each other."""
 
 
-def checksum(key: str, value: bytes, rev: int, created: int, version: int) -> int:
+def checksum(key: str, value: bytes, rev: int, created: int, version: int, ends_ms: int = 0) -> int:
     """The CRC-32 of a row's key and fields. Line feeds separate the key, the value and the numbers. Compact JSON holds
     no line feed, so two different rows never give the same input."""
+    if ends_ms:
+        return crc32(b"%b\n%b\n%d %d %d %d" % (key.encode(), value, rev, created, version, ends_ms))
     return crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
 
 
@@ -68,7 +73,7 @@ class Table(ReadableTable, Protocol):
     recent: Rows
     """The rows that changed recently, exposed as a fast path for puts. The state machine may replace a row in this dict
     directly, instead of calling `row` and `put`. It must then report the change in size to `grown`. It never adds or
-    removes a key in this dict."""
+    removes a key in this dict, and never moves a key's end earlier or gives it one."""
 
     cold: bool
     """Whether the last `prefetch`, or a read since then, needed rows that were not in memory. If so, the next

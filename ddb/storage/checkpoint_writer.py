@@ -116,7 +116,8 @@ class Checkpoint:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
             try:
                 connection.execute("BEGIN IMMEDIATE")
-                self._write_changes(connection, RowWriter(connection), self._extract)
+                sqlite_snapshot.raise_format(connection, file.path, self.meta.format)
+                self._write_changes(connection, RowWriter(connection, self.meta.format), self._extract)
             finally:  # a commit that ran out of space must not keep the space that it took
                 if connection.in_transaction:
                     connection.execute("ROLLBACK")
@@ -135,8 +136,9 @@ class Checkpoint:
             (old_pages,) = old.execute("PRAGMA page_count").fetchone()
             connection.execute("BEGIN")
             connection.execute(f"PRAGMA max_page_count={old_pages}")  # beyond that, SQLite says that the disk is full
-            writer = RowWriter(connection)
-            old_rows = sqlite_snapshot.select_rows(old, file.path)
+            sqlite_snapshot.raise_format(connection, new, self.meta.format)
+            writer = RowWriter(connection, self.meta.format)
+            old_rows = sqlite_snapshot.select_rows(old, file.path, file.meta.format)
             unchanged = ((key, row) for key, row in old_rows if key not in self._rows)
             while some := dict(islice(unchanged, COPIED_AT_ONCE)):
                 self._pause_or_cancel()
@@ -154,7 +156,8 @@ class Checkpoint:
             writer.write(keys, self._rows)
         sqlite_snapshot.write_records(connection, self.records)
         before = sqlite_snapshot.read_meta(connection, self._file.path)
-        self.meta = replace(self.meta, kept=sqlite_history.write(connection, extract, before.kept, before.applied))
+        kept = sqlite_history.write(connection, self.meta.format, extract, before.kept, before.applied)
+        self.meta = replace(self.meta, kept=kept)
         sqlite_snapshot.write_meta(connection, self.meta)
         connection.execute("COMMIT")
 

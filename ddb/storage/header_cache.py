@@ -41,13 +41,14 @@ class HeaderCache:
         return self._bytes + BUCKET_OVERHEAD_BYTES * len(self._buckets)
 
     def get(self, key: str) -> Row | None:
-        """The header of `key`, as a row with an empty value and the revision 0. Returns None if it is not cached."""
+        """The header of `key`, as a row with an empty value, the revision 0 and no end. Returns None if it is not
+        cached."""
         name = b"\xff%b\xfe" % key.encode()
         _, found, rest = self._buckets.get(crc32(name) % self._bucket_count, b"").partition(name)
         if not found:
             return None
         created, version, crc = rest.partition(b"\xff")[0].split()
-        return b"", 0, int(created), int(version), int(crc)
+        return b"", 0, int(created), int(version), int(crc), 0
 
     def update(self, keys: Iterable[str], rows: Rows) -> None:
         """Cache the headers of `keys`, taken from `rows`. A key whose row is None is dropped from the cache. Only one

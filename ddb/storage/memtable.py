@@ -10,13 +10,16 @@ import math
 import threading
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator
+from heapq import heapify, heappush
 from itertools import chain, filterfalse, islice
 from typing import Any, Final
 
-from ddb.state.table import VALUE, Row, Rows
+from ddb.state.table import ENDS, VALUE, Row, Rows
 from ddb.storage.disk import pause
+from ddb.storage.expiry_index import End
 
 ROW_OVERHEAD_BYTES: Final = 420  # the measured memory of a row in a dict, besides the bytes of its key and value
+END_BYTES: Final = 100  # the memory of an entry in the heap `ends`, besides the bytes of its key
 INSERTED_MAX: Final = 64  # up to this many new keys are inserted into the sorted list one by one; more need a sort
 # Removed keys are purged from the sorted list after REMOVALS_MIN removals, plus one for every REMOVALS_PART keys in it.
 REMOVALS_MIN: Final = 200
@@ -45,18 +48,20 @@ class Memtable:
     """The keys that have changed since a checkpoint began, with their new rows. The row of a removed key is None.
 
     `created` has the keys that did not exist when that checkpoint began, and `removed` has those that don't exist now.
-    With these sets, keys can be counted without reading their old rows. No key is ever deleted from `rows`.
+    With these sets, keys can be counted without reading their old rows. No key is ever deleted from `rows`. `ends`
+    is a heap of the keys that expire (expiry_index.py).
 
     Locks and queues create many keys and soon remove them again. Such keys would slow scans down, so they are dropped
     from the sorted list of keys from time to time.
     """
 
-    __slots__ = ("_dropped", "_order", "_removals", "_returned", "bytes", "created", "removed", "rows")
+    __slots__ = ("_dropped", "_order", "_removals", "_returned", "bytes", "created", "ends", "removed", "rows")
 
     def __init__(self) -> None:
         self.rows: Rows = {}
         self.created: set[str] = set()
         self.removed: set[str] = set()
+        self.ends: list[End] = []
         self.bytes = 0
         self._order: list[str] = []
         self._dropped: set[str] = set()  # keys that were created and removed, and then left out of `_order`
@@ -79,6 +84,10 @@ class Memtable:
         if row is None:
             self.removed.add(key)
             self._removals += 1
+        elif row[ENDS] and not (old and key in self.rows and 0 < old[ENDS] <= row[ENDS]):
+            # A key whose end only moves later keeps its entry, so a key that is renewed often has only one.
+            heappush(self.ends, (row[ENDS], key))
+            self.bytes += END_BYTES + len(key)
         self.rows[key] = row
 
     def under(self, newer: Memtable) -> Memtable:
@@ -88,6 +97,8 @@ class Memtable:
         both.created = self.created | {key for key in newer.created if key not in self.rows}
         both.removed = (self.removed - newer.rows.keys()) | newer.removed
         both.bytes = sum(row_bytes(key, row) for key, row in both.rows.items())
+        both.ends = self.ends + newer.ends
+        heapify(both.ends)
         return both
 
     def ordered(self, start: str, end: str | None, reverse: bool, newer: Rows) -> Iterator[tuple[str, Row]]:

@@ -22,11 +22,16 @@ from ddb.state.history import Record
 from ddb.state.table import Row
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.disk import Disk, remove_database
-from ddb.storage.sqlite_rows import execute_in
+from ddb.storage.expiry_index import End
+from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, execute_in
 from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
 
-POINT: Final = "SELECT CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key = ?"
-MANY: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data WHERE key IN"
+POINT: Final = {
+    format: f"SELECT CAST(value AS BLOB), rev, created, version, crc, {ends_column(format)} FROM data WHERE key = ?"
+    for format in sqlite_snapshot.SCHEMAS
+}
+MANY: Final = sqlite_snapshot.SELECT + " WHERE key IN"
+ENDS_AFTER: Final = "SELECT ends, key FROM kv WHERE ends > 0 AND (ends, key) > (?, ?) ORDER BY ends, key LIMIT 500"
 # SQLite's page cache for reads. It holds the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes
 # twice as long.
 READER_CACHE_KIB: Final = 8 << 10
@@ -117,7 +122,7 @@ class SnapshotFile:
     def row(self, key: str) -> Row | None:
         """The row of `key`, or None."""
         try:  # this is the hot path, and `try` is cheaper than the context manager `errors`
-            fields = self._connection.execute(POINT, (key,)).fetchone()
+            fields = self._connection.execute(POINT[self.meta.format], (key,)).fetchone()
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
         return None if fields is None else self._checked(key, fields)
@@ -125,14 +130,26 @@ class SnapshotFile:
     def rows_of(self, keys: Sequence[str]) -> dict[str, Row]:
         """The rows of those `keys` that exist."""
         try:
-            found = execute_in(self._connection, MANY, keys)
+            found = execute_in(self._connection, MANY.format(ends_column(self.meta.format)), keys)
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
         return {fields[0]: self._checked(fields[0], fields[1:]) for fields in found}  # the key, then the row
 
     def rows(self, start: str, end: str | None, reverse: bool, *, skip_changed: bool) -> Iterator[tuple[str, Row]]:
         """The rows in the range, read lazily. With `skip_changed`, keys with a newer row in memory are left out."""
-        return sqlite_snapshot.select_rows(self._connection, self.path, start, end, reverse, skip_changed=skip_changed)
+        return sqlite_snapshot.select_rows(
+            self._connection, self.path, self.meta.format, start, end, reverse, skip_changed=skip_changed
+        )
+
+    def ends_after(self, end: End) -> list[End]:
+        """The next few keys that expire after `end`, in the order of their ends."""
+        if self.meta.format < ENDS_FORMAT:
+            return []
+        with errors(self.path):
+            found: list[End] = self._connection.execute(ENDS_AFTER, end).fetchall()
+        if not all(type(ends_ms) is int and type(key) is str for ends_ms, key in found):
+            raise corrupt(self.path, "its index of the keys that expire is not what was written")
+        return found
 
     def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
         """`fields` as a row. Raises CorruptStore if their checksum, which also covers `key`, is wrong."""
@@ -195,6 +212,6 @@ class SnapshotFile:
                     self.meta = replace(self.meta, kept=kept)
                     oldest = kept.floor + 1
                     raise Compacted(f"What was before revision {oldest} is not kept any more.", oldest=oldest)
-                return sqlite_history.read(connection, kept.origin, low, high, start, end, reverse)
+                return sqlite_history.read(connection, self.meta.format, kept.origin, low, high, start, end, reverse)
             finally:
                 connection.execute("ROLLBACK")

@@ -3,6 +3,9 @@
 SQLite keeps a row on one page only if four such rows fit there. The rest of a longer one gets pages of its own, so
 1,000 bytes would take 4,500. Therefore a longer value goes to the table `parts`, cut into up to four equal parts that
 fill the pages. Its row in `kv` says where they begin. The view `data` shows every key with its value.
+
+Format 6 adds the column `ends` for keys that expire. A file stays in format 5 until the first write with a `ttl`, so
+that an older version can still open it. `ends_column` and `insert_with_ends` hide this difference.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ddb.state.table import VALUE, Row
+from ddb.errors import invariant
+from ddb.state.table import Row
 
 PARTS_MAX: Final = 4  # the most parts that one value is cut into
 PART_BYTES_MAX: Final = 1008  # four parts of this size fill one 4 KiB page of SQLite
@@ -32,16 +36,22 @@ DATA: Final = (
     "rev, created, version, crc FROM kv"
 )
 
+ENDS_FORMAT: Final = 6
+ENDS_COLUMN: Final = "ends INT DEFAULT 0"
+DATA_WITH_ENDS: Final = DATA.replace("crc FROM kv", "crc, ends FROM kv")
+EXPIRING: Final = "CREATE INDEX expiring ON kv (ends) WHERE ends > 0"
+
 
 class RowWriter:
-    """Writes rows inside the open transaction of `connection`.
+    """Writes rows inside the open transaction of `connection`, to a file of this `format`.
 
     One statement writes hundreds of rows. SQLite releases Python's global lock during a statement, so with one
     statement for each row, this thread would have to wait for the lock after every row.
     """
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, format: int) -> None:
         self._connection = connection
+        self._format = format
         (last,) = connection.execute("SELECT max(id) FROM parts").fetchone()
         self._has_parts = last is not None
         self._next = 0 if last is None else (last // PARTS_MAX + 1) * PARTS_MAX
@@ -58,18 +68,15 @@ class RowWriter:
             if row is None:
                 removed.append(key)
                 continue
-            value = row[VALUE]
+            value, rev, created, version, crc, ends_ms = row
             if len(value) + 4 * len(key) <= ROW_BYTES_MAX or len(value) + len(key.encode()) <= ROW_BYTES_MAX:
-                written.append(key)
-                written += row
-                written.append(None)
+                written += (key, value, rev, created, version, crc, None, ends_ms)
                 continue
             place = places.get(key)
             if place is None:
                 place = self._next
                 self._next += PARTS_MAX
-            _, rev, created, version, crc = row
-            written += (key, None, rev, created, version, crc, place)
+            written += (key, None, rev, created, version, crc, place, ends_ms)
             if len(value) > PARTS_MAX * PART_BYTES_MAX:
                 insert(self._connection, "parts", "(?, ?)", [place, value])
                 unused.discard(place)
@@ -79,7 +86,7 @@ class RowWriter:
             for part, first in enumerate(range(0, len(value), part_bytes), place):
                 parts += (part, value[first : first + part_bytes])
                 unused.discard(part)
-        insert(self._connection, "kv", "(?, CAST(? AS TEXT), ?, ?, ?, ?, ?)", written)
+        insert_with_ends(self._connection, self._format, "kv", "(?, CAST(? AS TEXT), ?, ?, ?, ?, ?, ?)", written)
         insert(self._connection, "parts", "(?, ?)", parts)
         if removed:
             execute_in(self._connection, "DELETE FROM kv WHERE key IN", removed)
@@ -91,6 +98,21 @@ class RowWriter:
         if not self._has_parts:
             return {}
         return dict(execute_in(self._connection, "SELECT key, parts FROM kv WHERE parts IS NOT NULL AND key IN", keys))
+
+
+def ends_column(format: int) -> str:
+    """The SQL that selects when a row ends, in a file of this `format`."""
+    return "ends" if format >= ENDS_FORMAT else "0"
+
+
+def insert_with_ends(connection: sqlite3.Connection, format: int, table: str, row: str, fields: list[Any]) -> None:
+    """Like `insert`, for rows whose last field is `ends`. That field is left out if the file's `format` lacks it."""
+    if format < ENDS_FORMAT:
+        width = row.count("?")
+        invariant(not any(fields[width - 1 :: width]), "only a file of format 6 has keys that expire")
+        del fields[width - 1 :: width]
+        row = row.removesuffix(", ?)") + ")"
+    insert(connection, table, row, fields)
 
 
 def insert(connection: sqlite3.Connection, table: str, row: str, fields: list[Any]) -> None:

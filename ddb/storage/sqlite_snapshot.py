@@ -32,20 +32,42 @@ from zlib import crc32
 from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.protocol.messages import Configuration
 from ddb.state.system_records import record_checksum
-from ddb.state.table import CHECKSUM, DIGEST_MASK, Row, checksum
+from ddb.state.table import CHECKSUM, DIGEST_MASK, ENDS, Row, checksum
 from ddb.storage import sqlite_history
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, pause, read_file, remove_database, replace_durably
 from ddb.storage.sqlite_history import HISTORY, Kept
-from ddb.storage.sqlite_rows import DATA, KV, PARTS, insert
+from ddb.storage.sqlite_rows import (
+    DATA,
+    DATA_WITH_ENDS,
+    ENDS_COLUMN,
+    ENDS_FORMAT,
+    EXPIRING,
+    KV,
+    PARTS,
+    ends_column,
+    insert,
+)
 from ddb.wire import decode_trusted, encode
 
-FORMAT: Final = 5
+FORMAT: Final = 5  # of a new file; the first checkpoint after a write with a `ttl` raises it to ENDS_FORMAT
 SQLITE_OLDEST: Final = (3, 25)  # the first with window functions, which sqlite_history.py uses
 PATH_BYTES_MAX: Final = 500  # SQLite allows 512 bytes, which must include a suffix such as "-journal"
 META: Final = "CREATE TABLE meta (name TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID"
 LEDGER: Final = "CREATE TABLE ledger (name TEXT PRIMARY KEY, value TEXT, crc INT) WITHOUT ROWID"
 TABLES: Final = (KV, PARTS, DATA, META, LEDGER, HISTORY)
-SELECT: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc FROM data"
+SCHEMAS: Final = {
+    FORMAT: TABLES,
+    ENDS_FORMAT: (
+        *(table.replace(")", f", {ENDS_COLUMN})") for table in (KV, HISTORY)),
+        *(PARTS, DATA_WITH_ENDS, META, LEDGER, EXPIRING),
+    ),
+}
+"""For each format that this version reads, the statements that SQLite shows for its tables."""
+SELECT: Final = "SELECT key, CAST(value AS BLOB), rev, created, version, crc, {} FROM data"
+ENDS_MODULUS: Final = (
+    1 << 32
+)  # `verify` adds up the remainders of the ends, so that the sum fits into SQLite's integers
+INDEXED_ENDS_SUM: Final = f"SELECT sum(ends % {ENDS_MODULUS}) FROM kv INDEXED BY expiring WHERE ends > 0"
 SYNCHRONOUS: Final = "FULL"  # in WAL mode, anything less would commit without fsync
 HASHED_BYTES: Final = 256 << 10  # a file is read in pieces of this size to compute its hash
 # `copy` raises ReadOnly unless the disk has this many times the snapshot's size free. That leaves room for the log.
@@ -64,6 +86,7 @@ class Meta:
     digest: int = 0
     count: int = 0
     kept: Kept = field(default=Kept(), compare=False)  # the stored history; equal states may differ in it
+    format: int = field(default=FORMAT, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,13 +260,23 @@ def make_new(disk: Disk, path: Path) -> Path:
     return new
 
 
+def raise_format(connection: sqlite3.Connection, path: Path, format: int) -> None:
+    """Bring the database to `format` if it has an older one, inside the open transaction. No row is rewritten. The
+    caller must record the format with `write_meta`."""
+    if read_meta(connection, path).format < format:
+        for table in ("kv", "history"):
+            connection.execute(f"ALTER TABLE {table} ADD COLUMN {ENDS_COLUMN}")
+        for statement in ("DROP VIEW data", DATA_WITH_ENDS, EXPIRING):
+            connection.execute(statement)
+
+
 # -------------------------------------------------------------------- meta
 
 
 def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
     """Write `meta` to the table `meta`, inside the open transaction."""
     fields = {
-        "format": FORMAT,
+        "format": meta.format,
         "applied": meta.applied,
         "term": meta.term,
         "configuration": None if meta.configuration is None else meta.configuration.to_json(),
@@ -264,9 +297,10 @@ def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
     if texts.pop("crc", None) != _meta_checksum(texts):
         raise corrupt(path, "the checksum of its table meta is wrong")
     fields = {name: decode_trusted(text.encode()) for name, text in texts.items()}
-    if fields.pop("format", None) != FORMAT:
+    if fields.get("format") not in tuple(SCHEMAS):
         raise StartupError(
-            f"The snapshot {path} has format {texts.get('format')}, but this version of ddb reads only format {FORMAT}."
+            f"The snapshot {path} has format {texts.get('format')}, but this version of ddb reads only the formats "
+            f"{FORMAT} and {ENDS_FORMAT}."
         )
     configuration = fields.pop("configuration")
     history = fields.pop("history")
@@ -283,11 +317,12 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
 
     People work on the file with `sqlite3`. An index or a view that they add does no harm.
     """
+    format = FORMAT
     if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone():
-        read_meta(connection, path)  # check the format first, or another format would be reported as damage
+        format = read_meta(connection, path).format  # check the format first, or another would be reported as damage
     schema = [sql for (sql,) in connection.execute("SELECT sql FROM sqlite_master WHERE sql IS NOT NULL")]
     (encoding,) = connection.execute("PRAGMA encoding").fetchone()
-    if not set(TABLES).issubset(schema) or encoding != "UTF-8":
+    if not set(SCHEMAS[format]).issubset(schema) or encoding != "UTF-8":
         raise corrupt(path, "its tables are not those of a ddb snapshot")
 
 
@@ -296,9 +331,9 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
 
 def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
     """Whether the checksum in `row`, read from a file under `key`, matches that key and the row's other fields."""
-    value, rev, created, version, crc = row
+    value, rev, created, version, crc, ends_ms = row
     try:
-        return bool(checksum(key, value, rev, created, version) == crc)
+        return bool(checksum(key, value, rev, created, version, ends_ms) == crc)
     except (AttributeError, TypeError, ValueError):
         return False  # damage has changed the type of a field
 
@@ -306,6 +341,7 @@ def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
 def select_rows(
     connection: sqlite3.Connection,
     path: Path,
+    format: int,
     start: str = "",
     end: str | None = None,
     reverse: bool = False,
@@ -322,9 +358,10 @@ def select_rows(
     if skip_changed:
         where += " AND NOT changed(key)"
     order = " ORDER BY key DESC" if reverse else " ORDER BY key"
+    select = SELECT.format(ends_column(format))
     last: str | None = None
     with errors(path):
-        cursor = connection.execute(SELECT + where + order, (start,) if end is None else (start, end))
+        cursor = connection.execute(select + where + order, (start,) if end is None else (start, end))
         for fields in cursor:
             key = fields[0]
             row: Row = fields[1:]
@@ -378,20 +415,25 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
             digest += record_checksum(name, value) ** 2
         low = meta.kept.first_id(meta.kept.floor + 1)
         high = meta.kept.first_id(meta.applied + 1)
-        while found := sqlite_history.read(connection, meta.kept.origin, low, high):
+        while found := sqlite_history.read(connection, meta.format, meta.kept.origin, low, high):
             last_id, _ = found[-1]
             low = last_id + 1
             pause()
         changes, total, _ = connection.execute(sqlite_history.TOTALS).fetchone()
         if (changes, total) != (meta.kept.change_count, meta.kept.sum):
             raise corrupt(path, f"its history holds {changes} changes, but not the {meta.kept.change_count} written")
-        for _, row in select_rows(connection, path):
+        ends_sum = 0
+        for _, row in select_rows(connection, path, meta.format):
             if count % PAUSE_EVERY_ROWS == 0:
                 pause()
             digest += row[CHECKSUM] * row[CHECKSUM]
             count += 1
+            ends_sum += row[ENDS] % ENDS_MODULUS
         if (digest & DIGEST_MASK, count) != (meta.digest, meta.count):
             raise corrupt(path, f"{count} rows are sound, but they are not the {meta.count} that were written")
+        # A key that the index has lost would never expire.
+        if ends_sum and connection.execute(INDEXED_ENDS_SUM).fetchone() != (ends_sum,):
+            raise corrupt(path, "its index of the keys that expire does not fit its rows")
         return meta
 
 

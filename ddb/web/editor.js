@@ -59,7 +59,9 @@ export async function refresh() {
   isRefreshing = false;
   if (!now?.ok || open !== mine || isNew() || conflict || isWriting) return;
   mine.reported = now.found ? now.rev : 0;
-  if (!now.found) tell(mine.lease ? "This key was deleted, or its lease has ended." : "Somebody has deleted this key.");
+  if (!now.found && mine.ttl) tell("This key has expired, or was deleted.");
+  else if (!now.found && mine.lease) tell("This key was deleted, or its lease has ended.");
+  else if (!now.found) tell("Somebody has deleted this key.");
   else if (isEdited()) tell(`Somebody has changed this key: revision ${number(now.rev)}.`);
   else load(now);
 }
@@ -83,13 +85,14 @@ async function read(key) {
 }
 
 /** Show a key. `absent` is the message for one that does not exist. */
-function load({ key, rev, value }, absent) {
+function load({ key, rev, value, ttl }, absent) {
   $("#key").value = keyText(key);
   $("#value").value = valueText(value);
-  open = { key, rev, text: $("#value").value };
+  open = { key, rev, ttl, text: $("#value").value };
   conflict = null;
   showState();
-  tell(rev ? `Revision ${number(rev)}` : absent);
+  const expiry = ttl ? `. The key expires at ${new Date(Date.now() + 1000 * ttl).toLocaleString()}.` : "";
+  tell(rev ? `Revision ${number(rev)}${expiry}` : absent);
   $("#past").replaceChildren();
   if (rev || absent) loadDetails(open); // skip this for a key that is being created: it has no history to load
 }
@@ -115,7 +118,7 @@ function showState() {
 function past(change, before) {
   const lines = (one) => (one?.event === "put" ? valueText(one.value).split("\n").slice(0, 400) : []);
   const title = [`Revision ${number(change.rev)}`, new Date(change.at).toLocaleString()];
-  if (change.event === "delete") title.push("deleted");
+  if (change.event === "delete") title.push(change.reason ?? "deleted");
   const text = element("pre", {}, ...difference(lines(before), lines(change)));
   return element("li", {}, element("small", {}, title.join(", ")), text);
 }
@@ -146,8 +149,12 @@ async function write(op, rev) {
   if (op === "put") {
     const reply = await ask({ op: "lease_list", key }, true);
     if (!reply.ok) return tell(reply.message);
+    const now = await ask({ op: "scan", start: key, end: `${key}\0`, keys_only: true }, true);
+    if (!now.ok) return tell(now.message);
     request.value = valueIn(text);
-    request.lease = reply.leases[0]?.lease; // keep the key's lease: a put without it would make the key permanent
+    // Keep the key's lease, or the time that it has left. A put without them would make the key permanent.
+    request.lease = reply.leases[0]?.lease;
+    request.ttl = now.items[0]?.ttl;
   }
   const reply = await ask(request);
   if (!reply.ok) return tell(reply.message);

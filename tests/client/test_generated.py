@@ -85,6 +85,10 @@ def test_pickles_of_earlier_releases_load() -> None:
         b"ccopy_reg\n_reconstructor\n(cddb.client.results\nItem\nc__builtin__\nobject\nNtR(lVk\naI7\naI3\naI2\naI1\nab."
     )
     assert pickle.loads(item) == ddb.Item("k", 7, 3, 2, 1)
+    change = item.replace(b"Item", b"Change").replace(b"(lVk", b"(lVput\naVk").replace(b"ab.", b"aI4\naI5\naNab.")
+    assert pickle.loads(change) == ddb.Change("put", "k", 7, 3, 2, 1, 4, 5)
+    today = ddb.Change("delete", "k", None, 3, 0, None, 4, 5, reason="expired")
+    assert pickle.loads(pickle.dumps(today)) == today
     assert pickle.loads(b"cddb.client.client\nconnect\n.") is ddb.connect
 
 

@@ -31,7 +31,7 @@ WITH_JSON = (
     """txn '{"then":[{"op":"get","key":"n"}]}'""", "watch --from FIRST --limit 1", "history --from FIRST", "diff FIRST LAST",
     "elect e --observe --limit 1", "lease grant 60", "lease keepalive LEASE --once", "lease list", "lease revoke LEASE",
     "del --prefix n", "backup DIRECTORY/backup --force", "status", "members", "ping", "transfer n1", "promote n1",
-    "snapshot", "log --from 1", "upgrade",
+    "snapshot", "log --from 1", "upgrade", "once job --every 1w -- true", "once job",
 )  # fmt: skip
 SLOW = ("bench --seconds 0.5 --clients 2 --keys 2", "verify --seconds 0.1", "sim --seed 1 --until 50")
 

@@ -16,7 +16,7 @@ Request = dict[str, Any]
 UNKNOWN = ("There is no operation", "is not available in this version", "`op` must be one of")
 PARAMETERS = (
     "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to",
-    "read", "max_lag", "timeout", "forward", "client", "seq", "lease",
+    "read", "max_lag", "timeout", "forward", "client", "seq", "lease", "ttl",
 )  # fmt: skip
 COMMON_ROUTES = ("GET /", "GET /status", "GET /healthz", "GET /readyz", "GET /metrics", "POST /rpc", "OPTIONS /rpc")
 NODE_ROUTES = (
@@ -30,6 +30,9 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
     reads: list[Request] = [{"op": "get", "key": "a"}, {"op": "scan"}, {"op": "count"}]
     return [
         {"op": "put", "key": "a", "value": 1, "id": 1, "client": session, "seq": 1},
+        {"op": "put", "key": "t", "value": 1, "ttl": 3600},
+        {"op": "incr", "key": "t", "ttl": 3600},
+        {"op": "get", "key": "t"},
         {"op": "put", "key": "z", "value": 1, "lease": lease, "if": {"exists": False}},
         {"op": "put", "key": "a", "value": 1, "if": {"exists": False}},
         {"op": "delete", "key": "a", "if": {"exists": False}},
@@ -131,7 +134,8 @@ def _of_parameters(address: str, route: str) -> Iterator[str]:
         if b"in the query has no effect" in response.body:  # refused as a misnamed condition
             return without
         listed = response.json if route in ("GET /kv", "GET /history") else {}
-        return response.status, listed.get("items"), listed.get("changes")
+        found = listed.get("items", listed.get("changes", ()))
+        return response.status, [{**one, "ttl": None} for one in found]  # the time that a key has left keeps changing
 
     without = outcome("")
     yield from (f"node {route} takes {name}" for name in PARAMETERS if outcome(f"?{name}=m") != without)

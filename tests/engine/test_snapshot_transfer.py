@@ -42,7 +42,7 @@ def store_of_50(disk: SimDisk) -> Store:
     disk.make_directory(HOME)
     store = Store.open(HOME / "state.db", disk=disk)
     for i in range(50):
-        row = (b'"v"', i + 1, i + 1, 1, checksum(f"key{i}", b'"v"', i + 1, i + 1, 1))
+        row = (b'"v"', i + 1, i + 1, 1, checksum(f"key{i}", b'"v"', i + 1, i + 1, 1), 0)
         store.put(f"key{i}", row, None)
         store.digest = (store.digest + row[4] ** 2) % 2**64
     begun = store.begin_checkpoint(50, 3, Configuration("c", "bully", MEMBERS))

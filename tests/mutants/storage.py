@@ -216,7 +216,7 @@ STORAGE: list[Mutant] = [
         "a row's checksum is not compared",
         "a flipped bit in the snapshot is served",
         "ddb.storage.sqlite_snapshot:is_intact",
-        "return bool(checksum(key, value, rev, created, version) == crc)",
+        "return bool(checksum(key, value, rev, created, version, ends_ms) == crc)",
         "return True",
         claim="test_store.py::test_no_damaged_row_is_prefetched",
     ),

@@ -222,7 +222,7 @@ def test_there_is_a_rule_for_every_write() -> None:
     for op in WRITES:
         request = {"op": op, "key": "a", "value": 1, "prefix": "", "ttl": 1, "name": "a", "allow": {}}
         numbers = {"lease": 1} if op == "lease_revoke" else {"client": 1} if op == "session_close" else {}
-        request |= {"ops": []} if op == "batch" else {}
+        request |= {"ops": [], "ttl": None} if op == "batch" else {"ttl": None} if op == "txn" else {}
         try:
             list(needs(prepare({**request, **numbers, "hash": "0" * 64})[1]))
         except DdbError as error:

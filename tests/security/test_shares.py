@@ -10,6 +10,7 @@ import pytest
 
 from ddb.config import Bounds
 from ddb.errors import Overloaded
+from ddb.replica.running_clock import RunningClock
 from ddb.replica.writes import Writes
 from ddb.state import leases, sessions
 from ddb.state.commands import prepare
@@ -29,7 +30,10 @@ QUEUES = [
 @pytest.mark.parametrize("bounds", QUEUES, ids=["many", "large"])
 def test_half_of_the_writes_that_wait_may_be_of_one_user(bounds: Bounds) -> None:
     state: Any = SimpleNamespace(raft=SimpleNamespace(bounds=bounds, leader=None))
-    writes = Writes(state, StateMachine(MemoryTable()), lambda now: False, lambda: 0, 0)
+    machine = StateMachine(MemoryTable())
+    writes = Writes(
+        state, machine, RunningClock(state.raft, machine.clock, lambda: 0.0), lambda now: False, lambda: 0, 0
+    )
 
     def taken(user: int) -> int:
         asked = [Asked(1.0) for _ in range(30)]

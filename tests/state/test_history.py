@@ -288,7 +288,9 @@ def test_a_read_at_a_revision_equals_the_state_then_or_is_compacted(
             {"op": "scan", "start": "ab", "end": "b", "keys_only": True}, {"op": "count"}, {"op": "count", "prefix": "a"},
         ):  # fmt: skip
             try:
-                assert db.ask(**request, rev=rev) == wire.decode(answer(then, prepare_read(request), rev)), request
+                assert db.ask(**request, rev=rev) == wire.decode(answer(then, prepare_read(request), rev, lambda: 0)), (
+                    request
+                )
             except Compacted as error:
                 assert db.history.floor > 0 and error.fields["oldest"] > rev
 
@@ -556,7 +558,7 @@ def test_a_sound_change_behind_the_state_is_refused(stored: StoredMachine) -> No
     id = sqlite_history.Kept().first_id(6)
     forged = (id, "a", 0, 0, 0, 1, 1001, 1, sqlite_history._checksum(id, record), None)
     with closing(sqlite3.connect(stored.path)) as connection:
-        connection.execute(f"INSERT INTO history VALUES {sqlite_history.INSERT}", forged)
+        connection.execute("INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", forged)
         connection.commit()
     with pytest.raises(CorruptStore, match="holds 6 changes, but not the 5"):
         Store.open(stored.path)

@@ -728,7 +728,7 @@ def test_leader_and_follower_answer_alike_and_keep_the_same_rows(requests: list[
     assert rows == dict(follower.table.rows())
     assert leader.table.digest == digest_of(iter(rows.items()))
     assert leader.table.count() == len(rows)
-    for key, (value, rev, created, version, crc) in rows.items():
+    for key, (value, rev, created, version, crc, _) in rows.items():
         assert crc == checksum(key, value, rev, created, version)
         assert encode(json.loads(value)) == value
         assert 1 <= created <= rev <= leader.applied and version >= 1

@@ -28,7 +28,7 @@ def test_a_header_is_right_or_missing(bytes_max):
     truth = {}
     for _ in range(300):
         rows = {
-            key: rng.choice([None, *[(b"1", 7, rng.getrandbits(62), rng.getrandbits(9), rng.getrandbits(32))] * 3])
+            key: rng.choice([None, *[(b"1", 7, rng.getrandbits(62), rng.getrandbits(9), rng.getrandbits(32), 0)] * 3])
             for key in rng.sample(KEYS, 9)
         }
         cache.update(rows, rows)
@@ -42,9 +42,9 @@ def test_a_header_is_right_or_missing(bytes_max):
 
 def test_a_full_cache_keeps_the_newest_headers():
     cache = HeaderCache(0)
-    rows = {f"k{number}": (b"1", 1, 1, 1, number) for number in range(1000)}
+    rows = {f"k{number}": (b"1", 1, 1, 1, number, 0) for number in range(1000)}
     cache.update(rows, rows)
-    assert cache.get("k0") is None and cache.get("k999") == (b"", 0, 1, 1, 999)
+    assert cache.get("k0") is None and cache.get("k999") == (b"", 0, 1, 1, 999, 0)
 
 
 def apply(machine, requests):

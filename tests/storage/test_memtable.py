@@ -26,7 +26,7 @@ def test_the_cache_has_the_newest_row_or_none_however_it_shrinks(seed, monkeypat
         if step % 5 == 0:
             changes = Memtable()
             for key in rng.sample(KEYS, rng.randrange(30)):
-                row = rng.choice([None, (b"1" * rng.randrange(300), step, 1, 1, 0)])
+                row = rng.choice([None, (b"1" * rng.randrange(300), step, 1, 1, 0, 0)])
                 changes.put(key, row, truth[key])
                 truth[key] = row
             cache.absorb(changes)

@@ -53,7 +53,7 @@ class Database:
 
     def __call__(self, request: Request) -> dict[str, Any]:
         if request["op"] in commands.READS:
-            reply = kv.answer(self.table, commands.prepare_read(request), self.machine.applied)
+            reply = kv.answer(self.table, commands.prepare_read(request), self.machine.applied, lambda: 0)
         else:
             (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
         found = dict(json.loads(reply))

@@ -39,7 +39,7 @@ class Database:
     def __call__(self, op: str, key: str | None = None, **fields: Any) -> dict[str, Any]:
         request = {"op": op, **fields} if key is None else {"op": op, "key": key, **fields}
         if op in commands.READS:
-            return decode(answer(self.table, prepare_read(request), self.machine.applied))
+            return decode(answer(self.table, prepare_read(request), self.machine.applied, self.machine.clock.read_ms))
         (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
         return decode(reply)
 

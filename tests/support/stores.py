@@ -11,7 +11,7 @@ CONFIGURATION = Configuration("c1", members=(Member("i1", "n1", "127.0.0.1:1", T
 
 def row_of(key: str, value: bytes, rev: int, old: Row | None = None) -> Row:
     created, version = (rev, 1) if old is None else (old[2], old[3] + 1)
-    return (value, rev, created, version, checksum(key, value, rev, created, version))
+    return (value, rev, created, version, checksum(key, value, rev, created, version), 0)
 
 
 def put(target: Store, key: str, value: bytes, rev: int) -> Row:

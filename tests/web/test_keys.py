@@ -318,6 +318,18 @@ def test_the_editor_shows_what_was_stored_and_guards_an_unsaved_edit(db: Client,
 
 
 @pytest.mark.slow
+def test_an_edited_key_keeps_its_time(db: Client, page: Page) -> None:
+    db.put("code", 1, ttl_s=3600)
+
+    page.type("#find", "code")
+    click(page, "code")
+    page.wait_text("#told", "The key expires at")
+    page.type("#value", "2")
+    page.click("#editor .main")
+    page.wait_text("#past", "+ 2")
+    assert db.get("code").ttl_s == pytest.approx(3600, abs=120)
+
+
 def test_an_edited_key_keeps_its_lease_and_is_followed_from_another_folder(db: Client, page: Page) -> None:
     several_lines = '"two\r\nlines\t'
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]

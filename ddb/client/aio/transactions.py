@@ -75,9 +75,15 @@ class Pipeline:
         self.calls: list[Later[Any]] = []  # collected, and not yet sent
 
     def put(
-        self, key: str, value: Any, *, if_: Conditions | None = None, lease: int | HasId | None = None
+        self,
+        key: str,
+        value: Any,
+        *,
+        if_: Conditions | None = None,
+        lease: int | HasId | None = None,
+        ttl_s: float | None = None,
     ) -> Later[PutResult]:
-        return self._add(requests.put(key, value, if_, lease), results.put_result)
+        return self._add(requests.put(key, value, if_, lease, ttl_s), results.put_result)
 
     def get(self, key: str) -> Later[Item | None]:
         return self._add(requests.get(key), results.found_item)
@@ -85,8 +91,8 @@ class Pipeline:
     def delete(self, key: str, *, if_: Conditions | None = None) -> Later[DeleteResult]:
         return self._add(requests.delete(key, if_), results.delete_result)
 
-    def incr(self, key: str, by: int = 1) -> Later[IncrResult]:
-        return self._add(requests.incr(key, by), results.incr_result)
+    def incr(self, key: str, by: int = 1, *, ttl_s: float | None = None) -> Later[IncrResult]:
+        return self._add(requests.incr(key, by, ttl_s), results.incr_result)
 
     def scan(self, prefix: str | None = None, *, limit: int | None = None) -> Later[ScanResult]:
         return self._add(requests.ranged("scan", prefix, limit=limit), results.scan_result)
@@ -200,8 +206,10 @@ class Attempt(Subscripts):
             if self._values[key] is not MISSING:
                 yield key, self._values[key]
 
-    def put(self, key: str, value: Any, *, lease: int | HasId | None = None, anew: bool = False) -> None:
-        """Set `key` when the block ends.
+    def put(
+        self, key: str, value: Any, *, lease: int | HasId | None = None, ttl_s: float | None = None, anew: bool = False
+    ) -> None:
+        """Set `key` when the block ends. `lease` and `ttl_s` work as in the client's `put`.
 
         Only the last write to a key is sent, so a `delete` followed by a `put` counts as just the `put`. With `anew`,
         the key is deleted and created again. Its `created` and `version` then start over, and watchers see both
@@ -213,7 +221,9 @@ class Attempt(Subscripts):
         ...         await tx.get("city"), await db.get("city")
         ('Oslo', None)
         """
-        self._write({"op": "put", "key": key, "value": value, **requests.leased(lease)}, value)
+        self._write(
+            {"op": "put", "key": key, "value": value, **requests.leased(lease), **requests.expiring(ttl_s)}, value
+        )
         if anew:
             self._anew[key] = {"op": "delete", "key": key}
 

@@ -71,13 +71,14 @@ class Operations(Dictionary):
         *,
         if_: Conditions | None = None,
         lease: int | HasId | None = None,
+        ttl_s: float | None = None,
         repeat: bool = False,
         timeout_s: float | None = None,
     ) -> PutResult:
         """Set `key` to `value`, if all conditions of `if_` hold. The result is true if they did.
 
-        `key` is a string of 1 to 4,096 bytes, and `value` any JSON value, or bytes. With a `lease` or its id, the key
-        is deleted when the lease ends. Without one, the key is permanent, even if it had a lease before. Pass
+        `key` is a string of 1 to 4,096 bytes, and `value` any JSON value, or bytes. The key is deleted after `ttl_s`
+        seconds, or when its `lease` ends. With neither, the key is permanent, even if it had one of them before. Pass
         `repeat=True` if applying the put twice is harmless. The client then retries it until it is answered. To retry a
         put with `if_`, use a `session` instead.
 
@@ -88,7 +89,8 @@ class Operations(Dictionary):
         it is not Bonn
         """
         _check_repeat(repeat, if_)
-        return self._ask(requests.put(key, value, if_, lease), results.put_result, timeout_s, None, repeat)
+        request = requests.put(key, value, if_, lease, ttl_s)
+        return self._ask(request, results.put_result, timeout_s, None, repeat)
 
     @overload
     def get(self, key: str, *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Item | None: ...
@@ -212,14 +214,17 @@ class Operations(Dictionary):
         request = requests.ranged("count", prefix, start, end, **how)
         return self._ask(request, lambda reply: int(reply["count"]), timeout_s)
 
-    def incr(self, key: str, by: int = 1, *, timeout_s: float | None = None) -> IncrResult:
+    def incr(
+        self, key: str, by: int = 1, *, ttl_s: float | None = None, timeout_s: float | None = None
+    ) -> IncrResult:
         """Add `by` to the integer under `key`, starting from 0 if there is no such key. Raises BadRequest if the value
-        is not an integer.
+        is not an integer. If this call creates the key, it is deleted after `ttl_s` seconds. A key that exists keeps
+        the time that it has.
 
         >>> db.incr("visits"), db.incr("visits", 10)
         (1, 11)
         """
-        return self._ask(requests.incr(key, by), results.incr_result, timeout_s)
+        return self._ask(requests.incr(key, by, ttl_s), results.incr_result, timeout_s)
 
     def batch(self, ops: requests.Operations, *, timeout_s: float | None = None) -> int:
         """Apply `ops` atomically. They are puts and deletes like `{"op": "put", "key": "a", "value": 1}`. Returns their

@@ -13,7 +13,7 @@ The measured round trip is added to each of these limits. Otherwise a client far
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from ddb import wire
 from ddb.client.transport.call_state import ANSWER_S, CallState
@@ -70,9 +70,20 @@ def next_attempt(address: str, calls: Sequence[CallState]) -> Exchange:
         expiry.fields = b',"timeout_max":%r' % _server_timeout_s(left_s)
     for call in writes:
         call.expiry = expiry
+        expiry.has_ttl = expiry.has_ttl or _has_ttl(call.request)
     return Exchange(
         address, payloads, deadline_at, first.deadline_at, check_cluster, silence_s, patience_s, False, expiry
     )
+
+
+def _has_ttl(request: Any) -> bool:
+    """Whether `request`, or an operation in it, gives a key a time to live. It need not be well formed."""
+    if not isinstance(request, dict):
+        return False
+    if request.get("op") in ("put", "incr"):
+        return request.get("ttl") is not None
+    parts = (request.get("ops"), request.get("then"), request.get("else"))
+    return any(any(map(_has_ttl, part)) for part in parts if isinstance(part, list | tuple))
 
 
 def _encoded(calls: Sequence[CallState], timeout_s: float, left_s: float) -> list[bytes]:

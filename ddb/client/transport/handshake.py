@@ -20,7 +20,7 @@ from ddb import wire
 from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
-from ddb.errors import Overloaded, Unauthorized
+from ddb.errors import BadRequest, Overloaded, Unauthorized
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
@@ -106,7 +106,15 @@ class Handshake:
 
         The node read its clock some time before the reading arrived here. So the deadline passes at the node a little
         before `expiry.at`, and never after it. A client that waits until `expiry.at` is therefore safe.
+
+        Raises BadRequest if a write has a `ttl` and the node reports no clock. Such a node is older than 5.2.0, and
+        would store the key for ever.
         """
+        if expiry is not None and expiry.has_ttl and self._clock_ms is None:
+            raise BadRequest(
+                f"The node at {self._address} is too old for keys with a `ttl`, so nothing was done. Start all nodes "
+                "with ddb 5.2.0 or later, and run `ddb upgrade`."
+            )
         if expiry is None or self._clock_ms is None:
             return payloads
         expiry.sent_at = now

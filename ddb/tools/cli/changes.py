@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.generated.client import Client
+from ddb.client.requests import given
 from ddb.client.results import Event, to_wire
 from ddb.errors import Compacted, DdbError
 from ddb.tools.cli import calls
@@ -60,8 +61,8 @@ def watch(client: Client, args: argparse.Namespace) -> int:
     """Show changes as they happen, or run a command for each.
 
     COMMAND runs once per change, in order, without a shell. It receives the change as JSON on standard input, and in
-    the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. A value that does
-    not fit in a variable is passed only on standard input.
+    the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. DDB_REASON is
+    "expired" if a key's time was over. A value that does not fit in a variable is passed only on standard input.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a PREFIX or --key, not both.")
@@ -81,6 +82,7 @@ def watch(client: Client, args: argparse.Namespace) -> int:
                 sheet.show([message])
             else:
                 value = [one_line(message["value"])] if event.kind == "put" else []
+                value += [f"({event.reason})"] if event.reason else []
                 say("\t".join([str(event.rev), event.kind, one_key(event.key), *value]))
             sys.stdout.flush()
             shown += 1
@@ -92,9 +94,9 @@ def watch(client: Client, args: argparse.Namespace) -> int:
 def _message(event: Event) -> dict[str, Any]:
     """Convert an event back to the JSON object that the protocol uses for it."""
     if event.kind == "delete":
-        return {"event": "delete", "key": event.key, "rev": event.rev}
+        return given(event="delete", key=event.key, rev=event.rev, reason=event.reason)
     put = {"event": "put", "key": event.key, "value": to_wire(event.value)}
-    return {**put, "rev": event.rev, "version": event.version}
+    return {**put, "rev": event.rev, "version": event.version, **given(ttl=event.ttl_s)}
 
 
 def _words(program: str) -> list[str]:
@@ -123,6 +125,8 @@ def _run(program: Sequence[str], message: dict[str, Any]) -> bool:
 def variables(message: dict[str, Any]) -> dict[str, str]:
     """The environment variables that describe a change. Values that don't fit into a variable are left out."""
     named = {"DDB_EVENT": message["event"], "DDB_KEY": message["key"], "DDB_REV": str(message["rev"])}
+    if "reason" in message:
+        named["DDB_REASON"] = message["reason"]
     if message["event"] == "put":
         value = message["value"]
         named["DDB_VALUE"] = value if isinstance(value, str) else wire.encode(value).decode()
@@ -156,8 +160,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a KEY or --prefix, not both.")
     fields = {"key": args.key, "prefix": args.prefix, "from": args.from_, "to": args.to, "reverse": args.reverse}
-    given = {name: value for name, value in fields.items() if value is not None}
-    pages = history_pages(client, given, args.limit or 100)
+    pages = history_pages(client, given(**fields), args.limit or 100)
     if args.json:
         say_pages(args, pages, "changes")
         return OK
@@ -170,6 +173,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
     for page in pages:
         for change in page["changes"]:
             value = one_line(change["value"]) if "value" in change else ""
+            value += f"({change['reason']})" if "reason" in change else ""
             rows.append([change["rev"], _clock(change["at"]), change["event"], one_key(change["key"]), value])
     if rows:
         show_table(["REVISION", "TIME", "EVENT", "KEY", "VALUE"], rows)

@@ -8,11 +8,24 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from ddb.client.generated.client import Client
+from ddb.client.requests import given
 from ddb.client.results import from_wire
 from ddb.config import seconds
 from ddb.errors import BadRequest, TooLarge
 from ddb.tools.cli import calls, console, txn_fields
-from ddb.tools.cli.arguments import END, PREFIX, START, Argument, command, integer, key_range, positive, revision, utf8
+from ddb.tools.cli.arguments import (
+    END,
+    PREFIX,
+    START,
+    Argument,
+    command,
+    duration,
+    integer,
+    key_range,
+    positive,
+    revision,
+    utf8,
+)
 from ddb.tools.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
 from ddb.tools.cli.progress import Progress
@@ -42,10 +55,12 @@ _READING: Final = (
     Argument("KEY", "the key; - reads it from standard input, @FILE from a file"),
     Argument("VALUE", "the value; - and @FILE work here too. Write @@ for a leading @"),
     *_TYPE,
+    Argument("--ttl TIME", "delete the key after this time: seconds, or 5m, 2h, 7d", duration),
     Argument("--lease ID", "delete the key when this lease ends", positive),
     *_CONDITIONS,
     examples=(
         "ddb put city Oslo",
+        "ddb put code/ada 4711 --ttl 5m",
         "ddb put logo @logo.png -t bytes",
         "ddb put user/7 '{\"age\":41}' -t json --if-absent",
     ),
@@ -59,6 +74,8 @@ def put(client: Client, args: argparse.Namespace) -> int:
     request = {"op": "put", "key": key, "value": console.value(args.value, args.type), "if": _conditions(args)}
     if args.lease is not None:
         request["lease"] = args.lease
+    if args.ttl is not None:
+        request["ttl"] = args.ttl
     try:
         reply = client.call(request)
     except TooLarge as error:
@@ -113,7 +130,10 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
     exit_codes="3 if a key does not exist",
 )
 def get(client: Client, args: argparse.Namespace) -> int:
-    """Show the value of one or more keys."""
+    """Show the value of one or more keys.
+
+    If the key expires, ddb says at a terminal how many seconds are left. With --json, that is the field `ttl`.
+    """
     keys = console.keys(args.key)
     past = {} if args.rev is None else {"rev": args.rev}
     sheet = sheet_for(args, _ITEM, "value")
@@ -133,6 +153,8 @@ def get(client: Client, args: argparse.Namespace) -> int:
             sheet.show([reply])
         elif len(keys) == 1:
             _say_value(reply["value"])
+            if "ttl" in reply and sys.stdout.isatty():
+                complain(f"The key expires in {reply['ttl']:,.1f} s.")
         else:
             rows.append([console.one_key(key), one_line(reply["value"])])
     console.show_rows(rows)
@@ -264,16 +286,17 @@ def count(client: Client, args: argparse.Namespace) -> int:
 @command(
     Argument("KEY", "the key", utf8),
     Argument("[BY]", "the amount to add (default: 1)", integer, default=1),
-    examples=("ddb incr visits", "ddb incr visits 5"),
+    Argument("--ttl TIME", "if this creates the key, delete it after this time: seconds, or 5m, 2h, 7d", duration),
+    examples=("ddb incr visits", "ddb incr visits 5", "ddb incr calls/ada --ttl 60"),
     formats=ALL_FORMATS,
 )
 def incr(client: Client, args: argparse.Namespace) -> int:
     """Add to an integer and show the result."""
     key = console.key(args.key)
     try:
-        reply = client.call({"op": "incr", "key": key, "by": args.by})
+        reply = client.call({"op": "incr", "key": key, "by": args.by, **given(ttl=args.ttl)})
     except BadRequest as error:
-        if isinstance(client.call({"op": "get", "key": key}).get("value"), str):
+        if "not an integer" in error.message and isinstance(client.call({"op": "get", "key": key}).get("value"), str):
             raise BadRequest(f"{error.message} It is text. To store a number: ddb put {key} 5 -t json") from None
         raise
     return show_row(args, reply, reply["value"], "value", key=key, value=reply["value"], rev=reply["rev"])

@@ -22,10 +22,10 @@ TRANSACTION: Final = ("if", *BRANCHES)
 ANY_REQUEST: Final = ("op", "id", "timeout", "forward", "client", "seq")
 RANGE: Final = ("prefix", "start", "end")
 OPERATIONS: Final = {
-    "put": ("op", "key", "value", "lease"),
+    "put": ("op", "key", "value", "lease", "ttl"),
     "delete": ("op", "key"),
     "delete_range": ("op", *RANGE),
-    "incr": ("op", "key", "by"),
+    "incr": ("op", "key", "by", "ttl"),
     "get": ("op", "key"),
     "scan": ("op", *RANGE, "limit", "reverse", "keys_only"),
     "count": ("op", *RANGE),
@@ -37,7 +37,8 @@ SYNONYMS: Final = {
     "rev": ("revision", "modrevision", "mod", "index", "modifyindex", "previndex", "cas"),
     "exists": ("exist", "prevexist", "prevexists", "createrevision", "absent"),
     "end": ("rangeend",),
-    "lease": ("ttl", "session"),
+    "lease": ("session",),
+    "ttl": ("ttls", "ex", "expire", "expires", "expiresin", "expiry"),
     "by": ("amount", "delta"),
 }
 """For each of our fields, the names that users may try instead, in lower case and without underscores. They are used

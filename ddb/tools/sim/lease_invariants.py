@@ -118,8 +118,8 @@ class LeaseInvariants(Observer):
             return
         try:
             rows = [
-                b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version)
-                for key, (value, rev, created, version, _) in table.rows()
+                b"%b\n%b\n%d %d %d%b" % (key.encode(), value, rev, created, version, b" %d" % ends if ends else b"")
+                for key, (value, rev, created, version, _, ends) in table.rows()
             ]
         except CorruptStore:
             return  # the node will detect the damage by itself

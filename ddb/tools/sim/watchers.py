@@ -57,7 +57,7 @@ class Changes:
             if row is None:
                 self.events.append({"event": "delete", "key": key, "rev": rev})
             else:
-                encoded, _, _, version, _ = row
+                encoded, _, _, version, _, _ = row
                 value = wire.decode_trusted(encoded)
                 self.events.append({"event": "put", "key": key, "value": value, "rev": rev, "version": version})
 

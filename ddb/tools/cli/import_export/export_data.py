@@ -59,8 +59,9 @@ def export(client: Client, args: argparse.Namespace) -> int:
     """Export keys and values to a file.
 
     Each line is a JSON object {"key":…,"value":…}, except for the first and last, which describe the export. The export
-    is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. Keys with a lease
-    are exported as plain keys, but locks and other keys that programs hold are left out.
+    is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. A key that expires
+    has "ttl", the seconds that it had left. Keys with a lease are exported as plain keys, but locks and other keys that
+    programs hold are left out.
 
     The file is named FILE.part until it is complete. If interrupted, run the same command again to resume.
     """
@@ -147,7 +148,7 @@ class Exporter:
                 self._from_rev = rev
                 about = {"version": VERSION, "cluster": self._cluster, "from": rev, "range": self._range}
                 self._write(out, [_line({MARK: "export", **about})], about_keys=False)
-            self._write(out, [put(i["key"], value_to_copy(i)) for i in page["items"] if not is_held(i["key"])])
+            self._write(out, [_copied(item) for item in page["items"] if not is_held(item["key"])])
             rate = (sums.keys - before) / max(time.monotonic() - began_at, 1e-9)
             self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
         is_consistent = self.is_consistent = self._changes(out, rev)
@@ -188,7 +189,7 @@ class Exporter:
                 if changes and not self.sums.in_changes:
                     self._write(out, [_line({MARK: "changes", "to": to_rev})], about_keys=False)
                     self.sums.in_changes = True
-                lines = [put(c["key"], value_to_copy(c)) if "value" in c else deleted(c["key"]) for c in changes]
+                lines = [_copied(c) if "value" in c else deleted(c["key"]) for c in changes]
                 self._write(out, lines)
                 self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
         except (Compacted, BadRequest):  # a node without history answers BadRequest
@@ -269,9 +270,15 @@ class Sums:
             self.pages.update(text)
 
 
-def put(key: str, value: Any) -> bytes:
-    """The line of an export that sets `key` to `value`."""
-    return b'{"key":%b,"value":%b}\n' % (wire.encode_string(key), wire.encode(value))
+def _copied(item: dict[str, Any]) -> bytes:
+    """The line for an item of a scan, or for a put in the history."""
+    return put(item["key"], value_to_copy(item), item.get("ttl"))
+
+
+def put(key: str, value: Any, ttl_s: float | None = None) -> bytes:
+    """The line of an export that sets `key` to `value`, for `ttl_s` if the key expires."""
+    ttl = b"" if ttl_s is None else b',"ttl":%r' % ttl_s
+    return b'{"key":%b,"value":%b%b}\n' % (wire.encode_string(key), wire.encode(value), ttl)
 
 
 def deleted(key: str) -> bytes:

@@ -61,7 +61,7 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
     {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, or CSV with
     the columns key and value. Other keys in the database are left alone, but a replicated object is replaced as a
-    whole.
+    whole. A JSON record with "ttl" expires that many seconds after it is imported.
 
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines stay stored. Any other
     file is validated in full before anything is stored.
@@ -90,6 +90,14 @@ def _show(source: Source) -> str:
         say(f"put\t{key}\t{one_line(record['value'])}" if "value" in record else f"delete\t{key}")
         count += 1
     return f"{plural(count, 'key')} would be written."
+
+
+def _operation(record: dict[str, Any]) -> dict[str, Any]:
+    """The put or the delete that stores `record`."""
+    if "value" not in record:
+        return {"op": "delete", "key": record["key"]}
+    put = {"op": "put", "key": record["key"], "value": record["value"]}
+    return {**put, "ttl": record["ttl"]} if "ttl" in record else put
 
 
 def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
@@ -165,8 +173,7 @@ class Importer:
                 break
             if old_log:
                 self._client.delete_prefix(old_log, timeout_s=self._patience_s)
-            op = {"op": "put" if "value" in record else "delete", "key": record["key"]}
-            ops.append({**op, "value": record["value"]} if "value" in record else op)
+            ops.append(_operation(record))
             size += more
         if self._state is not None:
             self._state.unlink(missing_ok=True)

@@ -8,8 +8,8 @@ The mirror's *position* says how far it has got. It is stored in the target, in 
 is one transaction that writes some keys together with the position, if nobody else has changed the position.
 
 Invariants:
-- While the mirror follows, the copy always equals the source at some revision. The only exception is a revision that is
-  too large for one transaction, and so arrives in parts.
+- While the mirror follows, the copy always equals the source at some revision. There are two exceptions: a revision
+  that is too large for one transaction arrives in parts, and a key with a `ttl` may expire in the target first.
 - If another mirror of the same keys writes the position, this one stops.
 - If the source's history no longer has the changes that are needed, everything is copied again.
 """
@@ -87,7 +87,8 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
 
     The mirror deletes any other keys under the prefix in the target, so don't write there. If such keys exist at the
     start, it requires --force. Once it prints "Following", the copy is always a consistent snapshot of the source.
-    Leases, locks and other keys that programs hold are not copied.
+    Leases, locks and other keys that programs hold are not copied. A key that expires is copied with the time that it
+    has left, so it may end in the target first if the source is down for a while.
 
     If interrupted, run the same command again to resume. Progress is stored in the target under ddb.mirror/, so you can
     resume from any machine. Starting a second mirror of the same keys stops the first.
@@ -227,7 +228,7 @@ class Mirror:
 
     def _differences(self, items: list[dict[str, Any]], begin: str, end: str | None) -> Iterator[Op]:
         """The operations that make the target's keys between `begin` and `end` equal to `items`."""
-        wanted = {self._into + item["key"]: value_to_copy(item) for item in items if not is_held(item["key"])}
+        wanted = {self._into + item["key"]: item for item in items if not is_held(item["key"])}
         low = self._into + begin
         high = self._into + end if end is not None else prefix_end(self._into)
         request: dict[str, Any] = {"op": "scan", "limit": PAGE_ITEMS, **({"start": low} if low else {})}
@@ -236,13 +237,14 @@ class Mirror:
             for item in page["items"]:
                 key = item["key"]
                 if key in wanted:
-                    if wire.encode([wanted[key]]) == wire.encode([item["value"]]):
+                    is_permanent = "ttl" not in wanted[key] and "ttl" not in item
+                    if is_permanent and wire.encode([value_to_copy(wanted[key])]) == wire.encode([item["value"]]):
                         del wanted[key]
                 elif not key.startswith(POSITIONS):
                     yield {"op": "delete", "key": key}
-        for key, value in wanted.items():
+        for key, item in wanted.items():
             if not key.startswith(POSITIONS):
-                yield {"op": "put", "key": key, "value": value}
+                yield _put(key, item)
 
     # -------------------------------------------------------------- follow
 
@@ -274,7 +276,7 @@ class Mirror:
             if key.startswith(POSITIONS) or (change["event"] == "put" and is_held(change["key"])):
                 continue
             if change["event"] == "put":
-                yield {"op": "put", "key": key, "value": value_to_copy(change)}
+                yield _put(key, change)
             else:
                 yield {"op": "delete", "key": key}
 
@@ -348,6 +350,13 @@ class Mirror:
                 raise Overtaken
         self._last = {**self._last, **fields}
         self._changes += len(ops)
+
+
+def _put(key: str, item: dict[str, Any]) -> Op:
+    """The operation that copies `item`, from a scan or from the history, to `key`. A copy expires by itself, so that it
+    still does when the source is gone."""
+    put = {"op": "put", "key": key, "value": value_to_copy(item)}
+    return {**put, "ttl": item["ttl"]} if "ttl" in item else put
 
 
 def _steps(groups: Iterable[tuple[list[Op], int]]) -> Iterator[tuple[list[Op], int]]:

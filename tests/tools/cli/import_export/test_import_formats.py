@@ -167,7 +167,7 @@ def test_the_forms_of_a_format_are_read(name: str, content: str, wanted: dict[st
         ("key,value,\ncity,Oslo,cold", OSLO, 'columns were left out: "column 3"'),
         ("a,1\nkey,value\ncity,Oslo", OSLO, 'including line 1: "a,1"'),
         ("key,value\ncity,Oslo\nkey,value", OSLO, "Line 3 repeats the header"),
-        ('{"key":"city","value":"Oslo","ttl":5}', OSLO, 'fields were left out: "ttl"'),
+        ('{"key":"city","value":"Oslo","ttl":-1}', OSLO, 'fields were left out: "ttl"'),
         (consul(("city", b"Oslo"), flags=42), OSLO, 'fields were left out: "flags"'),
         (etcd(kv(b"city", b"Oslo", lease=2840261387769982985)), OSLO, "1 key had a lease"),
         (etcd(kv(b"city")), {"city": ""}, "--keys-only"),

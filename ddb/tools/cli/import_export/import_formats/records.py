@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from ddb.client.results import to_wire
+from ddb.state.commands import TTL_MS_MAX
 from ddb.tools.cli.import_export.export_data import is_about_export
 from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, shown
 from ddb.util.plural import plural
@@ -103,8 +104,8 @@ class Records:
         self._leased = 0
 
     def plain(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Convert `record` to {"key":…,"value":…} or {"key":…,"deleted":true}, and decode its base64. Raises Refused if
-        base64 is invalid or unexpected, or if a decoded key is not UTF-8."""
+        """Convert `record` to {"key":…,"value":…}, perhaps with "ttl", or to {"key":…,"deleted":true}, and decode its
+        base64. Raises Refused if base64 is invalid or unexpected, or if a decoded key is not UTF-8."""
         if self._is_first:
             self._is_first, self._first_origin = False, origin_of(record)
         if self._form not in ENCODED:
@@ -143,6 +144,8 @@ class Records:
             low = name.lower()
             if name in OURS or (low in OURS and low not in record and low not in ours):
                 ours[low] = value
+            elif name == "ttl" and type(value) in (int, float) and 0.001 <= value <= TTL_MS_MAX / 1000:
+                ours[name] = value  # other programs write 0 or -1 for a key that never expires
             elif low in ("lease", "session") and self._form in ENCODED:
                 self._leased += value not in (None, 0, "0", "")
             elif low not in BOOKKEEPING and (low, value) != ("flags", 0) and len(self._left_out) <= LISTED_MAX:

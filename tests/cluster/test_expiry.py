@@ -1,0 +1,145 @@
+"""Keys that expire, with real processes: every way to set and read the time, copies of the data, and older nodes."""
+
+import json
+import urllib.request
+
+import pytest
+
+import ddb as library
+from tests.support import releases
+from tests.support.harness import Cluster, wait
+from tests.support.processes import ddb, run
+from tests.support.proving import few
+from tests.support.upgrading import agreed, replace
+
+KEY = 'a "\\🦉'
+HOUR = pytest.approx(3600, abs=120)
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    with (
+        Cluster(tmp_path_factory.mktemp("source"), 1, registry=False) as source,
+        Cluster(tmp_path_factory.mktemp("target"), 1, registry=False) as target,
+    ):
+        yield source, target
+
+
+def times(db):
+    return {item.key: item.ttl_s for item in db.scan_all() if not item.key.startswith("ddb.mirror/")}
+
+
+def test_python_sets_and_reads_the_time(source):
+    source.put("put", b"\0", ttl_s=3600)
+    assert source.incr("incr", ttl_s=3600).ttl_s == HOUR and source.incr("permanent").ttl_s is None
+    with source.pipeline() as pipe:
+        pipe.put("pipe/put", 1, ttl_s=3600)
+        pipe.incr("pipe/incr", ttl_s=3600)
+    source.transact(lambda tx: tx.put("tx", 1, ttl_s=3600))
+    assert times(source) == {**dict.fromkeys(["put", "incr", "pipe/put", "pipe/incr", "tx"], HOUR), "permanent": None}
+    assert source.history(key="put").changes[-1].ttl_s == HOUR
+    for wrong in (0, "5", object(), float("inf")):
+        with pytest.raises(library.BadRequest, match="`ttl_s` is"):
+            source.put("wrong", 1, ttl_s=wrong)
+
+
+def test_http_sets_and_reads_the_time(source):
+    url = f"http://{source.servers[0]}/kv/k"
+    urllib.request.urlopen(urllib.request.Request(f"{url}?ttl=3600", b"1", method="PUT")).close()
+    with urllib.request.urlopen(url) as response:
+        assert float(response.headers["X-Ddb-Ttl"]) == HOUR
+    urllib.request.urlopen(urllib.request.Request(url, b"1", method="PUT")).close()
+    with urllib.request.urlopen(url) as response:
+        assert "X-Ddb-Ttl" not in response.headers
+
+
+def test_the_command_line_sets_the_time_and_shows_why_a_key_ended(source):
+    server = source.servers[0]
+    ddb(server, "put", KEY, "1", "--ttl", "1h")
+    ddb(server, "incr", "incr", "--ttl", "3600")
+    ddb(server, "txn", '{"then":[{"op":"put","key":"txn","value":1,"ttl":3600}]}')
+    assert times(source) == dict.fromkeys([KEY, "incr", "txn"], HOUR)
+    assert json.loads(ddb(server, "get", KEY, "--json").stdout)["ttl"] == HOUR
+    rev = source.put("short", 1, ttl_s=0.01).rev
+    watch = ("watch", "--key", "short", "--from", str(rev + 1), "--limit", "1")
+    assert ddb(server, *watch).stdout.endswith("\tdelete\tshort\t(expired)\n")
+    assert json.loads(ddb(server, *watch, "--json").stdout)["reason"] == "expired"
+    assert ddb(server, "history", "short").stdout.endswith("(expired)\n")
+
+
+def test_an_export_and_its_import_keep_the_time(source, target, tmp_path):
+    source.put(KEY, 1, ttl_s=3600)
+    source.put("permanent", 1)
+    file = tmp_path / "all.jsonl"
+    assert ddb(source.servers[0], "export", str(file)).returncode == 0
+    assert ddb(target.servers[0], "import", str(file), "--quiet").stderr == ""
+    assert times(target) == {KEY: HOUR, "permanent": None}
+
+    foreign = ddb(target.servers[0], "import", "-", stdin=b'{"key":"redis","value":1,"ttl":-1}\n')
+    assert "left out" in foreign.stderr and target.get("redis").ttl_s is None
+
+
+def test_a_mirror_copies_the_time_even_if_the_value_is_the_same(source, target):
+    source.put(KEY, 1, ttl_s=3600)
+    source.put("other", 1)
+    target.put(KEY, 1)
+    target.put("other", 1, ttl_s=3600)
+    mirror = (source.servers[0], "mirror", target.servers[0], "--once", "--force")
+    assert ddb(*mirror).returncode == 0 and times(target) == {KEY: HOUR, "other": None}
+    source.put(KEY, 1)
+    source.put("other", 1, ttl_s=3600)
+    assert ddb(*mirror).returncode == 0 and times(target) == {KEY: None, "other": HOUR}
+
+
+def test_a_restored_key_goes_on_with_the_time_that_it_had_left(cluster, tmp_path):
+    one = cluster(1, registry=False)
+    (node,) = one.nodes
+    with one.client() as db:
+        db.put(KEY, 1, ttl_s=3600)
+        db.put("short", 1, ttl_s=2)
+    assert ddb(node.address, "backup", str(tmp_path / "backup.db")).returncode == 0
+    node.kill()
+    node.wipe()
+    assert run("ddb.tools.cli.main", "restore", tmp_path / "backup.db", "--data-dir", node.directory).returncode == 0
+    node.start()
+    with one.client(timeout_s=30) as db:
+        wait(lambda: times(db) == {KEY: HOUR}, 30, "only the key with the long time is left")
+
+
+@pytest.mark.parametrize("release", few(releases.RELEASES))
+def test_the_client_stores_no_key_at_a_node_that_would_ignore_its_time(cluster, release):
+    one = cluster(1, start=False)
+    releases.install(release, *one.servers)
+    one.start()
+    put = {"op": "put", "key": "k", "value": 1, "ttl": 60}
+    with one.client(exactly_once=True) as db:
+        for write in (put, {**put, "op": "incr"}, {"op": "batch", "ops": [put]}, {"op": "txn", "else": [put]}):
+            with pytest.raises(library.BadRequest, match=r"too old .* run `ddb upgrade`") as raised:
+                db.call(write)
+            assert raised.value.definite
+        assert db.count() == 0 and db.put("k", 1)
+
+
+def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster):
+    three = cluster(3, start=False)
+    releases.install("5.1.0", *three.nodes)
+    three.start()
+    put = {"op": "put", "key": KEY, "value": 1, "ttl": 3600}
+    follower = three.followers()[0]
+    replace(None, follower)
+    three.wait_ready()
+    assert follower.ask(**put)["error"] == "bad_request"
+
+    replace(None, *three.nodes)
+    three.wait_ready()
+    for node in three.nodes:
+        assert "only after `ddb upgrade`" in node.ask(**put)["message"]
+        assert node.ask(op="put", key="plain", value=1)["ok"] and node.ask(op="snapshot")["ok"]
+    for release in ("5.1.0", None):
+        replace(release, follower)
+        three.wait_ready()
+        assert [item["key"] for item in follower.ask(op="scan")["items"]] == ["plain"]
+
+    assert ddb(three.addresses, "upgrade").returncode == 0
+    assert follower.ask(**put)["ok"] and follower.ask(op="get", key=KEY)["ttl"] == HOUR
+    agreed(three)
