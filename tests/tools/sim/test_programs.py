@@ -5,7 +5,7 @@ import pytest
 from tests.mutants.planting import planted
 from tests.support.proving import few, size
 from tests.tools.sim.programs.mended import MENDED, SEEDS
-from tests.tools.sim.programs.run import WORKLOADS, Run
+from tests.tools.sim.programs.run import BY_NAME, WORKLOADS, Run
 
 
 @pytest.mark.proof
@@ -15,13 +15,21 @@ def test_the_client_keeps_its_promises(seed):
     assert run.violation is None, run.story
 
 
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", few(range(size(3, 30)), 1))
+@pytest.mark.parametrize("workload", BY_NAME)
+def test_a_named_workload_keeps_its_promises(workload, seed):
+    run = Run(seed, workload).play()
+    assert run.violation is None, run.story
+
+
 @pytest.mark.parametrize("name", few(MENDED, 3))
 def test_a_fault_that_is_put_back_is_found(name):
     """The recorded seed comes first, to save time. Another version of asyncio may need another one."""
     mended = MENDED[name]
-    seeds = [mended.seed, *range(mended.seed % len(WORKLOADS), SEEDS, len(WORKLOADS))]
+    others = range(SEEDS // 10) if mended.workload else range(mended.seed % len(WORKLOADS), SEEDS, len(WORKLOADS))
     with planted(mended.bug):
-        violations = (Run(seed).play().violation for seed in seeds)
+        violations = (Run(seed, mended.workload).play().violation for seed in [mended.seed, *others])
         assert mended.invariant in (violation.invariant for violation in violations if violation)
 
 

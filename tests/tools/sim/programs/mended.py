@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tests.mutants.planting import Mutant, mutant
-from tests.tools.sim.programs import keys, program, recipes
+from tests.tools.sim.programs import expiry, jobs, keys, program, recipes, views
 
 SEEDS = 1000
 TRANSPORT = "ddb.client.transport."
@@ -23,6 +23,7 @@ class Mended(NamedTuple):
     bug: Mutant
     invariant: str
     seed: int
+    workload: str | None = None  # one of `run.BY_NAME`
 
 
 def _mended(name: str, seed: int, invariant: str, wrong: str, *texts: str) -> tuple[str, Mended]:
@@ -148,3 +149,10 @@ MENDED = dict(
         ),
     ]
 )  # fmt: skip
+
+# The workloads that run by name list the bugs that they must find, each with its invariant and a seed.
+MENDED |= {
+    bug.name: Mended(bug, invariant, seed, workload)
+    for workload, module in {"expiry": expiry, "views": views, "jobs": jobs}.items()
+    for bug, invariant, seed in module.PLANTED
+}

@@ -14,7 +14,7 @@ from typing import Any
 from ddb.config import Timing
 from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
-from tests.tools.sim.programs import keys, recipes
+from tests.tools.sim.programs import expiry, jobs, keys, recipes, views
 from tests.tools.sim.programs.faults import FAULTS_S, Faults, Scenario, set_fsync
 from tests.tools.sim.programs.program import Program
 
@@ -31,6 +31,8 @@ WORKLOADS = [
     recipes.Waiters,
 ]
 """A seed runs the workload at the index of its last digit."""
+BY_NAME = {"expiry": expiry.Expiry, "views": views.Views, "jobs": jobs.Jobs}
+"""The workloads that run only if they are named."""
 
 TIMING = Timing(tick_s=0.075, heartbeat_s=0.2)  # the default election timeout, and less processor time
 ENDS_S = 200.0
@@ -41,11 +43,11 @@ NO_CRASH = "the client raises only its own errors"
 class Run(logging.Handler):
     """The run of a `seed`. After `play`, `violation` is the first broken invariant, and `story` tells what happened."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, workload: str | None = None) -> None:
         super().__init__(logging.WARNING)
         self.seed = seed
         self.rng = rng = random.Random(f"programs {seed}")
-        self.workload = WORKLOADS[seed % len(WORKLOADS)](self)
+        self.workload = (BY_NAME[workload] if workload else WORKLOADS[seed % len(WORKLOADS)])(self)
         self.scenario = rng.choice(self.workload.aims) if rng.random() < 0.5 else Scenario.draw(rng)
         self.conditions = self.scenario.conditions
         self.sim = SimulatedPrograms(3, seed, timing=TIMING, replace_after_s=600.0)
