@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb import config, registry, wire
+from ddb.client.aio import view_follower
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits
 from ddb.security import credentials, joining
@@ -23,6 +24,7 @@ SERVER = limits.Limits()
 
 # For each row, the numbers in its column "value", in their order. Sizes are in bytes, and times in seconds.
 LIMITS: dict[str, list[float]] = {
+    "Keys in a view": [view_follower.KEYS_MAX, view_follower.BYTES_MAX],
     "Key size": [commands.KEY_BYTES_MAX],
     "Write size": [commands.ENTRY_BYTES_MAX],
     "Integer size": [wire.DIGITS_MAX],
@@ -54,7 +56,7 @@ LIMITS: dict[str, list[float]] = {
     "Longer replies kept, of all sessions": [sessions.LONG_REPLIES_BYTES_MAX],
     "Leases": [leases.LEASES_MAX],
     "Keys per lease": [leases.KEYS_MAX],
-    "Lease `ttl`": [0.001, commands.TTL_MS_MAX / 1000],
+    "`ttl` of a lease or a key": [0.001, commands.TTL_MS_MAX / 1000],
     "Users": [users.USERS_MAX],
     "User name": [commands.USER_NAME_MAX],
     "Prefixes in one change of rights": [commands.PREFIXES_MAX],

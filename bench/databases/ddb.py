@@ -38,6 +38,7 @@ class Codec:
         self._value = value
         # All keys are of one length, so the frames are made once.
         self._put_head, _, self._put_tail = wire.frame(self._put(0)).partition(b"0000000")
+        self._ttl_head, _, self._ttl_tail = wire.frame(self._put(0)[:-1] + b',"ttl":3600}').partition(b"0000000")
         self._get_frame = self._frame(b'{"op":"get","key":"k%07d"}')
         self._stale_frame = self._frame(b'{"op":"get","key":"k%07d","read":"stale"}')
         self.batch_keys_max = max(1, min(BATCH_KEYS_MAX, BATCH_BYTES_MAX // len(self._put(0))))
@@ -53,6 +54,10 @@ class Codec:
 
     def put(self, number: int) -> bytes:
         return b"%b%07d%b" % (self._put_head, number, self._put_tail)
+
+    def put_with_ttl(self, number: int) -> bytes:
+        """Only ddb's codec has this, for bench/expiry.py."""
+        return b"%b%07d%b" % (self._ttl_head, number, self._ttl_tail)
 
     def get(self, number: int) -> bytes:
         return self._get_frame % number

@@ -28,6 +28,7 @@ BRIEF = ["--warm-up", "0", "--keys", "100"]
             ("cluster", ["--nodes", "1", "--clients", "1,8", *BRIEF], ["| put   |       8 |", "| stale |       8 |"]),
             ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
             ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
+            ("expiry", ["--rounds", "1", "--many-keys", "3000", *BRIEF], ["clients: 64", "while 300 keys end"]),
             ("profile", ["--clients", "4", *BRIEF], ["µs a request", "| all"]),
         ]
     ),

@@ -1,0 +1,93 @@
+"""The programs of docs/applications.md, with the real FastAPI, gunicorn and APScheduler."""
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+
+import pytest
+
+from tests.support.harness import wait
+from tests.support.manual import blocks
+from tests.support.parallel import in_parallel
+from tests.support.processes import REPOSITORY, environment
+
+PAGE = (REPOSITORY / "docs/applications.md").read_text(encoding="utf-8")
+SHOP, REPORTS = (program for _, program in blocks(PAGE, "py"))
+
+pytestmark = pytest.mark.slow
+
+
+@contextlib.contextmanager
+def running(db, directory, *arguments, **options):
+    """Run Python in a process group of its own, and kill that group at the end."""
+    env = environment(DDB_SERVER=db.servers[0])
+    command = [sys.executable, *arguments]
+    with subprocess.Popen(command, cwd=directory, env=env, start_new_session=True, **options) as process:
+        try:
+            yield process
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def test_the_shop_has_flags_a_rate_limit_and_idempotency_keys(client, tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
+    (command,) = re.findall(r"^    (gunicorn .*)", PAGE, re.MULTILINE)
+
+    def ask(path, user=None, key=""):
+        headers = {"X-User": user, "Idempotency-Key": key} if user else {}
+        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", b"" if user else None, headers)
+        try:
+            with urllib.request.urlopen(request, timeout=60) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, error.headers["Retry-After"]
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        _, port = listener.getsockname()
+        bind = ("--bind", f"fd://{listener.fileno()}")
+        with running(client, tmp_path, "-m", *command.split(), *bind, pass_fds=[listener.fileno()]):
+            assert ask("/") == {"banner": "Welcome"} and ask("/health") is None
+            client.update({"flags/banner": 'Sale "🦉"', "flags/calls_a_minute": 5})
+            wait(lambda: ask("/") == {"banner": 'Sale "🦉"'}, 60, "a forked worker sees the new flag")
+
+            answers = []
+            in_parallel(lambda _: answers.append(ask("/orders?item=owl", "ada", "first")), range(4))
+            assert answers == [{"order": 1, "item": "owl"}] * 4
+            assert ask("/orders?item=cat", "ada", "second") == {"order": 2, "item": "cat"}
+            assert client.count("orders/") == 2 and client.get("answers/ada/first").ttl_s > 23 * 3600
+
+            def refusal():
+                answer = ask("/orders?item=cat", "ada", "second")
+                return answer if isinstance(answer, tuple) else None
+
+            status, retry_after = wait(refusal, 60, "the rate limit")
+            assert status == 429 and 0 < int(retry_after) <= 61
+            assert ask("/orders?item=dog", "bob", "first")["order"] == 3
+
+
+def test_three_schedulers_send_each_report_once(client, tmp_path):
+    """The schedule is the page's, with two seconds in place of an hour."""
+    program = REPORTS.replace("minute=17", 'second="*/2"').replace("every_s=3600", "every_s=2")
+    (tmp_path / "reports.py").write_text(program, encoding="utf-8")
+
+    def runs():
+        return client.get("ddb/once/report/record", {"runs": []})["runs"]
+
+    with contextlib.ExitStack() as stack, (tmp_path / "out").open("ab") as out:
+        for _ in range(3):
+            stack.enter_context(running(client, tmp_path, "reports.py", stdout=out))
+        wait(lambda: [run["result"] for run in runs()].count("ok") >= 3, 60, "three reports")
+    reports = (tmp_path / "out").read_text().splitlines()
+    assert 3 <= len(reports) <= len(runs()) and set(reports) == {"0 orders so far"}
+    # On a busy machine a run may be late. But three hosts that all ran would start together.
+    starts = [run["started_at"] for run in runs()]
+    assert max(later - earlier for earlier, later in itertools.pairwise(starts)) > 1
