@@ -176,11 +176,12 @@ class Follower:
                 feed.state.notify()
 
     def close(self) -> Closing:
-        """End the background thread, and wake those who wait."""
+        """End the background thread and its watch, and wake those who wait."""
         background = self._background
         if background is not None and background.gone:
             background = self._feed = None  # they belong to the parent process, or to a closed event loop
-        return close_with(self._end, background)
+        feed = self._feed
+        return close_with(self._end, background, None if feed is None else feed.background)
 
     def _end(self) -> None:
         with self.state.lock:
