@@ -155,7 +155,7 @@ class Store:
         return row
 
     def header(self, key: str) -> Row | None:
-        """Like `row`, but the result may have an empty value, no revision and no end. That saves reading the file."""
+        """Like `row`, but the result may be only a header (state/table.py). That often saves reading the file."""
         # Only checkpoints update the header cache. If a key went from version 3 to 4 since then, the cache still says
         # 3, and the next put would create version 4 again.
         return (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
@@ -280,6 +280,10 @@ class Store:
     ) -> Iterator[Record]:
         """The changes to the keys in the range, after the revision `after` and up to `upto`."""
         return self._file.history(after, upto, start, end, reverse)
+
+    def replaced(self, rev: int, key: str) -> Row | None:
+        """The row that the put of `key` at `rev` has replaced, if that put has seen only its header."""
+        return self._file.replaced(rev, key)
 
     # --- checkpoints --------------------------------------------------------------------------------------------
 

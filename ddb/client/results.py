@@ -105,7 +105,7 @@ class TxnResult:
 class Event:
     """A change reported by a watch. `kind` is "put" or "delete". A delete has no value, and version 0. Its
     `reason` is "expired" if the key's time was over. A put has `ttl_s`, the seconds that are left, if the key
-    expires."""
+    expires. In a secured cluster, `user` is the name of who made the change."""
 
     kind: Kind
     key: str
@@ -114,6 +114,7 @@ class Event:
     version: int
     ttl_s: float | None = field(default=None, kw_only=True)
     reason: str | None = field(default=None, kw_only=True)
+    user: str | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,7 +293,11 @@ def txn_result(reply: Mapping[str, Any]) -> TxnResult:
 def event(message: Mapping[str, Any]) -> Event:
     """Read a message of a watch."""
     change = KINDS[message["event"]], message["key"], from_wire(message.get("value")), message["rev"]
-    return Event(*change, message.get("version", 0), ttl_s=message.get("ttl"), reason=message.get("reason"))
+    return Event(*change, message.get("version", 0), **_details(message))
+
+
+def _details(message: Mapping[str, Any]) -> dict[str, Any]:
+    return {"ttl_s": message.get("ttl"), "reason": message.get("reason"), "user": message.get("user")}
 
 
 def history_page(reply: Mapping[str, Any]) -> HistoryPage:
@@ -303,7 +308,7 @@ def history_page(reply: Mapping[str, Any]) -> HistoryPage:
 def _change(record: Mapping[str, Any]) -> Change:
     base = event(record)
     more = record.get("created"), record["term"], record["at"], record.get("client")
-    return Change(base.kind, base.key, base.value, base.rev, base.version, *more, ttl_s=base.ttl_s, reason=base.reason)
+    return Change(base.kind, base.key, base.value, base.rev, base.version, *more, **_details(record))
 
 
 def leases(reply: Mapping[str, Any]) -> tuple[LeaseInfo, ...]:

@@ -36,7 +36,7 @@ from ddb.protocol.codec import encode_batch
 from ddb.protocol.messages import Batch, Command, Configuration, HardState
 from ddb.state import kv
 from ddb.state.commands import BATCH_PARTS, INNER, OP, READS
-from ddb.state.history import Extract, Page, Record
+from ddb.state.history import NOT_KEPT, Extract, Page, Record
 from ddb.state.kv import StateMachine
 from ddb.state.system_records import record_checksum
 from ddb.state.table import CHECKSUM, DIGEST_MASK, REV, VALUE, VERSION, Row, checksum
@@ -370,7 +370,7 @@ class _OldStateMachine(StateMachine):
         before = len(self._changes)
         reply = super()._apply(rev, command)
         if command[OP] in ("put", "delete", "incr", "txn"):
-            writes = [self._write_of(key, row) for _, key, row, _, _ in self._changes[before:]]
+            writes = [self._write_of(key, row) for _, key, row, *_ in self._changes[before:]]
             self.outcomes[rev] = ["outcome", writes, reply.decode() if self._client else "{}"]
         return reply
 
@@ -595,7 +595,7 @@ def _changes(text: bytes, strings: _Strings) -> Iterator[Record]:
         key = json.loads(head[len(numbers) :])
         if is_put:
             rev, created, version, client = map(int, numbers.split())
-            yield rev, key, strings.row(key, value, rev, created, version), client, term, at_ms
+            yield rev, key, strings.row(key, value, rev, created, version), client, term, at_ms, "", NOT_KEPT, False
         else:
             rev, client = map(int, numbers.split())
-            yield rev, key, None, client, term, at_ms
+            yield rev, key, None, client, term, at_ms, "", NOT_KEPT, False

@@ -281,7 +281,7 @@ class Watchers:
         return True
 
     def _event(self, record: Record) -> Event:
-        rev, _, row, _, _, _ = record
+        rev, _, row, *_ = record
         return Event(b"delete" if row is None else b"put", event(record, self._history.clock_ms), rev)
 
     def _fall_behind(self, watcher: Watcher, sent_rev: int) -> None:

@@ -78,6 +78,7 @@ PUT_VALUE: Final = 2
 OPTIONS: Final = -1  # in a put, delete or incr that has options
 RANGE: Final = 1  # in a scan or count
 INNER: Final = -1  # the wrapped command in one of the WRAPPERS
+USER: Final = 1  # in an `as`
 BATCH_PARTS: Final = 1
 TXN_CONDITIONS: Final = 1
 TXN_THEN: Final = 2

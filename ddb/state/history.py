@@ -11,6 +11,8 @@ the history in the file is ignored.
 
 Invariants:
 - The history has every change after the revision `floor`. Older changes have been *compacted*, that is, dropped.
+- A change keeps the row that it replaced. So each key can be read at each revision from `floor` on, however long ago
+  it was written.
 - A revision is never split: a reader gets all changes of a revision, or none.
 """
 
@@ -32,14 +34,18 @@ from ddb.protocol.messages import Batch, Command
 from ddb.state.commands import KEY, OP, RANGE, prepare_read, whole
 from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import SCAN_BYTES_MAX, Change, answer, get_reply
-from ddb.state.table import CREATED, REV, VERSION, Row, Rows, Table
-from ddb.wire import encode_string, optional
+from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, Rows, Table
+from ddb.wire import encode_string, optional, splice
 
 log = logging.getLogger(__name__)
 
-Record = tuple[int, str, Row | None, int, int, int]
-"""One change in the history: `(rev, key, row, session, term, at_ms)`. The row is None for a deletion, and the session
-is 0 for a write outside of sessions, or EXPIRED. `at_ms` is the leader's time of day, in milliseconds since 1970."""
+Record = tuple[int, str, Row | None, int, int, int, str, Row | None, bool]
+"""One change in the history: `(rev, key, row, session, term, at_ms, user, old row, was_leased)`. `at_ms` is the
+leader's time of day, in milliseconds since 1970. The other fields are those of `kv.Change`, but the old row may be
+NOT_KEPT."""
+
+NOT_KEPT: Final[Row] = (b"", 0, 0, 0, 0, 0)
+"""Stands for a replaced row that the history lacks, for example because an older version has written the change."""
 
 # Positions in a `Record`, for code that needs only one field.
 RECORD_REV: Final = 0
@@ -48,8 +54,12 @@ RECORD_KEY: Final = 1
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
 HISTORY_LIMIT_MAX: Final = 1000
-# A read at a past revision searches the history forwards and then backwards. It fails with TooLarge if either search
-# needs more changes than this. Reading so many from the snapshot file takes about 0.15 s.
+# A page of the history fails with TooLarge beyond this size. Only the replaced values of one revision can make it so
+# long.
+PAGE_BYTES_MAX: Final = 48 << 20
+# A read at a past revision searches the history forwards, and backwards for replaced rows that were not kept. It fails
+# with TooLarge if either search needs more changes than this. Reading so many from the snapshot file takes about 0.15
+# s.
 LOOKED_AT_MAX: Final = 5000
 
 _first = attrgetter("first")
@@ -93,6 +103,9 @@ class StoredHistory(Protocol):
         """The changes to the keys in the range, after the revision `after` and up to `upto`. Raises CorruptStore if
         they are damaged, and Compacted if a checkpoint has dropped some of them meanwhile."""
 
+    def replaced(self, rev: int, key: str) -> Row | None:
+        """The row that the put of `key` at `rev` has replaced, if that put has seen only its header."""
+
 
 def _within(records: Iterator[Record], start: str, end: str | None) -> Iterator[Record]:
     """The `records` whose keys are in the range."""
@@ -129,12 +142,21 @@ class History:
         """Record the `changes` that applying `batch` has made. The state machine calls this."""
         size = len(batch.data) + CHANGE_BYTES * len(changes)
         if len(changes) > batch.last - batch.first + 1:  # one short entry may delete thousands of long keys
-            size += sum([len(key) for _, key, _, _, _ in changes])
+            size += sum([len(key) for _, key, *_ in changes])
+        replaced_bytes = sum([len(old[VALUE]) for _, _, _, old, _, _, _ in changes if old])
+        if replaced_bytes <= self.policy.retain_bytes:
+            size += replaced_bytes
+        else:  # the newest page is kept at any size, so leave these values out
+            changes = [(rev, key, row, old and NOT_KEPT, *rest) for rev, key, row, old, *rest in changes]  # type: ignore[misc]
         term = batch.term
         at_ms = batch.at_ms
-        # Records are plain tuples, which the garbage collector skips. They leave out the replaced rows, because freeing
-        # those rows is quicker now, while they are still in the processor's cache.
-        records = tuple([(rev, key, row, client, term, at_ms) for rev, key, row, _, client in changes])
+        # Records are plain tuples, which the garbage collector skips.
+        records = tuple(
+            [
+                (rev, key, row, client, term, at_ms, user, old, leased)
+                for rev, key, row, old, client, user, leased in changes
+            ]
+        )
         page = Page(batch.first, batch.last, records, size)
         pages = self._pages
         pages.append(page)
@@ -180,7 +202,9 @@ class History:
         # If memory alone has all that is kept, the checkpoint need not count the file's older changes.
         floor = self.base if self._entries >= policy.retain_entries else self.floor
         begin = bisect_right(self._pages, max(written, floor), key=_last)
-        return Extract(list(islice(self._pages, begin, None)), floor, policy.retain_bytes, policy.retain_entries)
+        # The file must keep all that memory has, because memory relies on it for some of the replaced rows.
+        revisions_max = max(policy.retain_entries, self._entries)
+        return Extract(list(islice(self._pages, begin, None)), floor, policy.retain_bytes, revisions_max)
 
     # --- read ---------------------------------------------------------------------------------------------------
 
@@ -221,9 +245,24 @@ class History:
         try:
             yield from self.stored.history(after, upto, start, end, reverse)
         except CorruptStore as error:
-            log.error("%s What it holds of history is told no more.", error.message)
-            self.stored = None
-            raise self.compacted() from error
+            raise self._without_file(error) from error
+
+    def _without_file(self, damage: CorruptStore) -> Compacted:
+        log.error("%s What it holds of history is told no more.", damage.message)
+        self.stored = None
+        return self.compacted()
+
+    def _replaced(self, record: Record) -> Row | None:
+        """The row that the change `record` has replaced, None if it created the key, or NOT_KEPT."""
+        rev, key, *_, old, _ = record
+        if old is None or old[REV] or old is NOT_KEPT:
+            return old
+        # The put has seen only the header of the old row, which saved it a read. The snapshot file has the rest.
+        try:
+            row = None if self.stored is None else self.stored.replaced(rev, key)
+        except CorruptStore as error:
+            raise self._without_file(error) from error
+        return row if row is not None and row[CHECKSUM] == old[CHECKSUM] else NOT_KEPT
 
     def compacted(self) -> Compacted:
         """The error that says which revision is the first one kept."""
@@ -274,10 +313,24 @@ class History:
                     more = b"true"
                     break
                 rev = record[RECORD_REV]
-            found.append(_change_json(record, self.clock_ms))
+            change = _change_json(record, self.clock_ms)
+            found.append(self._with_previous(change, record) if asked["previous"] else change)
             size += len(found[-1])
+            if asked["previous"] and size > PAGE_BYTES_MAX:
+                raise TooLarge(f"Revision {rev} has replaced too much for one reply; ask for fewer keys.")
         changes = b",".join(found)
         return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
+
+    def _with_previous(self, change: bytes, record: Record) -> bytes:
+        """Add the field `previous` to the encoded `change`, if the history knows the row that it replaced."""
+        old = self._replaced(record)
+        if old is None or old is NOT_KEPT:
+            return change if old else splice(change, b'"previous":null')
+        *_, was_leased = record
+        value, rev, created, version, _, ends_ms = old
+        more = ttl_field(ends_ms, self.clock_ms) if ends_ms else b',"leased":true' if was_leased else b""
+        fields = b'"value":%b,"rev":%d,"created":%d,"version":%d%b' % (value, rev, created, version, more)
+        return splice(change, b'"previous":{%b}' % fields)
 
     def _at(self, table: Table, rev: int, read: Command, applied: int) -> bytes:
         """Answer the get, scan or count `read` from the data as it was at the past revision `rev`."""
@@ -303,13 +356,14 @@ class History:
             raise self.compacted()
         rows: Rows = {}
         changed: dict[str, int] = {}  # keys whose old row is not found yet, each with its first revision after `rev`
-        for next_rev, key, row, *_ in _limited(islice(self.records(rev, start, end), most)):
+        for record in _limited(islice(self.records(rev, start, end), most)):
+            next_rev, key, *_ = record
             if key not in rows and key not in changed:
-                # This change created the key, so the key did not exist at `rev`.
-                if row is not None and row[VERSION] == 1:
-                    rows[key] = None
-                else:
+                old = self._replaced(record)
+                if old is NOT_KEPT:
                     changed[key] = next_rev
+                else:
+                    rows[key] = old
         for _, key, row, *_ in _limited(self.backwards(rev + 1, start, end)) if changed else ():
             if changed.pop(key, None) is not None:
                 rows[key] = row
@@ -357,19 +411,20 @@ class PastRows:
 
 def event(record: Record, clock_ms: ReadClock) -> bytes:
     """A change, encoded for watchers."""
-    rev, key, row, client, _, _ = record
+    rev, key, row, client, _, _, user, _, _ = record
     name = encode_string(key)
+    writer = b',"user":%b' % encode_string(user) if user else b""
     if row is None:
         reason = b',"reason":"expired"' if client == EXPIRED else b""
-        return b'{"event":"delete","key":%b,"rev":%d%b}' % (name, rev, reason)
+        return b'{"event":"delete","key":%b,"rev":%d%b%b}' % (name, rev, reason, writer)
     value, _, _, version, _, ends_ms = row
     ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
-    return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d%b}' % (name, value, rev, version, ttl)
+    return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d%b%b}' % (name, value, rev, version, ttl, writer)
 
 
 def _change_json(record: Record, clock_ms: ReadClock) -> bytes:
     """A change, encoded for a reply to `history`."""
-    _, _, row, client, term, at_ms = record
+    _, _, row, client, term, at_ms, *_ = record
     writer = b',"client":%d' % client if client > 0 else b""
     created = b"" if row is None else b',"created":%d' % row[CREATED]
     return b'%b%b,"term":%d,"at":%d%b}' % (event(record, clock_ms)[:-1], created, term, at_ms, writer)
@@ -384,11 +439,12 @@ def prepare_history(request: dict[str, Any]) -> Command:
     if request.get("op") != "history":
         return ["at", whole(request, "rev", 0), prepare_read(request)]
     limit = whole(request, "limit", 1, HISTORY_LIMIT_MAX, HISTORY_LIMIT)
-    reverse = optional(request, "reverse", False)
-    if type(reverse) is not bool:
-        raise BadRequest("`reverse` must be true or false.")
+    flags = {name: optional(request, name, False) for name in ("reverse", "previous")}
+    for name, value in flags.items():
+        if type(value) is not bool:
+            raise BadRequest(f"`{name}` must be true or false.")
     last = whole(request, "to", 0) if request.get("to") is not None else None
-    asked = {"from": first_revision(request), "to": last, "limit": limit, "reverse": reverse}
+    asked = {"from": first_revision(request), "to": last, "limit": limit, **flags}
     return ["history", {**key_range(request), **asked}]
 
 

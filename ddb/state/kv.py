@@ -36,6 +36,7 @@ from ddb.state.commands import (
     RANGE,
     READS,
     SCAN_LIMIT_MAX,
+    USER,
     WRAPPERS,
     has_only_ttl,
     may_reply_much,
@@ -63,10 +64,11 @@ from ddb.wire import decode_trusted, encode, encode_string, failure
 
 _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
-Change = tuple[int, str, Row | None, Row | None, int]
-"""One change to one key: `(rev, key, new row, old row, session)`. The new row is None for a deletion, the old row is
-None for a new key, and the session is 0 for a write outside of sessions, or EXPIRED. After a put without a condition,
-the old row may lack its value, its revision and its end (see `Table.header`)."""
+Change = tuple[int, str, Row | None, Row | None, int, str, bool]
+"""One change to one key: `(rev, key, new row, old row, session, user, was_leased)`. The new row is None for a deletion,
+and the old row is None for a new key. After a put without a condition, the old row may be only a header (see
+`Table.header`). The session is 0 for a write outside of sessions, or EXPIRED. `user` is the name of who wrote, or "".
+`was_leased` says whether the old row was attached to a lease."""
 
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
 OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
@@ -227,6 +229,7 @@ class StateMachine:
         quote = encode_string
         changes = self._changes
         client = self._client
+        user = self._user_name
         leased = self.leases.of
         # The changes are needed for `on_changes`, or to undo the first parts of an entry if a later part fails.
         recording = self.on_changes is not None or not step
@@ -237,7 +240,9 @@ class StateMachine:
         try:
             for command in commands:
                 op = command[OP]
+                writer = user
                 if op == "as" and self._is_allowed_plain_put(command):
+                    writer = self.users.by_id[command[USER]].name
                     command = command[INNER]  # once it is allowed, a plain put does not depend on its user
                     op = "put"
                 if op == "put" and ((is_plain := len(command) == PLAIN_PUT_LENGTH) or has_only_ttl(command)):
@@ -270,9 +275,10 @@ class StateMachine:
                         put(key, row, old)
                     digest_growth += crc * crc
                     if needs_bookkeeping:
+                        was_leased = key in leased
                         if recording:
-                            changes.append((rev, key, row, old, client))
-                        if key in leased:
+                            changes.append((rev, key, row, old, client, writer, was_leased))
+                        if was_leased:
                             self._attach(key, 0)  # otherwise the end of the old lease would delete the new value
                     if step:
                         replies.append(b'{"ok":true,"rev":%d,"version":%d}' % (rev, version))
@@ -343,12 +349,12 @@ class StateMachine:
         if old is not None:
             table.digest -= old[CHECKSUM] * old[CHECKSUM]
         table.digest &= DIGEST_MASK
-        self._changes.append((rev, key, row, old, self._client))
+        self._changes.append((rev, key, row, old, self._client, self._user_name, key in self.leases.of))
 
     def _undo(self, changes: int, attached: int) -> None:
         """Undo the newest changes, until `_changes` has only `changes` items and `_attached` has only `attached`."""
         while len(self._changes) > changes:
-            rev, key, row, old, _ = self._changes.pop()
+            rev, key, row, old, *_ = self._changes.pop()
             self._change(rev, key, row, old)
             self._changes.pop()  # `_change` has recorded the undo itself as a change
         while len(self._attached) > attached:
@@ -527,6 +533,10 @@ class StateMachine:
         """The id of the user whose write is being applied, or 0. That user owns the sessions and leases it creates."""
         return 0 if self._user is None else self._user.id
 
+    @property
+    def _user_name(self) -> str:
+        return "" if self._user is None else self._user.name
+
     def lease_owner(self, user: int) -> int | None:
         """Whose leases `user` may see, renew and revoke: its own (the result is `user`), or everybody's (None) if it
         has all rights. Raises Unauthorized if the user was removed."""
@@ -654,13 +664,14 @@ class StateMachine:
         """End `leases`, and delete their keys. Returns the number of deleted keys."""
         deleted = 0
         for lease in leases:
-            keys = self.leases.end(lease)
+            keys = self.leases.keys(lease)
             self.table.prefetch(keys)
             for key in keys:
                 row = self.table.row(key)
                 invariant(row is not None, "an attached key is there")
                 self._change(rev, key, row, None)
                 deleted += 1
+            self.leases.end(lease)  # only now, so that the changes say that the keys had a lease
         return deleted
 
 

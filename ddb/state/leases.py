@@ -116,16 +116,14 @@ class Leases:
         for lease in [lease for lease, of in self.owner.items() if of == owner and lease not in self._keys]:
             self.end(lease)
 
-    def end(self, lease: int) -> list[str]:
-        """Forget `lease`. Returns the keys that were attached to it, in order. The caller deletes them."""
+    def end(self, lease: int) -> None:
+        """Forget `lease`, and detach its keys. The caller deletes them."""
         del self.ttl_ms[lease]
         self.renew([lease])
         self._counts[self.owner.pop(lease)] -= 1
         self._records.set(f"{_KIND}{lease}", None)
-        keys = self.keys(lease)
-        for key in keys:
+        for key in self.keys(lease):
             self.attach(key, 0)
-        return keys
 
     def keys(self, lease: int) -> list[str]:
         """The keys attached to `lease`, in order."""

@@ -150,13 +150,14 @@ class Checkpoint:
 
     def _write_changes(self, connection: sqlite3.Connection, writer: RowWriter, extract: Extract) -> None:
         """Write the changed rows and system records, the history and `meta` in the open transaction, and commit it."""
+        before = sqlite_snapshot.read_meta(connection, self._file.path)
+        # The history comes first, because it copies some of the rows that are about to be replaced.
+        kept = sqlite_history.write(connection, self.meta.format, extract, before.kept, before.applied)
         for keys in sorted_keys(self._rows):
             self._pause_or_cancel()
             self._headers.update(keys, self._rows)
             writer.write(keys, self._rows)
         sqlite_snapshot.write_records(connection, self.records)
-        before = sqlite_snapshot.read_meta(connection, self._file.path)
-        kept = sqlite_history.write(connection, self.meta.format, extract, before.kept, before.applied)
         self.meta = replace(self.meta, kept=kept)
         sqlite_snapshot.write_meta(connection, self.meta)
         connection.execute("COMMIT")

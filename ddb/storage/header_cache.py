@@ -1,10 +1,11 @@
 """The headers of rows that checkpoints have written, so that a plain put need not read the row that it replaces.
 
-A row's *header* is all that such a put needs of it: `created`, `version` and the checksum. A row in a dict takes 420
-bytes besides its value. In this cache, a header takes only about 20 bytes besides its key, because many headers are
+A row's *header* is all that such a put needs of it: `created`, `version`, the checksum, and for the history the
+length of the value. A row in a dict takes 420
+bytes besides its value. In this cache, a header takes only about 25 bytes besides its key, because many headers are
 packed into one byte string, a *bucket*:
 
-    FF key FE created version checksum FF key FE …
+    FF key FE created version checksum length FF key FE …
 
 The bytes FF and FE can serve as separators because they never occur in UTF-8. The newest header of a bucket comes
 first, and a full bucket drops its oldest.
@@ -16,10 +17,10 @@ the store asks only for unchanged keys, and a running checkpoint may update the 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
-from ddb.state.table import CHECKSUM, CREATED, VERSION, Row, Rows
+from ddb.state.table import CHECKSUM, CREATED, VALUE, VERSION, Row, Rows
 
 BUCKET_BYTES_MAX: Final = 1024
 # A header that takes more bytes than this with its key is not cached, because it would evict many others.
@@ -41,14 +42,14 @@ class HeaderCache:
         return self._bytes + BUCKET_OVERHEAD_BYTES * len(self._buckets)
 
     def get(self, key: str) -> Row | None:
-        """The header of `key`, as a row with an empty value, the revision 0 and no end. Returns None if it is not
-        cached."""
+        """The header of `key`, as a row with the revision 0 and no end. Returns None if it is not cached."""
         name = b"\xff%b\xfe" % key.encode()
         _, found, rest = self._buckets.get(crc32(name) % self._bucket_count, b"").partition(name)
         if not found:
             return None
-        created, version, crc = rest.partition(b"\xff")[0].split()
-        return b"", 0, int(created), int(version), int(crc), 0
+        created, version, crc, length = rest.partition(b"\xff")[0].split()
+        value: Any = range(int(length))  # this has the `len` of the value, but takes no memory
+        return value, 0, int(created), int(version), int(crc), 0
 
     def update(self, keys: Iterable[str], rows: Rows) -> None:
         """Cache the headers of `keys`, taken from `rows`. A key whose row is None is dropped from the cache. Only one
@@ -61,7 +62,9 @@ class HeaderCache:
             before, _, rest = old.partition(name)
             _, mark, after = rest.partition(b"\xff")
             row = rows[key]
-            header = b"" if row is None else b"%b%d %d %d" % (name, row[CREATED], row[VERSION], row[CHECKSUM])
+            header = b""
+            if row is not None:
+                header = b"%b%d %d %d %d" % (name, row[CREATED], row[VERSION], row[CHECKSUM], len(row[VALUE]))
             new = b"".join((header if len(header) <= HEADER_BYTES_MAX else b"", before, mark, after))
             if len(new) > BUCKET_BYTES_MAX:
                 new = new[: new.rfind(b"\xff", 0, BUCKET_BYTES_MAX + 1)]

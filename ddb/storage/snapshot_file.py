@@ -200,6 +200,26 @@ class SnapshotFile:
             else:
                 low = last_id + 1
 
+    def replaced(self, rev: int, key: str) -> Row | None:
+        """The row that the put of `key` at `rev` has replaced, if that was the key's first change after a checkpoint.
+
+        Until the next checkpoint, it is the key's row in the file, and then it is in the history. A worker may commit
+        that checkpoint at any moment, so this asks the file itself how far it is.
+        """
+        connection = self._connection
+        with errors(self.path):
+            connection.execute("BEGIN")
+            try:
+                meta = sqlite_snapshot.read_meta(connection, self.path)
+                if meta.applied < rev:
+                    fields = connection.execute(POINT[meta.format], (key,)).fetchone()
+                    return None if fields is None else self._checked(key, fields)
+                id = meta.kept.first_id(rev)
+                found = sqlite_history.read(connection, meta.format, meta.kept.origin, id, id + 1)
+                return next((old for _, (*_, old, _) in found), None)
+            finally:
+                connection.execute("ROLLBACK")
+
     def _changes(self, low: int, high: int, start: str, end: str | None, reverse: bool) -> list[tuple[int, Record]]:
         """The next few changes with `low <= id < high`; see sqlite_history.read. If a checkpoint has dropped some of
         them meanwhile, this updates `meta` and raises Compacted."""

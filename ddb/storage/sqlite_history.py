@@ -5,7 +5,8 @@ there. After `ddb restore`, revisions are too high for that, so a base revision,
 
 A deletion has no `value`. `client` is the session that wrote (0: none, -1: the key expired), `at` is the leader's time
 in milliseconds, and `crc` is the checksum of the change. The table `meta` stores the count and the sum of these
-checksums (`Kept`), which reveals a missing row. Format 6 adds the column `ends` (sqlite_rows.py).
+checksums (`Kept`), which reveals a missing row. Format 6 adds the column `ends` (sqlite_rows.py). Another table has
+the user and the replaced row of each change (sqlite_replaced.py).
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from ddb.state.history import RECORD_REV, Extract, Record
-from ddb.state.table import CHECKSUM, checksum
+from ddb.state.table import CHECKSUM, VALUE, checksum
+from ddb.storage import sqlite_replaced
 from ddb.storage.disk import pause
 from ddb.storage.sqlite_rows import ends_column, insert_with_ends
 
@@ -25,7 +27,9 @@ HISTORY: Final = (
     "size INT, crc INT, value TEXT)"
 )
 INSERT: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?, CAST(? AS TEXT), ?)"
-SELECT: Final = "SELECT id, key, created, version, client, term, at, crc, CAST(value AS BLOB), {} FROM history"
+SELECT: Final = (
+    "SELECT id, key, h.created, h.version, client, term, at, h.crc, CAST(h.value AS BLOB), {}, {} FROM history AS h"
+)
 TOTALS: Final = "SELECT count(*), coalesce(sum(crc), 0), coalesce(sum(size), 0) FROM history"
 CHANGE_BITS: Final = 20
 # Skips the given number of revisions from the newest on, and finds the first change of the next one.
@@ -71,14 +75,21 @@ def read(
     bounds = (start,) if end is None else (start, end)
     where = f" WHERE id >= ? AND id < ? AND {keys} ORDER BY id {'DESC' if reverse else 'ASC'} LIMIT ?"
     found: list[tuple[int, Record]] = []
-    for fields in connection.execute(SELECT.format(ends_column(format)) + where, (low, high, *bounds, READ_AT_ONCE)):
-        id, key, created, version, client, term, at_ms, crc, value, ends_ms = fields
+    ends = ends_column(format).replace("ends", "h.ends")
+    if sqlite_replaced.exists(connection):
+        select = SELECT.format(ends, sqlite_replaced.COLUMNS) + sqlite_replaced.JOIN
+    else:
+        select = SELECT.format(ends, sqlite_replaced.NO_COLUMNS)
+    for fields in connection.execute(select + where, (low, high, *bounds, READ_AT_ONCE)):
+        id, key, created, version, client, term, at_ms, crc, value, ends_ms, *more = fields
         rev = origin + (id >> CHANGE_BITS)
         try:
             row = None
             if value is not None:
                 row = (value, rev, created, version, checksum(key, value, rev, created, version, ends_ms), ends_ms)
-            record = (rev, key, row, client, term, at_ms)
+            user, old, was_leased = sqlite_replaced.decoded(key, crc, more)
+            is_new_key = row is not None and version == 1
+            record = (rev, key, row, client, term, at_ms, user, None if is_new_key else old, was_leased)
             is_intact = _checksum(id, record) == crc
         except (AttributeError, TypeError):
             is_intact = False  # damage has changed the type of a field
@@ -91,31 +102,35 @@ def read(
 def write(connection: sqlite3.Connection, format: int, extract: Extract, before: Kept, applied: int) -> Kept:
     """Write `extract` inside the open transaction, and drop the oldest changes as its `floor` and its limits require.
     `before` describes the history that the file has so far, which ends at the revision `applied`. Returns the new
-    summary. Raises sqlite3.Error."""
+    summary. Call this before the changed rows are written. Raises sqlite3.Error."""
     floor = extract.floor
     count, total, _ = connection.execute(TOTALS).fetchone()
     if (count, total) != (before.change_count, before.sum):
         # Some stored changes are missing. Drop the whole stored history, because a new sum would hide the gap.
         floor = max(floor, applied)
     if floor >= applied and floor - before.origin >= ORIGIN_STEP:
-        connection.execute("DELETE FROM history")
+        _drop_below(connection, (1 << 63) - 1)
         before = Kept(origin=floor)
-    connection.execute("DELETE FROM history WHERE id < ?", (before.first_id(floor + 1),))
+    _drop_below(connection, before.first_id(floor + 1))
     records = (record for page in extract.pages for record in page.records if record[RECORD_REV] > floor)
     id = 0
     while some := list(islice(records, WRITTEN_AT_ONCE)):
         fields: list[Any] = []
+        replaced: list[Any] = []
         for record in some:
-            rev, key, row, client, term, at_ms = record
+            rev, key, row, client, term, at_ms, user, old, was_leased = record
             id = max(id + 1, before.first_id(rev))
             value, _, created, version, _, ends_ms = row or (None, 0, 0, 0, 0, 0)
-            size = CHANGE_BYTES + len(key) + len(value or b"")
-            fields += (id, key, created, version, client, term, at_ms, size, _checksum(id, record), value, ends_ms)
+            size = CHANGE_BYTES + len(key) + len(value or b"") + (0 if old is None else len(old[VALUE]))
+            crc = _checksum(id, record)
+            fields += (id, key, created, version, client, term, at_ms, size, crc, value, ends_ms)
+            replaced += sqlite_replaced.fields_of(id, crc, user, old, was_leased)
         insert_with_ends(connection, format, "history", INSERT, fields)
+        sqlite_replaced.write(connection, format, replaced)
         pause()
     for (surplus,) in connection.execute(NEWEST_SURPLUS, (extract.revisions_max,)).fetchall():  # at most one
         floor = before.origin + (surplus >> CHANGE_BITS)
-        connection.execute("DELETE FROM history WHERE id < ?", (before.first_id(floor + 1),))
+        _drop_below(connection, before.first_id(floor + 1))
     count, total, size = connection.execute(TOTALS).fetchone()
     if size > extract.bytes_max:
         (last,) = connection.execute(
@@ -123,11 +138,17 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
             (extract.bytes_max,),
         ).fetchone()
         floor = before.origin + (last >> CHANGE_BITS)
-        connection.execute("DELETE FROM history WHERE id < ?", (before.first_id(floor + 1),))
+        _drop_below(connection, before.first_id(floor + 1))
         count, total, _ = connection.execute(TOTALS).fetchone()
     return Kept(floor, count, total, before.origin)
 
 
+def _drop_below(connection: sqlite3.Connection, id: int) -> None:
+    connection.execute("DELETE FROM history WHERE id < ?", (id,))
+    if sqlite_replaced.exists(connection):
+        connection.execute("DELETE FROM replaced WHERE id < ?", (id,))
+
+
 def _checksum(id: int, record: Record) -> int:
-    _, key, row, client, term, at_ms = record
+    _, key, row, client, term, at_ms, _, _, _ = record
     return crc32(b"%d %d %d %d" % (id, client, term, at_ms), crc32(key.encode()) if row is None else row[CHECKSUM])

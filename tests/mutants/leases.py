@@ -208,7 +208,7 @@ LEASES: list[Mutant] = [
         "a plain put does not detach",
         "a key that was put without a lease is deleted with its old lease",
         MACHINE + "_run",
-        "if key in leased:",
+        "if was_leased:",
         "if False:",
         claim="state/test_leases.py::test_a_put_says_to_which_lease_a_key_belongs",
     ),

@@ -120,7 +120,7 @@ class Node:
         return self.now
 
     def _take(self, batch: Any, changes: list[Any]) -> None:
-        for rev, key, row, _, _ in changes:
+        for rev, key, row, *_ in changes:
             if row is None:
                 self.all.append({"event": "delete", "key": key, "rev": rev})
             else:

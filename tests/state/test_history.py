@@ -30,6 +30,11 @@ from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.changes import KEYS, batch_of, both, delete, put, requests
 
 
+def short(records: Any) -> list[Any]:
+    """`records` without their users and replaced rows, which test_history_replaced.py checks."""
+    return [record[:6] for record in records]
+
+
 class Machine:
     """A state machine with its history. `all` is the list of all changes that there ever were."""
 
@@ -42,7 +47,7 @@ class Machine:
         self.machine.on_changes = self._take
 
     def _take(self, batch: Batch, changes: list[Any]) -> None:
-        self.all += [(rev, key, row, client, batch.term, batch.at_ms) for rev, key, row, _, client in changes]
+        self.all += [(rev, key, row, client, batch.term, batch.at_ms) for rev, key, row, _, client, *_ in changes]
         self.history.take(batch, changes)
 
     def apply(self, *requests: dict[str, Any], term: int = 1) -> None:
@@ -61,12 +66,12 @@ class Machine:
         kept = [record for record in self.all if record[0] > floor]
         for after in {floor, floor + 1, (floor + self.machine.applied) // 2, self.machine.applied} - {floor - 1}:
             if after >= floor:
-                assert list(self.history.records(after)) == [record for record in kept if record[0] > after]
+                assert short(self.history.records(after)) == [record for record in kept if record[0] > after]
                 back = [record for record in reversed(kept) if record[0] < after]
-                assert list(self.history.backwards(after)) == back
+                assert short(self.history.backwards(after)) == back
         some = [record for record in kept if "ab" <= record[1] < "ac"]
-        assert list(self.history.records(floor, "ab", "ac")) == some
-        assert list(self.history.backwards(self.machine.applied + 1, "ab", "ac")) == some[::-1]
+        assert short(self.history.records(floor, "ab", "ac")) == some
+        assert short(self.history.backwards(self.machine.applied + 1, "ab", "ac")) == some[::-1]
 
 
 class StoredMachine(Machine):
@@ -245,11 +250,7 @@ def test_a_get_before_the_oldest_revision_answers_only_if_that_is_certain() -> N
     assert db.ask(op="get", key="old", rev=5)["value"] == 2
     assert db.ask(op="get", key="new", rev=3)["found"] is False, "it was created later"
     assert db.ask(op="get", key="never", rev=4)["found"] is False
-    for key, known_from in (("a", 4), ("x", 6)):
-        with pytest.raises(Compacted) as caught:
-            db.ask(op="get", key=key, rev=3)
-        assert caught.value.fields == {"oldest": known_from}
-        db.ask(op="get", key=key, rev=known_from)
+    assert [db.ask(op="get", key=key, rev=3)["value"] for key in ("a", "x")] == [1, 3]
     for key in ("never", "old"):  # a key's old row does not tell what was there if the cluster began with a backup
         with pytest.raises(Compacted):
             db.ask(op="get", key=key, rev=2)
@@ -279,7 +280,7 @@ def test_a_read_at_a_revision_equals_the_state_then_or_is_compacted(
             try:
                 assert db.ask(op="get", key=key, rev=rev) == state_of(db, key, rev)
             except Compacted:
-                assert db.history.floor > 0
+                assert db.history.floor > rev
         then = MemoryTable()
         for key, row in db.states[rev].items():
             then.put(key, row, None)
@@ -292,7 +293,7 @@ def test_a_read_at_a_revision_equals_the_state_then_or_is_compacted(
                     request
                 )
             except Compacted as error:
-                assert db.history.floor > 0 and error.fields["oldest"] > rev
+                assert db.history.floor > rev and error.fields["oldest"] > rev
 
 
 def test_a_range_is_not_looked_up_in_too_many_changes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -481,7 +482,7 @@ def test_a_copy_has_the_history(stored: StoredMachine, tmp_path: Path) -> None:
         other.install(copied.path)
         history.reset(0, other.meta.applied, other)
         assert history.floor + 1 == 1
-        assert list(history.records(0)) == stored.all
+        assert short(history.records(0)) == stored.all
 
 
 def _written(checkpoint: Checkpoint) -> Checkpoint:
@@ -554,7 +555,7 @@ def test_a_sound_change_behind_the_state_is_refused(stored: StoredMachine) -> No
         stored.apply(put("a", i))
     stored.checkpoint()
     stored.table.close()
-    record = (6, "a", None, 0, 1, 1001)
+    record = (6, "a", None, 0, 1, 1001, "", None, False)
     id = sqlite_history.Kept().first_id(6)
     forged = (id, "a", 0, 0, 0, 1, 1001, 1, sqlite_history._checksum(id, record), None)
     with closing(sqlite3.connect(stored.path)) as connection:

@@ -34,7 +34,7 @@ def test_a_header_is_right_or_missing(bytes_max):
         cache.update(rows, rows)
         truth |= rows
         for key in KEYS:
-            header = truth.get(key) and (b"", 0, *truth[key][2:])
+            header = truth.get(key) and (range(1), 0, *truth[key][2:])
             has_space = bytes_max == 1 << 20 and len(key) < 100
             assert cache.get(key) in ([header] if has_space else [header, None])
         assert cache.size_bytes <= max(bytes_max, 1200)
@@ -44,7 +44,7 @@ def test_a_full_cache_keeps_the_newest_headers():
     cache = HeaderCache(0)
     rows = {f"k{number}": (b"1", 1, 1, 1, number, 0) for number in range(1000)}
     cache.update(rows, rows)
-    assert cache.get("k0") is None and cache.get("k999") == (b"", 0, 1, 1, 999, 0)
+    assert cache.get("k0") is None and cache.get("k999") == (range(1), 0, 1, 1, 999, 0)
 
 
 def apply(machine, requests):

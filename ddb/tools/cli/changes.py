@@ -62,7 +62,8 @@ def watch(client: Client, args: argparse.Namespace) -> int:
 
     COMMAND runs once per change, in order, without a shell. It receives the change as JSON on standard input, and in
     the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. DDB_REASON is
-    "expired" if a key's time was over. A value that does not fit in a variable is passed only on standard input.
+    "expired" if a key's time was over, and DDB_USER names who made the change in a secured cluster. A value that does
+    not fit in a variable is passed only on standard input.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a PREFIX or --key, not both.")
@@ -94,9 +95,9 @@ def watch(client: Client, args: argparse.Namespace) -> int:
 def _message(event: Event) -> dict[str, Any]:
     """Convert an event back to the JSON object that the protocol uses for it."""
     if event.kind == "delete":
-        return given(event="delete", key=event.key, rev=event.rev, reason=event.reason)
+        return given(event="delete", key=event.key, rev=event.rev, reason=event.reason, user=event.user)
     put = {"event": "put", "key": event.key, "value": to_wire(event.value)}
-    return {**put, "rev": event.rev, "version": event.version, **given(ttl=event.ttl_s)}
+    return {**put, "rev": event.rev, "version": event.version, **given(ttl=event.ttl_s, user=event.user)}
 
 
 def _words(program: str) -> list[str]:
@@ -125,8 +126,7 @@ def _run(program: Sequence[str], message: dict[str, Any]) -> bool:
 def variables(message: dict[str, Any]) -> dict[str, str]:
     """The environment variables that describe a change. Values that don't fit into a variable are left out."""
     named = {"DDB_EVENT": message["event"], "DDB_KEY": message["key"], "DDB_REV": str(message["rev"])}
-    if "reason" in message:
-        named["DDB_REASON"] = message["reason"]
+    named |= {f"DDB_{name.upper()}": message[name] for name in ("reason", "user") if name in message}
     if message["event"] == "put":
         value = message["value"]
         named["DDB_VALUE"] = value if isinstance(value, str) else wire.encode(value).decode()
@@ -155,7 +155,8 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
 def history(client: Client, args: argparse.Namespace) -> int:
     """Show past changes.
 
-    The nodes' --retain option determines how far back the history goes.
+    The nodes' --retain option determines how far back the history goes. In a secured cluster, the table and --json name
+    the user who made each change.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Give a KEY or --prefix, not both.")
@@ -174,9 +175,11 @@ def history(client: Client, args: argparse.Namespace) -> int:
         for change in page["changes"]:
             value = one_line(change["value"]) if "value" in change else ""
             value += f"({change['reason']})" if "reason" in change else ""
-            rows.append([change["rev"], _clock(change["at"]), change["event"], one_key(change["key"]), value])
+            cells = [change["rev"], _clock(change["at"]), change["event"], one_key(change["key"]), value]
+            rows.append([*cells, change.get("user", "")])
     if rows:
-        show_table(["REVISION", "TIME", "EVENT", "KEY", "VALUE"], rows)
+        heading = ["REVISION", "TIME", "EVENT", "KEY", "VALUE", *(["USER"] if any(row[-1] for row in rows) else [])]
+        show_table(heading, [row[: len(heading)] for row in rows])
         if page["more"] and args.limit is None:
             complain("There are more changes. See --limit and --reverse.")
     else:

@@ -52,7 +52,7 @@ class Changes:
             machine.apply_batch(replace(codec.decode_batch(data), data=data))
 
     def _take(self, batch: Batch, changes: list[Change]) -> None:
-        for rev, key, row, _, _ in changes:
+        for rev, key, row, *_ in changes:
             self.revs.append(rev)
             if row is None:
                 self.events.append({"event": "delete", "key": key, "rev": rev})

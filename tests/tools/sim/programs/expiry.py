@@ -84,7 +84,7 @@ class Expiry(Workload):
         """Follow the changes that the fastest node has applied."""
         now = self.run.sim.now
         for node in self.run.sim.cluster.running:
-            for rev, key, row, client, _, _ in list(node.engine.history.records(self._seen_rev)):
+            for rev, key, row, client, *_ in list(node.engine.history.records(self._seen_rev)):
                 self._seen_rev = rev
                 life = self._lives.pop(key, None)
                 if client == EXPIRED:
