@@ -1,8 +1,9 @@
-// The editor of one key, and its history.
+// The editor of one key.
 //
 // Every write is conditional: the key must still have the revision that the editor read, or must not exist if it is
 // new. Only the button "… anyway" overwrites a value that the editor did not load.
 
+import { clearChanges, showChanges } from "./changes.js";
 import { ask } from "./connection.js";
 import { $, element, say } from "./page.js";
 import { hint, isJson, keyIn, keyText, valueIn, valueText } from "./values.js";
@@ -19,6 +20,7 @@ let [isWriting, isRefreshing] = [false, false];
 const typedKey = () => keyIn($("#key").value);
 const isNew = () => !open.rev || typedKey() !== open.key;
 const isEdited = () => $("#value").value !== open.text;
+const isInHistory = () => document.activeElement.closest("#history"); // loading it anew would take the focus away
 const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
 const tell = (text) => say($("#told"), text);
 
@@ -44,6 +46,7 @@ export function create(folder) {
 /** Treat the open key as a new one, and show the message `why`. Revisions of a replaced cluster are meaningless. */
 export function forget(why) {
   open = { ...open, rev: 0 };
+  clearChanges();
   showState();
   tell(why);
 }
@@ -62,8 +65,9 @@ export async function refresh() {
   if (!now.found && mine.ttl) tell("This key has expired, or was deleted.");
   else if (!now.found && mine.lease) tell("This key was deleted, or its lease has ended.");
   else if (!now.found) tell("Somebody has deleted this key.");
-  else if (isEdited()) tell(`Somebody has changed this key: revision ${number(now.rev)}.`);
-  else load(now);
+  else if (isEdited() || isInHistory()) tell(`Somebody has changed this key: revision ${number(now.rev)}.`);
+  else return load(now);
+  if (!isInHistory()) showChanges(mine, putBack);
 }
 
 // --- reading
@@ -93,15 +97,13 @@ function load({ key, rev, value, ttl }, absent) {
   showState();
   const expiry = ttl ? `. The key expires at ${new Date(Date.now() + 1000 * ttl).toLocaleString()}.` : "";
   tell(rev ? `Revision ${number(rev)}${expiry}` : absent);
-  $("#past").replaceChildren();
-  if (rev || absent) loadDetails(open); // skip this for a key that is being created: it has no history to load
+  if (rev || absent) loadDetails(open);
+  else clearChanges(); // a key that is being created has no history to load
 }
 
 async function loadDetails(mine) {
-  const { key, rev, text } = mine;
-  const limit = Math.ceil(20 / (1 + text.length / 100000));
-  const { changes = [] } = await ask({ op: "history", key, limit, reverse: true }, true);
-  if (open === mine) $("#past").replaceChildren(...changes.map((one, at) => past(one, changes[at + 1])));
+  const { key, rev } = mine;
+  showChanges(mine, putBack);
   mine.lease = (await ask({ op: "lease_list", key }, true)).leases?.[0]?.lease;
   if (open === mine && mine.lease) tell(`Revision ${number(rev)}. The key expires with its lease.`);
 }
@@ -112,32 +114,6 @@ function showState() {
   say($("#type"), hint($("#value").value));
   $("#editor [value=delete]").hidden = isNew();
   $("#conflict").hidden = !conflict;
-}
-
-/** The list item for one `change` in the key's history, with a diff against the change `before` it. */
-function past(change, before) {
-  const lines = (one) => (one?.event === "put" ? valueText(one.value).split("\n").slice(0, 400) : []);
-  const title = [`Revision ${number(change.rev)}`, new Date(change.at).toLocaleString()];
-  if (change.event === "delete") title.push(change.reason ?? "deleted");
-  const text = element("pre", {}, ...difference(lines(before), lines(change)));
-  return element("li", {}, element("small", {}, title.join(", ")), text);
-}
-
-/** A diff of the lines `old` and `now`, computed from their longest common subsequence. */
-function difference(old, now) {
-  const longest = Array.from({ length: old.length + 1 }, () => new Uint16Array(now.length + 1));
-  for (let i = old.length - 1; i >= 0; i--) {
-    for (let j = now.length - 1; j >= 0; j--) {
-      longest[i][j] = old[i] === now[j] ? longest[i + 1][j + 1] + 1 : Math.max(longest[i + 1][j], longest[i][j + 1]);
-    }
-  }
-  const lines = [];
-  for (let i = 0, j = 0; i < old.length || j < now.length; ) {
-    const isOut = i < old.length && (j >= now.length || longest[i + 1][j] >= longest[i][j + 1]);
-    if (i < old.length && j < now.length && old[i] === now[j]) lines.push(`  ${(i++, now[j++])}\n`);
-    else lines.push(isOut ? element("del", {}, `- ${old[i++]}\n`) : element("ins", {}, `+ ${now[j++]}\n`));
-  }
-  return lines;
 }
 
 // --- writing
@@ -166,8 +142,29 @@ async function write(op, rev) {
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
   if ($("#value").value === text) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
   [open, conflict] = [{ key, rev: reply.rev, text }, null];
+  showChanges(open, putBack);
   showState();
   tell(`Revision ${number(reply.rev)} is saved. Your later edits are not.`);
+}
+
+/** Write an old value of the open key, as if the visitor had typed and saved it. */
+async function putBack({ value, ttl, leased }) {
+  if (isWriting || !mayLeave()) return;
+  // A key that is gone has no lease or time to keep. A lock that came back this way would be held for ever.
+  const isGone = (open.reported ?? open.rev) === 0;
+  if (isGone && (ttl || leased) && !confirm("This key was meant to expire. Put it back as a permanent key?")) return;
+  $("#key").value = keyText(open.key);
+  const [mine, before, text] = [open, $("#value").value, valueText(value)];
+  $("#value").value = text;
+  conflict = null;
+  showState();
+  enter($("#doing"));
+  isWriting = true;
+  await write("put", open.rev);
+  isWriting = false;
+  const hasFailed = open === mine && !conflict;
+  if (hasFailed && $("#value").value === text) $("#value").value = before;
+  showState();
 }
 
 function showConflict(op, expected, { found, value, rev }) {

@@ -4,9 +4,11 @@
 // browser's history and bookmarks work.
 
 import { cluster } from "./connection.js";
+import { deletedButton, noteDeleted, offerDeleted } from "./deleted.js";
 import { choose, create, forget, refresh } from "./editor.js";
 import { Listing } from "./listing.js";
 import { $, element, say } from "./page.js";
+import { dropPreview, forgetPreviews, notePreview, showPreview } from "./previews.js";
 import { keyIn, keyText } from "./values.js";
 import { count, number } from "./words.js";
 
@@ -19,6 +21,7 @@ let listed = cluster;
 
 const isSeen = () => !document.hidden && !$("#keys").hidden;
 const folder = () => listing.prefix.slice(0, listing.prefix.lastIndexOf("/") + 1);
+const shortName = (name) => keyText(name.slice(folder().length) || name);
 const addressOf = (prefix) => `#keys/${encodeURIComponent(prefix).replaceAll("%2F", "/")}`;
 
 function prefixInAddress() {
@@ -40,10 +43,16 @@ export function find() {
 function list(prefix) {
   const hadFocus = document.activeElement.closest("#list, #breadcrumb");
   listing?.close();
-  listing = new Listing(prefix, show, isSeen);
+  listing = new Listing(prefix, show, note, isSeen);
+  offerDeleted(prefix, keyButton);
   showBreadcrumb();
   show();
   if (hadFocus) $("#list").focus({ preventScroll: true }); // the link that had the focus was just removed
+}
+
+function note(event, isInFolder) {
+  if (!isInFolder) notePreview(event);
+  noteDeleted(event);
 }
 
 function showBreadcrumb() {
@@ -60,7 +69,11 @@ function showBreadcrumb() {
 function show() {
   const [old, body] = [lines, $("#list tbody")];
   lines = new Map(listing.rows.map((row) => [row.name, old.get(row.name) ?? newLine(row)]));
-  for (const [name, line] of old) if (!lines.has(name)) line.remove();
+  for (const [name, line] of old) {
+    if (lines.has(name)) continue;
+    dropPreview(line.cells[1]);
+    line.remove();
+  }
   let next = body.firstChild;
   for (const { name, isFolder, version, rev } of listing.rows) {
     const line = lines.get(name);
@@ -68,21 +81,26 @@ function show() {
     else body.insertBefore(line, next);
     line.classList.toggle("chosen", !isFolder && name === chosen);
     if (isFolder) continue;
-    say(line.cells[1], number(version));
-    say(line.cells[2], number(rev));
+    showPreview(line.cells[1], { name, rev });
+    say(line.cells[2], number(version));
+    say(line.cells[3], number(rev));
   }
   say($("#found"), summary(listing));
   $("#more").hidden = !listing.hasMore || !listing.rows.length;
 }
 
 function newLine({ name, isFolder }) {
-  const rest = name.slice(folder().length);
-  const text = keyText(rest || name);
-  const note = rest ? null : element("small", {}, " the folder's own key");
-  const control = isFolder
-    ? element("a", { href: addressOf(name), title: text }, text)
-    : element("button", { click: () => choose(name) && mark(name), title: text }, text, note);
-  return element("tr", {}, element("td", {}, control), element("td"), element("td"));
+  const text = shortName(name);
+  const control = isFolder ? element("a", { href: addressOf(name), title: text }, text) : keyButton(name);
+  const value = element("td", { click: () => getSelection().isCollapsed && control.click() });
+  return element("tr", {}, element("td", {}, control), value, element("td"), element("td"));
+}
+
+/** The button that opens `key` in the editor. */
+function keyButton(key) {
+  const text = shortName(key);
+  const remark = key === folder() ? element("small", {}, " the folder's own key") : null;
+  return element("button", { click: () => choose(key) && mark(key), title: text }, text, remark);
 }
 
 function mark(key) {
@@ -106,7 +124,10 @@ function summary({ prefix, rows, total, failure, isLoading, hasMore }) {
 setInterval(() => {
   const isReplaced = listed && listed !== cluster;
   listed = cluster;
-  if (isReplaced) forget("The cluster was replaced by another one.");
+  if (isReplaced) {
+    forget("The cluster was replaced by another one.");
+    forgetPreviews();
+  }
   if (listing && (isReplaced || listing.isOutdated)) list(listing.prefix);
   if (isSeen()) refresh();
 }, CHECK_MS);
@@ -122,14 +143,15 @@ $("#find").addEventListener("input", ({ target }) => {
 $("#more").addEventListener("click", () => listing.loadMore());
 $("#new").addEventListener("click", () => create(folder()) && mark(""));
 
-// The arrow keys move through the search field and the table. Escape returns there from the editor.
+// The arrow keys move through the search field, the table and the deleted keys. Escape leaves the editor.
 $("#editor").addEventListener("keydown", ({ key, isComposing }) => {
-  if (key === "Escape" && !isComposing) (lines.get(chosen)?.querySelector("button") ?? $("#list")).focus();
+  if (key !== "Escape" || isComposing) return;
+  (lines.get(chosen)?.querySelector("button") ?? deletedButton(chosen) ?? $("#list")).focus();
 });
 $("#browse").addEventListener("keydown", (event) => {
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (!step || event.isComposing || event.altKey || event.ctrlKey || event.metaKey) return;
   event.preventDefault();
-  const stops = [$("#find"), ...$("#list").querySelectorAll("a, button")];
+  const stops = [$("#find"), ...$("#browse").querySelectorAll("#list a, #list button, summary, #gone button")];
   stops[Math.max(0, stops.indexOf(event.target)) + step]?.focus();
 });

@@ -9,6 +9,7 @@
 //   happens during a read is applied after that read, and is never overwritten by it.
 
 import { ask, server, stream } from "./connection.js";
+import { sleep } from "./page.js";
 
 const SCAN_KEYS = 100;
 const PEEK_KEYS = 10; // the smaller scan after one folder has filled a whole scan; the next is probably large too
@@ -17,7 +18,7 @@ const ROWS_MAX = 5000; // keys that others add can grow the list up to this many
 const UPDATE_MS = 250; // the list is updated at most this often, however many changes there are
 const RETRY_MS = 2000;
 
-const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
+const decode = (json) => ({ ...JSON.parse(json), json });
 
 /** Compare by code points, as the database does. JavaScript's `<` would put emoji before U+E000 to U+FFFF. */
 function isBefore(a, b) {
@@ -42,9 +43,12 @@ export class Listing {
   #watching = null; // the AbortController of the watch's current request; null until the watch starts
   #isClosed = false;
 
-  /** `show` is called after each update. The watch pauses while `isSeen()` is false. */
-  constructor(prefix, show, isSeen) {
-    Object.assign(this, { prefix, show, isSeen });
+  /**
+   * `show` is called after each update. `note(event, isInFolder)` gets each change from the watch at once, with the
+   * event's text in `json`. The watch pauses while `isSeen()` is false.
+   */
+  constructor(prefix, show, note, isSeen) {
+    Object.assign(this, { prefix, show, note, isSeen });
     this.#run();
   }
 
@@ -147,6 +151,7 @@ export class Listing {
 
   #queue(event) {
     const row = this.#rowOf(event);
+    this.note(event, row.isFolder);
     const endsInDelete = event.event === "delete";
     // Remember an earlier put in this row, which may have been to another key of the same folder.
     const hasPut = !endsInDelete || this.#changes.get(row.name)?.hasPut;
@@ -174,7 +179,7 @@ export class Listing {
       const timer = setInterval(() => (this.isSeen() && host === server) || watching.abort(), UPDATE_MS);
       const path = `/watch?prefix=${encodeURIComponent(this.prefix)}&from=${from}`;
       try {
-        for await (const event of this.isSeen() ? stream(path, JSON.parse, watching.signal) : []) {
+        for await (const event of this.isSeen() ? stream(path, decode, watching.signal) : []) {
           if (event.error === "compacted") return (this.isOutdated = true);
           if (event.rev && !event.more) from = event.rev + 1;
           if (event.key !== undefined) this.#queue(event);

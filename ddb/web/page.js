@@ -23,6 +23,8 @@ function fill(node, attributes, children) {
   return node;
 }
 
+export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
+
 /** Set the text of `node`. If it is unchanged, leave the DOM alone, so that a selection in it survives. */
 export function say(node, text) {
   if (node.textContent !== text) node.textContent = text;

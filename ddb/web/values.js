@@ -3,6 +3,9 @@
 
 import { format, parse } from "./connection.js";
 
+const PREVIEW_CHARACTERS = 120;
+const INVISIBLE = /[\p{Cc}\p{Zl}\p{Zp}\p{Bidi_Control}]/gu;
+
 export function valueIn(text) {
   try {
     return parse(text);
@@ -17,6 +20,26 @@ export function valueText(value) {
   const text = format(value, 2);
   return text[0] === '"' && !isJson(value) && !/[^\P{Cc}\n\t]/u.test(value) ? value : text;
 }
+
+/** The first `most` characters of `text`, and "…" if there are more. This never splits an emoji's surrogate pair. */
+export function shortened(text, most) {
+  const characters = [...text.slice(0, 2 * most + 1)];
+  return characters.slice(0, most).join("") + (characters.length > most ? "…" : "");
+}
+
+/** The beginning of a value as one line. `json` is the value as compact JSON, whose end may be missing. */
+export function preview(json) {
+  const start = shortened(json, PREVIEW_CHARACTERS);
+  const bytes = start.match(/^\{"\$b64":"((?:[A-Za-z\d+/]{4})*)(?:([A-Za-z\d+/]{2}[A-Za-z\d+/=]=)?"\}$|.{0,5}…$)/);
+  if (bytes) return `b"${bytesText(atob(bytes[1] + (bytes[2] ?? "")))}${start.endsWith("…") ? "…" : '"'}`;
+  const text = start.replace(INVISIBLE, (one) => `\\u${hex(one, 4)}`);
+  // A string loses its quotes, unless it has escapes or a space at either end, or looks like another type.
+  const bare = text.match(/^"([^"\\[{][^"\\]*)"?$/)?.[1];
+  return bare && bare === bare.trim() && !isJson(bare) ? bare : text;
+}
+
+const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart(digits, "0");
+const bytesText = (bytes) => bytes.replace(/[^ -~]|["\\]/g, (one) => `\\x${hex(one, 2)}`); // as in Python
 
 /** A warning if `text` will be stored as a JSON number, object or the like, instead of as a string. Otherwise "". */
 export const hint = (text) =>

@@ -25,15 +25,21 @@ ODD = [
     "\U0010ffff/\U0010ffff", "\U0010ffff/\U0010ffff/", "k" * 4095 + "/",
 ]  # fmt: skip
 
-# Counts the keys that the page scans. A test can delay the replies to scans, or make reads fail.
+# Counts the keys that the page scans, and records the keys that it gets and the bytes that it takes of their values. A
+# test can delay the replies to scans, or make reads fail.
 NETWORK = """
 const load = fetch;
-if (top === window) window.net = { scanned: 0, held: 0, hold: null, fails: false };
+if (top === window) window.net = { scanned: 0, got: [], bytes: 0, held: 0, hold: null, fails: false };
 window.fetch = async (address, options) => {
   const { net } = top;
-  const { op } = JSON.parse(options?.body ?? "{}");
+  const { op, key } = JSON.parse(options?.body ?? "{}");
   if (op && net.fails) return Response.json({ ok: false, error: "no_leader", message: "No leader." });
   const response = await load(address, options);
+  if (op === "get") {
+    net.got.push(key);
+    const transform = (piece, out) => ((net.bytes += piece.length), out.enqueue(piece));
+    return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
+  }
   if (op !== "scan") return response;
   const reply = await response.json();
   net.scanned += reply.items?.length ?? 0;
@@ -106,10 +112,35 @@ def holds(page: Page, field: str, text: str) -> None:
     page.wait(f"document.querySelector('{field}').value === {json.dumps(text)}")
 
 
+def press_enter(page: Page) -> None:
+    page.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
+
+
 def open_second_line(page: Page) -> None:
     page.press("ArrowDown")
     page.press("ArrowDown")
-    page.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
+    press_enter(page)
+
+
+def previews(page: Page, wanted: list[str]) -> None:
+    """Wait until the first lines of the list show these values."""
+    script = f"[...list.querySelectorAll('td:nth-child(2)')].slice(0, {len(wanted)}).map((one) => one.textContent)"
+    try:
+        wait(lambda: page.run(script) == wanted, 30)
+    except AssertionError:
+        assert page.run(script) == wanted
+
+
+def put_back(page: Page, rev: int) -> None:
+    button = f"#past [aria-label$='revision {rev:,}']"
+    page.wait(f'!!document.querySelector("{button}")')
+    page.click(button)
+
+
+def write(db: Client, key: str, value: object, **fields: object) -> int:
+    """Put a JSON value, and return the revision."""
+    rev: int = db.call({"op": "put", "key": key, "value": value, **fields})["rev"]
+    return rev
 
 
 @pytest.mark.slow
@@ -134,7 +165,7 @@ def test_every_odd_key_is_reached_through_its_folders_and_back_leads_out_again(d
 
     visit("")
     assert opened == sorted(ODD)
-    assert page.text("#list thead").split() == ["Name", "Version", "Revision"]
+    assert page.text("#list thead").split() == ["Name", "Value", "Version", "Revision"]
     assert not page.run("!!document.querySelector('#keys img, #list b')")
 
 
@@ -168,7 +199,7 @@ def test_folders_appear_and_vanish_while_others_write(db: Client, page: Page) ->
         db.delete(key)
     lists(page, ["a/", "c", "d/"])
     rev = db.call({"op": "put", "key": "c", "value": 2})["rev"]
-    page.wait(f"document.querySelector('#list tr:nth-child(2)').cells[2].textContent === '{rev:,}'")
+    page.wait(f"document.querySelector('#list tr:nth-child(2)').cells[3].textContent === '{rev:,}'")
     page.wait_text("#found", "2 folders and 1 key (3 keys in all)")
 
     put(db, ["e/1", "e/2"])
@@ -348,6 +379,148 @@ def test_an_edited_key_keeps_its_lease_and_is_followed_from_another_folder(db: C
     assert not db.get(several_lines)
 
 
+PREVIEWS = [
+    ("Oslo 🦉", "Oslo 🦉"),
+    ("<b>x</b>", "<b>x</b>"),
+    ("", '""'),
+    ("1.0", '"1.0"'),
+    (" a", '" a"'),
+    ('a,"value":\\\n\0\x85\u202e', r'"a,\"value\":\\\n\u0000\u0085\u202e"'),
+    (None, "null"),
+    ([10**30, 1.0, {"a": -0.0}], f'[{10**30},1.0,{{"a":-0.0}}]'),
+    ({"$b64": "aGkA/w=="}, r'b"hi\x00\xff"'),
+    ({"$b64": "YWJj" * 1000}, 'b"' + "abc" * 27 + "…"),
+    ({"$b64": "no!"}, '{"$b64":"no!"}'),
+    ("🦉" * 1000, "🦉" * 119 + "…"),
+    ([1.0] * 1000, "[" + "1.0," * 29 + "1.0…"),
+]
+
+
+def test_the_list_shows_the_beginning_of_each_value_and_follows_changes(db: Client, page: Page) -> None:
+    keys = [f'x/{n:02},"value":' + "\1" * 4000 for n in range(len(PREVIEWS))]
+    page.type("#find", "elsewhere")
+    for key, (value, _) in zip(keys, PREVIEWS, strict=True):
+        write(db, key, value)
+    page.type("#find", "x/")
+    previews(page, [text for _, text in PREVIEWS])
+    for key, (value, _) in zip(keys, reversed(PREVIEWS), strict=True):
+        write(db, key, value)
+    previews(page, [text for _, text in reversed(PREVIEWS)])
+    assert sorted(page.run("net.got")) == keys
+    assert not page.run("!!document.querySelector('#list b')")
+
+
+@pytest.mark.slow
+def test_the_list_reads_only_the_start_of_the_values_in_view_and_only_once(db: Client, page: Page) -> None:
+    page.type("#find", "elsewhere")
+    db.put("big", "x" * 12_000_000)
+    put(db, ["big/inside", *(f"k{n:03}" for n in range(300))])
+    for prefix in ("", "b", "bi", ""):
+        page.type("#find", prefix)
+        previews(page, ["x" * 119 + "…", ""])
+    page.wait_text("#found", "301 keys")
+    page.run("list.scrollTop = list.scrollHeight")
+    page.wait("list.querySelector('tbody').lastChild.cells[1].textContent === '1'")
+    got = page.run("net.got")
+    assert len(got) == len(set(got)) < 100 and "big/inside" not in got
+    assert page.run("net.bytes") < 6_000_000
+
+
+@pytest.mark.slow
+def test_an_old_value_comes_back_exactly_and_the_key_keeps_its_time(db: Client, page: Page) -> None:
+    values = [10**30, 1.0, "1.0", "", None, HOSTILE, "a\r\nb\n", {"$b64": "AP8="}, [-0.0], "long\n" * 500 + "x" * 3000]
+    revs = [write(db, "k", value) for value in values]
+    for n in range(12):
+        write(db, "k", n, ttl=3600)
+    click(page, "k")
+    page.wait_text("#past", "+ 11")
+    for value, rev in zip(values, revs, strict=True):
+        page.wait("!older.hidden")
+        page.click("#older")
+        page.run("told.textContent = ''")
+        put_back(page, rev)
+        page.wait_text("#told", "The key expires at")
+        assert repr(db.call({"op": "get", "key": "k"})["value"]) == repr(value)
+    assert not page.run("!!document.querySelector('#keys img')")
+
+
+def test_putting_back_loses_neither_an_edit_nor_what_others_wrote(db: Client, page: Page) -> None:
+    lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
+    old = write(db, "guarded", "old")
+    write(db, "guarded", "new", lease=lease)
+    click(page, "guarded")
+    holds(page, "#value", "new")
+    page.type("#value", "unsaved")
+    put_back(page, old)
+    assert page.run("[asked, editor.value.value]") == ["Discard your unsaved changes?", "unsaved"]
+
+    page.type("#value", "new")
+    page.run("document.querySelector('#past button').focus()")
+    write(db, "guarded", "theirs", lease=lease)
+    page.wait_text("#told", "Somebody has changed this key")
+    press_enter(page)
+    page.wait_text("#theirs", "theirs")
+    assert db.get("guarded").value == "theirs"
+    page.click("#editor [value=anyway]")
+    page.wait_text("#told", "The key expires with its lease.")
+    assert db.get("guarded").value == "old"
+
+
+@pytest.mark.slow
+def test_deleted_keys_are_found_and_a_lock_does_not_come_back_unasked(db: Client, page: Page) -> None:
+    lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
+    put(db, [*(f"gone/sub/{n:03}" for n in range(150)), "gone/back"])
+    rev = write(db, "gone/lock", "me", lease=lease)
+    db.call({"op": "delete_range", "prefix": "gone/"})
+    db.put("gone/back", 2)
+    page.type("#find", "gone/")
+    page.click("#deleted summary")
+    page.wait_text("#gone-note", "100 deleted keys so far.")
+    page.click("#gone-more")
+    page.wait_text("#gone-note", "151 deleted keys in the recent history.")
+    db.delete("gone/back")
+    page.wait_text("#gone li", "back")
+
+    page.click("#gone [title=lock]")
+    page.run("void (confirm = (text) => ((window.asked = text), window.agrees))")
+    put_back(page, rev)
+    assert "permanent" in page.run("asked") and not db.get("gone/lock")
+    page.run("window.agrees = true")
+    put_back(page, rev)
+    previews(page, ["me"])
+    assert not page.run("!!document.querySelector('#gone [title=lock]')")
+
+
+def test_a_deleted_value_that_is_older_than_the_history_is_put_back_by_keyboard(
+    tmp_path: Path, browser: Browser
+) -> None:
+    with Cluster(tmp_path, 1, retain=10) as cluster:
+        db = cluster.client()
+        rev = write(db, HOSTILE, [10**30, 1.0])
+
+        def is_forgotten() -> bool:
+            db.put("other", 1)
+            return not db.call({"op": "history", "key": HOSTILE})["changes"]
+
+        wait(is_forgotten)
+        db.delete(HOSTILE)
+        page = browser.open(f"http://{cluster.nodes[0].address}/#keys")
+        lists(page, ["other"])
+        page.run("document.querySelector('#find').focus()")
+        open_second_line(page)
+        page.wait_text("#gone-note", "1 deleted key")
+        page.press("ArrowDown")
+        press_enter(page)
+        page.wait_text("#past", f"Revision {rev}, the value before that")
+        for _ in ("key", "value", "Create", "Put back"):
+            page.call("Input.dispatchKeyEvent", type="keyDown", key="Tab", windowsVirtualKeyCode=9)
+        press_enter(page)
+        page.wait_text("#doing", "Edit key")
+        assert repr(db.get(HOSTILE).value) == repr([10**30, 1.0])
+        assert page.run("!!document.activeElement.closest('#editor')") and not page.complaints
+        page.close()
+
+
 @pytest.mark.slow
 def test_any_text_is_read_quickly_and_numbers_stay_as_they_are(page: Page) -> None:
     values = r"""[`"${"x".repeat(9e6)}"`, `"${"\\n".repeat(1e6)}"`, '{"1.0":"1.0 \\" 2.0","\\\\":7}',
@@ -374,6 +547,7 @@ def test_the_keys_of_a_replaced_cluster_are_forgotten(
     cluster.start()  # another cluster, at the same addresses
     page.wait_text("#found", "There are no keys yet.", 60)
     page.wait_text("#doing", "New key")
+    assert page.text("#past") == ""
     browser.events.clear()  # it complained of nodes that were no members yet
 
 
@@ -395,6 +569,15 @@ def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: B
         page.call("Input.insertText", text="c")
         page.click("#editor .main")
         lists(page, ["b", "c"])
+
+        db.put(f"{folder}c", "later")
+        page.wait_text("#past", "+ later")
+        assert page.text("#past li:nth-child(2) small").endswith(", by app")
+        db.call({"op": "user_allow", "name": "app", "allow": {folder: "r"}})
+        page.click("#past button")
+        page.wait_text("#told", "You may not write")
+        holds(page, "#value", "later")
+        assert db.get(f"{folder}c").value == "later"
 
         page.click("#breadcrumb a")
         page.wait_text("#found", "Or type a prefix that you may read.")

@@ -1,0 +1,105 @@
+// The keys with the listed prefix that the history knows as deleted. This is how a person gets to their old values.
+//
+// Keys inside folders are included, because a folder vanishes with its last key. The history sends the values of puts
+// too, so the search runs only when the visitor asks for it.
+
+import { title } from "./changes.js";
+import { ask } from "./connection.js";
+import { $, element, say } from "./page.js";
+import { count } from "./words.js";
+
+const PAGE_KEYS = 100;
+const KEYS_MAX = 5000; // keys that others delete can grow the list up to this many
+const HISTORY_CHANGES = 1000;
+
+let offer = null; // the `prefix` to search, and `button(key)`, which makes the button that opens a key
+let search = null; // the state of the search, while its list is open
+
+/** Close the list. When the visitor opens it again, it shows the deleted keys that begin with `prefix`. */
+export function offerDeleted(prefix, button) {
+  offer = { prefix, button };
+  $("#deleted").open = false;
+  reset();
+}
+
+/** Keep an open list up to date with a `change` from a watch. */
+export function noteDeleted(change) {
+  if (!search) return;
+  const { items, seen } = search;
+  const wasListed = items.has(change.key);
+  items.get(change.key)?.remove();
+  items.delete(change.key);
+  if (change.event === "delete" && items.size < KEYS_MAX) $("#gone").prepend(newItem(change));
+  else if (wasListed) seen.add(change.key);
+  if (!search.isLoading) showSummary();
+}
+
+/** The button of `key`, if that is in the list. */
+export const deletedButton = (key) => search?.items.get(key)?.firstChild;
+
+function reset() {
+  search = null;
+  $("#gone").replaceChildren();
+  $("#gone-more").hidden = true;
+}
+
+function start() {
+  reset();
+  search = {
+    items: new Map(), // the list's <li> elements, by key
+    seen: new Set(), // the keys whose newest change the search has passed
+    changes: [], // the changes that were read but not looked at yet; the newest is last
+    to: undefined, // the revision at which the next read starts
+    hasMore: true, // whether the history has older changes
+  };
+  loadMore(search);
+}
+
+/** Go back in the history until it has yielded another page of deleted keys, or ends. */
+async function loadMore(mine) {
+  if (mine.isLoading) return;
+  mine.isLoading = true;
+  say($("#gone-note"), "Searching …");
+  let failure = null;
+  for (let wanted = PAGE_KEYS; wanted && !failure && (mine.changes.length || mine.hasMore); ) {
+    if (!mine.changes.length) failure = await read(mine);
+    if (search !== mine) return;
+    const change = mine.changes.pop();
+    if (!change || mine.seen.has(change.key)) continue;
+    mine.seen.add(change.key);
+    if (change.event !== "delete" || mine.items.has(change.key)) continue;
+    $("#gone").append(newItem(change));
+    wanted -= 1;
+  }
+  mine.isLoading = false;
+  showSummary();
+  if (failure) say($("#gone-note"), failure);
+}
+
+/** Read the next page of the history. Returns the message of a failure, or null. */
+async function read(mine) {
+  const request = { op: "history", prefix: offer.prefix, to: mine.to, limit: HISTORY_CHANGES, reverse: true };
+  const reply = await ask(request, true, JSON.parse);
+  if (!reply.ok) return reply.message;
+  mine.changes = reply.changes.reverse();
+  mine.hasMore = reply.more;
+  if (reply.more) mine.to = mine.changes[0].rev - 1;
+  return null;
+}
+
+function newItem(change) {
+  const item = element("li", {}, offer.button(change.key), element("small", {}, title(change)));
+  search.items.set(change.key, item);
+  return item;
+}
+
+function showSummary() {
+  const hasMore = search.hasMore || search.changes.length > 0;
+  const found = search.items.size ? count(search.items.size, "deleted key") : "No deleted keys";
+  say($("#gone-note"), `${found} ${hasMore ? "so far" : "in the recent history"}.`);
+  if (!hasMore && document.activeElement === $("#gone-more")) $("#deleted summary").focus();
+  $("#gone-more").hidden = !hasMore;
+}
+
+$("#deleted").addEventListener("toggle", () => ($("#deleted").open ? start() : reset()));
+$("#gone-more").addEventListener("click", () => loadMore(search));
