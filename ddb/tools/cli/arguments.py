@@ -89,7 +89,8 @@ class Command:
 
     `online` tells whether it talks to a cluster, and `json` whether it can print JSON. If so, `formats` are what
     `--output` may ask for. `timeout_s` is its `--timeout` unless the user gives one. `exit_codes` describes its own
-    exit codes. With `discover`, its client finds the other nodes, unless the user says `--no-discover`.
+    exit codes. With `discover`, its client finds the other nodes, unless the user says `--no-discover`. `too_many` is
+    its own advice for a user who gives too many arguments.
     """
 
     run: Run
@@ -101,6 +102,7 @@ class Command:
     timeout_s: float = TIMEOUT_S
     exit_codes: str = ""
     discover: bool = False
+    too_many: str = ""
 
     @property
     def name(self) -> str:
@@ -348,8 +350,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             given.append(word)
             continue
         if option is None:
-            also = suggestion(flag, (flag for one in command.options for flag in one.flags))
-            raise UsageError(f"`ddb {command.name}` has no option {flag}. {also or _dashes(command, word)}")
+            raise UsageError(_no_option(command, flag, word))
         if not option.value:
             if equals:
                 raise UsageError(f"{flag} takes no value. Leave out {equals}{text}.")
@@ -381,6 +382,23 @@ def _parts(command: Command, word: str) -> tuple[str, str, str]:
     return word.partition("=")
 
 
+def _no_option(command: Command, flag: str, word: str) -> str:
+    """The message for a `word` whose `flag` is no option of `command`."""
+    if flag in ("--yes", "-y", "--force"):
+        if command.option("--yes"):
+            return f"`ddb {command.name}` has no option {flag}. To skip its question, use --yes."
+        return f"`ddb {command.name}` does not ask for confirmation, so leave out {flag}."
+    alike = [known for one in command.options for known in one.flags if _may_mean(flag, known)]
+    return f"`ddb {command.name}` has no option {flag}. {suggestion(flag, alike, 0) or _dashes(command, word)}"
+
+
+def _may_mean(typed: str, flag: str) -> bool:
+    """Whether `typed` is a typo of `flag`, or one of its words, like --keys for --keys-only. People follow suggestions,
+    and a wrong option may change what a write does. So a loose likeness, as of --yes and --bytes, is not enough."""
+    typed, name = typed.strip("-").lower(), flag.strip("-")
+    return typed in name.split("-") or (typed[0] == name[0] and bool(suggestion(typed, [name], 0.75)))
+
+
 def _dashes(command: Command, word: str) -> str:
     """The advice for a `word` that looks like an option, but is none."""
     advice = f"See `ddb {command.name} --help`."
@@ -402,19 +420,19 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
         if given[0] in ("|", ">"):
             hint = "`ddb shell` has no pipes."
         elif command.positionals:
-            hint = "Quote text that contains spaces."
+            hint = command.too_many or "Quote text that contains spaces."
         else:
             hint = f"`ddb {command.name}` takes only options. See `ddb {command.name} --help`."
         raise UsageError(f"{given[0]!r} is one argument too many. {hint}")
 
 
-def suggestion(word: str, known: Iterable[str]) -> str:
+def suggestion(word: str, known: Iterable[str], likeness_min: float = 0.6) -> str:
     """Return "Did you mean …?" with the entry of `known` that is closest to `word`, or an empty string if none is
-    close."""
+    close. A likeness of 1 means equal, and 0 that the two have no letter in common."""
     import difflib  # imported here because it is slow to load, and needed only after a typo
 
     names = {one.strip("-"): one for one in known}
-    close = difflib.get_close_matches(word.strip("-"), names, 1, 0.6)
+    close = difflib.get_close_matches(word.strip("-"), names, 1, likeness_min)
     return f"Did you mean {names[close[0]]}?" if close else ""
 
 

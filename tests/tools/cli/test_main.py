@@ -701,6 +701,18 @@ def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> No
         (["SET", "a", "b"], "There is no command 'SET'. Did you mean put?"),
         (["GET", "a"], "There is no command 'GET'. Did you mean get?"),
         (["scan", "--limt", "3"], "`ddb scan` has no option --limt. Did you mean --limit?"),
+        (["scan", "--jsno"], "`ddb scan` has no option --jsno. Did you mean --json?"),
+        (["scan", "--keys"], "`ddb scan` has no option --keys. Did you mean --keys-only?"),
+        (["import", "f", "--dryrun"], "`ddb import` has no option --dryrun. Did you mean --dry-run?"),
+        (["status", "--verbose"], "`ddb status` has no option --verbose. See `ddb status --help`."),
+        (
+            ["scan", "--rev"],
+            "`ddb scan` has no option --rev. See `ddb scan --help`. If --rev is a key or a value, put -- before it.",
+        ),
+        (["del", "--prefix", "x", "--yes"], "`ddb del` does not ask for confirmation, so leave out --yes."),
+        (["del", "--all", "-y"], "`ddb del` does not ask for confirmation, so leave out -y."),
+        (["del", "k", "--force"], "`ddb del` does not ask for confirmation, so leave out --force."),
+        (["remove", "n3", "-y"], "`ddb remove` has no option -y. To skip its question, use --yes."),
         (
             ["put", "--limt"],
             "`ddb put` has no option --limt. See `ddb put --help`. If --limt is a key or a value, put -- before it.",
@@ -785,6 +797,8 @@ def test_a_command_loads_only_what_it_needs(server: FakeServer) -> None:
     assert not loaded & {
         "asyncio",
         "ddb.tools.cli.import_export.mirror",
+        "ddb.tools.cli.undo",
+        "sqlite3",
         "ddb.protocol.messages",
         "ddb.tools.verify",
         "concurrent.futures",
