@@ -36,6 +36,7 @@ from ddb.storage.disk import Disk, fsync_directory, read_file, write_all
 from ddb.storage.log import Log
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
+from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
 from ddb.wire import parse_address
 
 COPIED_BYTES: Final = 1 << 20  # a backup is copied in chunks of this size
@@ -69,8 +70,8 @@ def _give_to_owner(path: Path) -> None:
 def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
     """Fill the empty `directory` with the data for a new cluster, from the backup `file`.
 
-    Returns the metadata of the backup. Raises a DdbError if `directory` holds a node's data or the backup is damaged,
-    and OSError if a file can't be read or written.
+    Returns the metadata of the backup. Raises a DdbError if `directory` holds a node's data, or if `file` is damaged
+    or no backup. Raises OSError if a file can't be read or written.
     """
     disk = disk or OwnersDisk()
     source = disk.open_to_read(file)
@@ -87,6 +88,8 @@ def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
             except BaseException as error:
                 data.undo_restore()
                 if isinstance(error, CorruptStore):
+                    if other := what_else(disk.pread(source, BEGINNING_BYTES, 0)):
+                        raise StartupError(f"{file} is not a backup. {other}") from error
                     raise CorruptStore(error.message.replace(str(data.store_path), str(file))) from error
                 raise
             _begin_cluster(data, meta.configuration, meta.applied)

@@ -51,7 +51,8 @@ def backup(client: Client, args: argparse.Namespace) -> int:
     command again to resume; the backup then holds the data as of the first attempt. The first node that answers does
     the work.
 
-    Use `ddb restore` to create a cluster from the file, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
+    Use `ddb restore` to create a cluster from the file, `ddb import FILE --prefix PREFIX` to bring back some of its
+    keys, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
     """
     target = new_file(args)
     with Progress(sys.stderr) as progress:
@@ -161,6 +162,8 @@ def restore(_: None, args: argparse.Namespace) -> int:
     """
     from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
 
+    if Path(args.file).is_dir():
+        raise UsageError(f"{args.file} is a directory, not a backup. `ddb recover` takes a node's data directory.")
     meta = recovery.restore(Path(args.file), _directory(args))
     if args.json:
         say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})

@@ -41,6 +41,14 @@ LINE_BYTES_MAX: Final = 64 << 20
 MARK: Final = "ddb"  # lines with this field describe the export itself, and hold no key
 # The kinds of such lines: the value of MARK, and one more field that a line of this kind must have.
 MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))
+MISLEADING_SUFFIXES: Final = {
+    ".csv .tsv .xls .xlsx": "For a table, use `ddb scan -o csv`.",
+    ".db .sqlite .sqlite3 .backup .snapshot": "For a file that `ddb restore` takes, use `ddb backup`.",
+    ".gz .tgz .bz2 .xz .zst .zip": "To compress it, use a pipe: ddb export - | gzip > FILE",
+    ".json": "For a single JSON document, use `ddb scan --json`.",
+    ".toml .yaml .yml .env .ini .xml .sql .tar": "Its usual suffix is .jsonl.",
+}
+"""Names of files that promise another format, each with advice. Scripts use such names, so they get only a warning."""
 
 
 @command(
@@ -72,6 +80,10 @@ def export(client: Client, args: argparse.Namespace) -> int:
         )
     if not args.quiet or not work.is_consistent:
         complain(summary)
+    _, dot, ending = Path(args.file).name.lower().rpartition(".")
+    for suffixes, advice in MISLEADING_SUFFIXES.items():
+        if dot + ending in suffixes.split() and not args.quiet:
+            complain(f"Despite its name, {args.file} holds JSON Lines, which `ddb import` reads. {advice}")
     return OK
 
 

@@ -17,18 +17,20 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import sys
 import time
 from pathlib import Path
 from typing import Any, Final
 
+from ddb import wire
 from ddb.client.generated.client import Client
-from ddb.client.recipe_keys import replaced_log
+from ddb.client.recipe_keys import ROOT, replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.tools.cli.arguments import QUIET, TIMEOUT_S, Argument, command, utf8
-from ddb.tools.cli.console import ERROR, OK, UsageError, complain, one_key, one_line, say
+from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
-from ddb.tools.cli.import_export.import_source import Place, Source
+from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.progress import Progress, Show, insist, weight
 from ddb.util.plural import plural
 
@@ -40,6 +42,8 @@ SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, sinc
 
 @command(
     Argument("FILE", "the file to read, or - for standard input"),
+    Argument("--prefix PREFIX", "only the keys that have this prefix in FILE", utf8),
+    Argument("--all", "import every key of a backup"),
     Argument("--into TEXT", "prepend TEXT to every key", utf8, ""),
     Argument(f"--format {'|'.join(FORMATS)}", "the format of FILE (default: detect it)"),
     Argument("--dry-run", "show what would be stored without changing anything"),
@@ -50,10 +54,12 @@ SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, sinc
         "ddb import all.jsonl",
         "gunzip < user.gz | ddb import - --into old/",
         "ddb import settings.csv --dry-run",
+        "ddb import monday.db --prefix config/",
         'etcdctl get "" --prefix -w json | ddb import -',
     ),
     json=False,
     timeout_s=30.0,
+    exit_codes="3 if FILE has no key with PREFIX",
 )
 def import_(client: Client, args: argparse.Namespace) -> int:
     """Import keys and values from a file.
@@ -63,15 +69,25 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     the columns key and value. Other keys in the database are left alone, but a replicated object is replaced as a
     whole. A JSON record with "ttl" expires that many seconds after it is imported.
 
+    FILE can also be a backup, from which you choose keys with --prefix or --all. Locks and keys with a lease are left
+    out. To look at old values without replacing today's, add --into.
+
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines stay stored. Any other
     file is validated in full before anything is stored.
 
     If interrupted, run the same command again to resume. Progress is saved in FILE.import until the import completes.
     An import from standard input can resume only with --state.
     """
+    _check_prefix(args)
     with contextlib.ExitStack() as stack:
         stream = sys.stdin.buffer if args.file == "-" else stack.enter_context(open(args.file, "rb"))
-        source = Source(stream, args.file, args.into, args.format)
+        # A backup has every key of the cluster, so a forgotten --prefix would set them all back.
+        if not (args.prefix or args.all or args.into or args.dry_run) and is_backup(stream, args.file):
+            raise UsageError(
+                f"{args.file} looks like a backup, whose old values would replace today's. Choose the keys with "
+                "--prefix PREFIX, or take them all with --all."
+            )
+        source = Source(stream, args.file, args.into, args.format, args.prefix or "")
         summary = _show(source) if args.dry_run else _store(client, source, args)
     if not args.quiet:
         complain(f"{summary} The input was read as {source.description}.")
@@ -79,7 +95,23 @@ def import_(client: Client, args: argparse.Namespace) -> int:
         complain(note)
     if source.export_problem:
         complain(source.export_problem)
-    return ERROR if source.export_problem else OK
+        return ERROR
+    if args.prefix and not source.has_keys:
+        complain(f"{source.name} has no key to import that begins with {args.prefix!r}.")
+        return NOT_FOUND
+    return OK
+
+
+def _check_prefix(args: argparse.Namespace) -> None:
+    """Raise UsageError if --prefix would select more or less than the user can have meant."""
+    if args.prefix is None:
+        return
+    if args.all:
+        raise UsageError("Give --prefix PREFIX or --all, not both.")
+    if not args.prefix:
+        raise UsageError("The prefix is empty, so this would import all keys. If you want that, use --all.")
+    if part := re.match(f"({ROOT}object/[^/]+/).", args.prefix):
+        raise UsageError(f"A replicated object can only be imported as a whole. Use the prefix {part[1]!r}.")
 
 
 def _show(source: Source) -> str:
@@ -98,6 +130,16 @@ def _operation(record: dict[str, Any]) -> dict[str, Any]:
         return {"op": "delete", "key": record["key"]}
     put = {"op": "put", "key": record["key"], "value": record["value"]}
     return {**put, "ttl": record["ttl"]} if "ttl" in record else put
+
+
+def _fits_a_batch(line: bytes) -> bool:
+    """Whether the record in `line` is flat enough for a batch, which nests it two levels deeper."""
+    if line.count(b"[") + line.count(b"{") > wire.DEPTH_MAX - 2:
+        try:
+            wire.decode_value(b"[[%b]]" % line)
+        except (BadRequest, TooLarge):
+            return False
+    return True
 
 
 def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
@@ -129,7 +171,8 @@ class Importer:
         self._patience_s = patience_s
         self._show = show
         self._restart = restart
-        self._identity = {"cluster": str(client.status().get("cluster")), "into": source.into, "format": source.form}
+        cluster = str(client.status().get("cluster"))
+        self._identity = {"cluster": cluster, "into": source.into, "format": source.form, "prefix": source.prefix}
         self._done = Place()
         self._has_sent = False
         self._saved_at = 0.0
@@ -164,7 +207,7 @@ class Importer:
             except UsageError:
                 self._write(ops, first, before)
                 raise
-            more = weight(line, BATCH_BYTES)
+            more = weight(line, BATCH_BYTES) if _fits_a_batch(line) else BATCH_BYTES
             old_log = None if record is None else replaced_log(record["key"], record.get("value"))
             if record is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
                 self._write(ops, first, before)
@@ -217,7 +260,7 @@ class Importer:
         the id of that import's session, or None if there is nothing to resume."""
         try:
             kept = json.loads(self._state.read_bytes()) if self._state else {}
-            kept = {"format": "jsonl", **kept}  # files from older versions have no "format"
+            kept = {"format": "jsonl", "prefix": "", **kept}  # files from older versions lack these fields
             if {name: kept[name] for name in self._identity} != self._identity:
                 return None
             place = Place(kept["bytes"], kept["lines"], kept["crc"])

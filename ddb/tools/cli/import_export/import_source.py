@@ -1,7 +1,7 @@
 """The input of `ddb import`: a file in any format, as a series of lines like those of an export.
 
-A file with one record per line is streamed, so it may be of any size. Any other file is first parsed and checked as a
-whole, and each of its entries is then turned into one line.
+A backup, or a file with one record per line, is streamed, so it may be of any size. Any other file is first parsed and
+checked as a whole, and each of its entries is then turned into one line.
 
 Invariants:
 - For a UTF-8 file without a byte order mark, a `Place` is computed as in 4.0.0 and 5.0.0. So an import that one of
@@ -15,9 +15,11 @@ import codecs
 import itertools
 import zlib
 from collections.abc import Iterator
-from typing import IO, Any, Final, NamedTuple
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from ddb import wire
+from ddb.config import IS_UNIX, NEEDS_UNIX
 from ddb.errors import BadRequest, TooLarge
 from ddb.state.commands import ENTRY_BYTES_MAX
 from ddb.tools.cli.console import UsageError
@@ -25,9 +27,13 @@ from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.export_data import LINE_BYTES_MAX, MARK
 from ddb.tools.cli.import_export.import_formats import recognition
 from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, shown
-from ddb.tools.cli.import_export.import_formats.records import Records
+from ddb.tools.cli.import_export.import_formats.records import ENCODED, Records
 from ddb.util import text
 
+if TYPE_CHECKING:
+    from ddb.tools.cli.import_export.import_formats.backup_files import Backup
+
+SQLITE: Final = b"SQLite format 3\0"  # a backup begins with these bytes
 WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
 
 
@@ -40,17 +46,26 @@ class Place(NamedTuple):
 
 
 class Source:
-    """Reads the keys to import from `stream`, and prepends `into` to each. `name` is the file's name for error
-    messages. `form` is its format, or None to detect it. Raises UsageError if the file is refused as a whole."""
+    """Reads the keys with `prefix` from `stream`, and prepends `into` to each. `name` is the file's name, and `form` is
+    its format, or None to detect it. Raises UsageError if the file is refused as a whole."""
 
-    def __init__(self, stream: IO[bytes], name: str, into: str = "", form: str | None = None) -> None:
+    def __init__(self, stream: IO[bytes], name: str, into: str = "", form: str | None = None, prefix: str = "") -> None:
         self.into = into
+        self.prefix = prefix
+        self.has_keys = False  # whether a key with `prefix` was found so far
         self.name = "standard input" if name == "-" else name
         self.place = Place()
         self._export = ExportCheck()
         self._document: Document | None = None
-        self._lines = self._saved_lines(stream)
+        self._backup: Backup | None = None
         try:
+            if form is None and is_backup(stream, name):
+                self._backup = _open_backup(name)
+                self._lines = self._backup.lines(prefix)
+                self.form = "backup"
+                self._records = Records("jsonl")
+                return
+            self._lines = self._saved_lines(stream)
             found = self._format_of_lines(form)
             if found is None:
                 self._document = recognition.read(self._whole(), name, form)
@@ -67,17 +82,19 @@ class Source:
     @property
     def description(self) -> str:
         """The name of the format, for the message at the end of the import."""
+        if self._backup is not None:
+            return self._backup.description
         return "a ddb export" if self._export.has_begun else recognition.FORMATS[self.form]
 
     @property
     def unit(self) -> str:
-        """The word for what `place.lines` counts: "line" for a streamed file, and "key" for one parsed as a whole."""
-        return "line" if self._document is None else "key"
+        """The word for what `place.lines` counts: "line" for a file with one record per line, and otherwise "key"."""
+        return "key" if self._backup or self._document is not None else "line"
 
     @property
     def notes(self) -> list[str]:
         """Warnings about anything in the file that was left out or changed."""
-        return (self._document or self._records).notes
+        return (self._backup or self._document or self._records).notes
 
     @property
     def export_problem(self) -> str:
@@ -87,7 +104,7 @@ class Source:
 
     def span(self, first: int, last: int) -> str:
         """Describe a part of the input for an error message, such as `all.jsonl:1-1000`."""
-        return f"{self.name}:{first}-{last}" if self._document is None else f"{self.name}, keys {first} to {last}"
+        return f"{self.name}:{first}-{last}" if self.unit == "line" else f"{self.name}, keys {first} to {last}"
 
     def skip(self, place: Place) -> None:
         """Skip the input up to `place`, to resume an import. Raises UsageError if the checksum shows that it has
@@ -102,10 +119,11 @@ class Source:
             self._export.add(line, record)
         if (self.place.bytes, self.place.crc) != (place.bytes, place.crc):
             raise UsageError(f"{self.name} differs from the input of the interrupted import.")
+        self.has_keys = place.lines > 0
 
     def lines(self) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """Yield each line that has a key, both decoded and as bytes. Raises UsageError, with the line's number, at the
-        first invalid line."""
+        """Yield each line that has a key with `prefix`, both decoded and as bytes. Raises UsageError, with the line's
+        number, at the first invalid line."""
         while (line := self._next()) is not None:
             if not line:
                 continue
@@ -120,10 +138,11 @@ class Source:
             except (BadRequest, Refused) as error:
                 raise self._error(error.message, self.place.lines) from None
             self._export.add(line, record)
-            if "key" in record:
+            if "key" in record and record["key"].startswith(self.prefix, len(self.into)):
+                self.has_keys = True
                 # The caller sizes its batches by the line. A value that was decoded from base64 may be longer as JSON,
                 # so encode the record again.
-                decodes = self._document is None and self.form != "jsonl"
+                decodes = self._document is None and self.form in ENCODED
                 yield record, wire.encode(record) if decodes else line
 
     def _next(self) -> bytes | None:
@@ -184,6 +203,25 @@ class Source:
 
     def _error(self, message: str, line: int = 0) -> UsageError:
         return UsageError(f"{self.name}:{line}: {message}" if line else f"{self.name}: {message}")
+
+
+def is_backup(stream: IO[bytes], name: str) -> bool:
+    """Whether `stream`, the unread file `name`, begins like a backup. SQLite opens files by name, and can't read a
+    pipe."""
+    if name == "-" or not stream.seekable():
+        return False
+    start = stream.tell()
+    beginning = stream.read(len(SQLITE))
+    stream.seek(start)
+    return beginning == SQLITE
+
+
+def _open_backup(name: str) -> Backup:
+    if not IS_UNIX:
+        raise Refused(f"Reading a backup {NEEDS_UNIX}.")
+    from ddb.tools.cli.import_export.import_formats.backup_files import Backup
+
+    return Backup(Path(name))
 
 
 def _bare(line: bytes) -> bytes:

@@ -31,7 +31,7 @@ ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env",
 NO_TEXT: Final = {
     "\x1f\udc8b": "It is compressed. Unpack it: gunzip < FILE | ddb import -",
     "PK\x03\x04": "It is a workbook or an archive. Save the sheet as CSV UTF-8.",
-    "SQLite format 3": "It is a database. For a ddb backup, use `ddb restore`.",
+    "SQLite format 3": "It is a database. To import a ddb backup, give the name of its file, and no --format.",
 }
 SAMPLE_LINES: Final = 100
 _LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')

@@ -1,0 +1,83 @@
+"""Reads the keys of a backup as the lines of an export. This needs the node's storage code, so it is loaded on demand.
+
+Invariants:
+- The whole file is verified before the first key is read.
+- The file is never changed, and SQLite creates no file beside it.
+- The same backup and prefix always give the same lines, so an import can resume.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+from ddb import wire
+from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
+from ddb.errors import CorruptStore
+from ddb.state.commands import prefix_end
+from ddb.state.expiry import LoggedClock
+from ddb.state.leases import Leases
+from ddb.state.system_records import SystemRecords
+from ddb.storage import sqlite_snapshot
+from ddb.storage.disk import Disk, read_file
+from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
+from ddb.tools.cli.import_export import export_data
+from ddb.tools.cli.import_export.import_formats.documents import Refused
+from ddb.util.plural import plural
+
+
+class _ReadOnlyDisk(Disk):
+    def database(self, path: Path) -> sqlite3.Connection:
+        """Open the database as `immutable`. SQLite then takes no locks, and needs no journal."""
+        return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True, isolation_level=None)
+
+
+class Backup:
+    """The backup at `path`. Raises Refused if the file is some other database, and a DdbError if it is damaged."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._disk = _ReadOnlyDisk()
+        self._left_out: Counter[str] = Counter()
+        if (newer := Path(f"{path.resolve()}-wal")).exists():  # as beside the snapshot of a running node
+            raise Refused(f"This database is in use, and {newer} belongs to it. Make a backup with `ddb backup`.")
+        try:
+            self._meta = sqlite_snapshot.verify(self._disk, path)
+        except CorruptStore:
+            if other := what_else(read_file(self._disk, path, 0, BEGINNING_BYTES)):
+                raise Refused(f"This is not a backup. {other}") from None
+            raise
+
+    @property
+    def description(self) -> str:
+        """What the file is, for the message at the end of the import."""
+        return f"a backup of revision {self._meta.applied}"
+
+    @property
+    def notes(self) -> list[str]:
+        """What `lines` has left out so far."""
+        return [f"Left out {plural(count, 'key')} {which}." for which, count in self._left_out.items()]
+
+    def lines(self, prefix: str) -> Iterator[bytes]:
+        """Yield a line for each key with `prefix`. A key that expires gets the time that it had left in the backup."""
+        path = self._path
+        with closing(sqlite_snapshot.connect(self._disk, path)) as connection:
+            records = SystemRecords(dict(sqlite_snapshot.select_records(connection, path)))
+            leased = Leases(records).of
+            clock_ms = LoggedClock(records).read_ms()
+            for key, row in sqlite_snapshot.select_rows(
+                connection, path, self._meta.format, prefix, prefix_end(prefix)
+            ):
+                data, rev, _, _, _, ends_ms = row
+                if key in leased or is_held(key):  # without its lease, such a key would stay for ever
+                    self._left_out["that belonged to a lock or a lease"] += 1
+                elif 0 < ends_ms <= clock_ms:
+                    self._left_out["whose time was over"] += 1
+                else:
+                    value = wire.decode_trusted(data)
+                    if key.startswith(ROOT):
+                        value = value_to_copy({"key": key, "value": value, "rev": rev})
+                    yield export_data.put(key, value, (ends_ms - clock_ms) / 1000 if ends_ms else None)
