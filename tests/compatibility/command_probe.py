@@ -29,7 +29,7 @@ DATA = {"value", "old", "new", "command", "errors", "events", "met", "asked", "a
 WITH_JSON = (
     "put k 1", "put k 2 --if-absent", "get k", "get k --stale", "scan", "count", "incr n", "del k",
     """txn '{"then":[{"op":"get","key":"n"}]}'""", "watch --from FIRST --limit 1", "history --from FIRST", "diff FIRST LAST",
-    "elect e --observe --limit 1", "lease grant 60", "lease keepalive LEASE --once", "lease list", "lease revoke LEASE",
+    "undo LAST --dry-run", "elect e --observe --limit 1", "lease grant 60", "lease keepalive LEASE --once", "lease list", "lease revoke LEASE",
     "del --prefix n", "backup DIRECTORY/backup --force", "status", "members", "ping", "transfer n1", "promote n1",
     "snapshot", "log --from 1", "upgrade", "once job --every 1w -- true", "once job",
 )  # fmt: skip

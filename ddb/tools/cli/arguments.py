@@ -152,7 +152,7 @@ class Command:
 
 GROUPS: Final = (
     {"data": ("put", "get", "del", "scan", "count", "incr", "txn")},
-    {"changes": ("watch", "history", "diff")},
+    {"changes": ("watch", "history", "diff"), "undo": ("undo",)},
     {"locks": ("lock", "elect", "lease"), "once": ("once",)},
     {
         "import_export.export_data": ("export",),

@@ -184,7 +184,10 @@ def _say_value(value: Any) -> None:
     exit_codes="3 if a key does not exist, 4 if a condition does not hold",
 )
 def del_(client: Client, args: argparse.Namespace) -> int:
-    """Delete keys."""
+    """Delete keys.
+
+    After deleting a prefix, ddb tells a person at a terminal the `ddb undo` command that brings the keys back.
+    """
     if args.if_value == "-":
         _expect_one_input(*args.key, args.if_value)
     conditions = _conditions(args)
@@ -214,15 +217,27 @@ def del_(client: Client, args: argparse.Namespace) -> int:
 
 
 def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
+    prefix = args.prefix or ""
+    is_for_person = sys.stdout.isatty() and sys.stderr.isatty() and not args.json
+    # The hint below must know after which revision the deletion began.
+    after = client.scan(prefix, limit=1, keys_only=True).rev if is_for_person else 0
+    replies = []
     deleted, more, repeated = 0, True, False
     with Progress(sys.stderr) as progress:
         while more:
-            reply = client.call({"op": "delete_range", "prefix": args.prefix or ""})
+            reply = client.call({"op": "delete_range", "prefix": prefix})
+            replies.append(reply)
             deleted, more, repeated = deleted + reply["deleted"], reply["more"], repeated or "repeated" in reply
             progress.show(f"{plural(deleted, 'key')} deleted")
-    reply.update({"deleted": deleted, **({"repeated": True} if repeated else {})})
+    reply = {**reply, "deleted": deleted, **({"repeated": True} if repeated else {})}
     message = f"{'at least ' if repeated else ''}{plural(deleted, 'key', commas=False)} deleted"
-    return show_row(args, reply, message, "deleted", rev=reply["rev"], deleted=deleted)
+    show_row(args, reply, message, "deleted", rev=reply["rev"], deleted=deleted)
+    if is_for_person and (deleted or repeated):
+        from ddb.tools.cli import undo  # imported here to keep the start of all other commands fast
+
+        if hint := undo.hint(client, args, after, replies):
+            complain(hint)
+    return OK
 
 
 @command(

@@ -73,6 +73,8 @@ SYNONYMS: Final = {
     "setnx": "put",
     "multi": "txn",
     "monitor": "watch",
+    "revert": "undo",
+    "rollback": "undo",
     "version": "--version",
 }
 """The names of commands in Redis, etcd and other tools, each with the ddb command to suggest instead."""

@@ -1,0 +1,341 @@
+"""`ddb undo`: put keys back as they were before some revisions. undo_plan.py decides what to do with each key.
+
+The server knows nothing of undoing. This command reads the history, and sends ordinary transactions.
+
+Invariants:
+- Each write has the condition that its key is still as the history showed it.
+- An undo that fits into one transaction is atomic. A larger one takes several steps.
+- Each step is sent in a session, so it is applied exactly once, even if the leader fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import re
+import shlex
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.generated.client import Client
+from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
+from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
+from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
+from ddb.tools.cli.arguments import Argument, command, default_server, servers_in, utf8
+from ddb.tools.cli.changes import history_pages
+from ddb.tools.cli.console import (
+    CONDITION_NOT_MET,
+    ERROR,
+    NOT_FOUND,
+    OK,
+    NotFound,
+    UsageError,
+    agrees,
+    complain,
+    one_key,
+    one_line,
+    say,
+    say_json,
+    show_rows,
+    show_table,
+)
+from ddb.tools.cli.progress import Progress, weight
+from ddb.tools.cli.undo_plan import BACK, CHANGED, Change, Reversal, plan, refuse_together
+from ddb.util.plural import plural
+
+STEP_BYTES: Final = 8 << 20
+SHOWN_MAX: Final = 20  # a person sees this many keys; --dry-run and --json show all
+SYNTAX: Final = "Write a revision like 12, a range like 12-40, or several like 12,15-17."
+FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX` brings keys back from a backup."
+
+
+def _revisions(text: str) -> list[range]:
+    """Parse revisions like `12,15-17`. Use it as an Argument's `kind`."""
+    found = []
+    for part in text.split(","):
+        ends = re.fullmatch(r"([0-9]{1,16})(?:-([0-9]{1,16}))?", part)
+        first, last = (int(ends[1]), int(ends[2] or ends[1])) if ends else (0, 0)
+        if not 1 <= first <= last <= WHOLE_MAX:
+            raise UsageError(f"{text!r} names no revisions. {SYNTAX}")
+        found.append(range(first, last + 1))
+    return found
+
+
+def _written(revisions: Iterable[int]) -> str:
+    """Write ascending `revisions` as `_revisions` reads them."""
+    runs: list[list[int]] = []
+    for rev in revisions:
+        if runs and runs[-1][-1] == rev - 1:
+            runs[-1][1:] = [rev]
+        else:
+            runs.append([rev])
+    return ",".join("-".join(map(str, run)) for run in runs)
+
+
+@command(
+    Argument("REVISIONS", "a revision like 12, a range like 12-40 with both its ends, or 12,15-17", _revisions),
+    Argument("--prefix PREFIX", "only keys with this prefix", utf8, ""),
+    Argument("--skip-changed", "if some keys have changed since, undo the others"),
+    Argument("--dry-run", "list all that would be done, and change nothing"),
+    Argument("--yes", "don't ask for confirmation"),
+    examples=("ddb undo 12", "ddb undo 12-40 --prefix config/ --dry-run", "ddb undo 12,15 --yes"),
+    timeout_s=30.0,
+    exit_codes="3 if there is nothing that can be undone, 4 if keys have changed since",
+    too_many=SYNTAX,
+)
+def undo(client: Client, args: argparse.Namespace) -> int:
+    """Put keys back as they were before some revisions.
+
+    It shows what it would do, and asks. `ddb history` shows the revisions. The undo is a new write, which can be undone
+    in turn. If a key has changed since, ddb names it and changes nothing.
+
+    Locks, keys that had a lease and keys that have expired are left out. Queues, counters, jobs and replicated objects
+    come back if they were deleted, but their other changes stay.
+
+    An undo of more than 10,000 keys or 8 MiB takes several steps. If interrupted, run the same command again.
+    """
+    reversals = _read_plan(client, args.revisions, args.prefix)
+    if not args.json:
+        _show(reversals, is_complete=args.dry_run)
+    _say_reasons(reversals)
+    made: list[int] = []
+    wanted = [one for one in reversals if not one.reason]
+    if wanted and not args.dry_run and not _is_refused(reversals, args):
+        if not args.yes and not _confirmed(wanted, args):
+            say("Nothing was changed.")
+            return ERROR
+        made = _write(client, wanted, args)
+        _say_reasons(wanted)
+    return _conclude(reversals, made, args)
+
+
+def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[Reversal]:
+    """Plan the undo of `revisions` for the keys with `prefix`. Raises a DdbError if they have changed no such key, or
+    if the history can't tell."""
+    first, last = min(some[0] for some in revisions), max(some[-1] for some in revisions)
+    try:
+        reversals = plan(_changes_since(client, first, last, prefix), revisions)
+    except Compacted:
+        raise Compacted(f"The history no longer has revision {first}, so it can't be undone. {FROM_BACKUP}") from None
+    except Forbidden as error:
+        raise Forbidden(f"{error.message} To undo changes to your own keys, name them with --prefix.") from None
+    if not reversals:
+        which = f"Revision {first}" if first == last else "These revisions"
+        keys = f"key that begins with {prefix!r}" if prefix else "key"
+        raise NotFound(f"{which} changed no {keys}. `ddb history --reverse` shows the latest changes.")
+    return reversals
+
+
+def _changes_since(client: Client, first: int, last: int, prefix: str) -> Iterator[Change]:
+    """Yield all changes from the revision `first` until now. Those up to `last` have the value that they replaced."""
+    for page in history_pages(client, {"prefix": prefix, "from": first, "to": last, "previous": True}):
+        latest = page["rev"]
+        if last > latest:
+            raise UsageError(f"There is no revision {last} yet; the latest is {latest}.")
+        yield from page["changes"]
+    for page in history_pages(client, {"prefix": prefix, "from": last + 1, "to": latest}):
+        yield from page["changes"]
+
+
+def _is_refused(reversals: Iterable[Reversal], args: argparse.Namespace) -> bool:
+    return not args.skip_changed and any(one.reason == CHANGED for one in reversals)
+
+
+# --------------------------------------------------------------------- show
+
+
+def _described(one: Reversal) -> dict[str, Any]:
+    """The object that --json prints for a key."""
+    if one.reason:
+        return {"action": "refuse" if one.reason == CHANGED else "skip", "key": one.key, "reason": one.reason}
+    operation = one.operation()
+    return {"action": operation.pop("op"), **operation}
+
+
+def _show(reversals: Sequence[Reversal], is_complete: bool) -> None:
+    """Print what happens to each key, or for a person only the first few writes."""
+    listed = reversals if is_complete else [one for one in reversals if not one.reason]
+    rows = []
+    for said in map(_described, listed if is_complete else listed[:SHOWN_MAX]):
+        detail = one_line(said["value"]) if "value" in said else f"({said['reason']})" if "reason" in said else ""
+        rows.append([said["action"], one_key(said["key"]), detail])
+    if is_complete:
+        show_rows(rows)
+    elif rows:
+        show_table(["ACTION", "KEY", "VALUE"], rows)
+        if len(listed) > len(rows):
+            say(f"… and {len(listed) - len(rows):,} more. --dry-run lists them all.")
+
+
+def _say_reasons(reversals: Sequence[Reversal]) -> None:
+    """Tell the user which keys are not written, and why."""
+    for reason, count in Counter(one.reason for one in reversals if one.reason not in ("", BACK)).items():
+        keys = [repr(one.key) for one in reversals if one.reason == reason][:SHOWN_MAX]
+        more = f" and {count - len(keys):,} more" if count > len(keys) else ""
+        verb = "Refused" if reason == CHANGED else "Left out"
+        complain(f"{verb} {plural(count, 'key')} ({reason}): {', '.join(keys)}{more}.")
+
+
+def _counted(reversals: Sequence[Reversal]) -> str:
+    """Count the writes, like "2 keys put back and 1 key deleted"."""
+    kinds = Counter("deleted" if one.old is None else "put back" for one in reversals)
+    return " and ".join(f"{plural(kinds[kind], 'key')} {kind}" for kind in ("put back", "deleted") if kinds[kind])
+
+
+def _confirmed(wanted: Sequence[Reversal], args: argparse.Namespace) -> bool:
+    if args.json or not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise UsageError("Nothing was changed, because ddb can't ask for confirmation here. To undo, add --yes.")
+    return agrees(f"Undo this, with {_counted(wanted)}?")
+
+
+def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse.Namespace) -> int:
+    """Print the result, and return the exit code. `made` are the revisions that the undo has written."""
+    reasons = {one.reason for one in reversals}
+    is_refused = _is_refused(reversals, args)
+    if is_refused or not reasons & {"", BACK}:
+        code = CONDITION_NOT_MET if CHANGED in reasons else NOT_FOUND
+    else:
+        code = OK
+    wanted = [one for one in reversals if not one.reason]
+    if args.json:
+        say_json({"ok": code == OK, "revisions": made, "changes": [_described(one) for one in reversals]})
+    elif made and not is_refused:
+        say(f"{_counted(wanted)} at revision{'s' * (len(made) > 1)} {_written(made)}")
+    if is_refused:
+        done = f"The undo has stopped after writing revision {_written(made)}." if made else "Nothing was changed."
+        complain(f"{done} To undo the other keys, add --skip-changed." if wanted else done)
+    elif not wanted:
+        complain("Nothing was changed." if code else "There is nothing left to undo.")
+    elif args.dry_run:
+        complain(f"Nothing was changed. The undo would have {_counted(wanted)}.")
+    return code
+
+
+# -------------------------------------------------------------------- write
+
+
+def _write(client: Client, wanted: Sequence[Reversal], args: argparse.Namespace) -> list[int]:
+    """Write `wanted` step by step, and return the revisions of the steps. A key that turns out to have changed or
+    expired gets its `reason`. Without --skip-changed, a changed key ends the undo."""
+    made: list[int] = []
+    left = list(wanted)
+    keys_max = OPERATIONS_MAX
+    try:
+        with Progress(sys.stderr) as progress:
+            while step := _next_step(left, keys_max):
+                progress.show(f"{plural(len(left), 'key')} left")
+                try:
+                    rev = _send(client, step)
+                except (TooLarge, BadRequest):
+                    # A cluster that is not upgraded takes less, and a deeply nested value fits into no transaction.
+                    if len(step) == 1:
+                        raise
+                    keys_max = len(step) // 2
+                    continue
+                if rev is None:
+                    _find_changed(client, step)
+                    refuse_together(left)
+                    if _is_refused(step, args):
+                        break
+                else:
+                    made.append(rev)
+                    keys_max = min(2 * keys_max, OPERATIONS_MAX)
+                    left = left[left.index(step[-1]) + 1 :]
+    except (DdbError, KeyboardInterrupt):
+        if made:
+            complain(f"Revision {_written(made)} holds a part of the undo. For the rest, run the same command again.")
+        raise
+    return made
+
+
+def _next_step(left: Iterable[Reversal], keys_max: int) -> list[Reversal]:
+    """The first keys in `left` that are still to be written, as many as fit into one transaction."""
+    step: list[Reversal] = []
+    size = 0
+    for one in left:
+        one.check_time()
+        if not one.reason:
+            size += weight(wire.encode([_condition(one), one.operation()]), STEP_BYTES)
+            if step and (size > STEP_BYTES or len(step) == keys_max):
+                break
+            step.append(one)
+    return step
+
+
+def _condition(one: Reversal) -> dict[str, Any]:
+    return {"key": one.key, "rev": one.rev}
+
+
+def _send(client: Client, step: Sequence[Reversal]) -> int | None:
+    """Write the keys of `step` atomically. Returns the revision, or None if one of the keys has changed."""
+    conditions = [_condition(one) for one in step]
+    operations = [one.operation() for one in step]
+    if len(step) == 1:  # without a transaction around it, the largest and deepest values fit
+        reply = client.call_once({**operations[0], "if": conditions})
+        return reply["rev"] if reply["applied"] else None
+    reply = client.call_once({"op": "txn", "if": conditions, "then": operations})
+    return reply["rev"] if reply["succeeded"] else None
+
+
+def _find_changed(client: Client, step: Sequence[Reversal]) -> None:
+    """Mark the keys of `step` that have changed since the plan. The reply to a transaction does not name them."""
+    with client.pipeline() as pipeline:
+        reads = [pipeline.get(one.key) for one in step]
+    for one, read in zip(step, reads, strict=True):
+        if (0 if read.result is None else read.result.rev) != one.rev:
+            one.reason = CHANGED
+
+
+# ---------------------------------------------------- after `ddb del --prefix`
+
+
+def hint(client: Client, args: argparse.Namespace, after: int, replies: Sequence[dict[str, Any]]) -> str:
+    """Tell a person how to undo the deletion of a prefix, which began after the revision `after` and got `replies`.
+
+    A large deletion takes several revisions, and other clients may write between them. A reply names only its last
+    revision. The ones before it can be recognized, because each has deleted as much as one revision may.
+    """
+    prefix = args.prefix or ""
+    named = {reply["rev"] for reply in replies}
+    own: list[Change] = []
+    try:
+        pages = history_pages(client, {"prefix": prefix, "from": after + 1, "to": max(named), "previous": True})
+        for rev, group in itertools.groupby((one for page in pages for one in page["changes"]), lambda one: one["rev"]):
+            changes = list(group)
+            if rev in named or _is_full_step(changes):
+                own += changes
+        revisions = sorted({change["rev"] for change in own})
+        reversals = plan(own, [range(after + 1, max(named) + 1)])
+    except Compacted:
+        return f"This is more than the history keeps, so `ddb undo` can't undo it. {FROM_BACKUP}"
+    except DdbError:
+        return ""  # the keys are deleted, so the command must not fail
+    if len(own) != sum(reply["deleted"] for reply in replies) or any("repeated" in reply for reply in replies):
+        return f"To undo this, find its revisions with `ddb history --from {after + 1}`, and give them to `ddb undo`."
+    if all(one.reason for one in reversals):
+        return ""
+    return f"To undo this: {shlex.join(['ddb', 'undo', _written(revisions), *_options(args)])}"
+
+
+def _is_full_step(changes: Sequence[Change]) -> bool:
+    """Whether the `changes` of one revision are a step of a `delete_range` that stopped at its limit."""
+    if any(change["event"] != "delete" or "reason" in change or "client" in change for change in changes):
+        return False
+    size = sum(len(wire.encode(change["previous"]["value"])) for change in changes if "previous" in change)
+    return len(changes) == DELETED_ROWS_MAX or size > DELETED_BYTES_MAX
+
+
+def _options(args: argparse.Namespace) -> list[str]:
+    """The options with which `ddb undo` reaches the cluster and the keys of the command that had `args`."""
+    # A control character can't be pasted. A shorter prefix undoes the same, because the revisions are exact.
+    prefix = "".join(itertools.takewhile(str.isprintable, args.prefix or ""))
+    is_usual = args.server == (servers_in(args.credentials) or default_server())
+    given = {"--prefix": prefix, "--server": None if is_usual else args.server, "--credentials": args.credentials}
+    words: list[str] = []
+    for flag, value in given.items():
+        if value:  # ddb would take a word like -h for an option, and zsh expands a word that begins with =
+            words += [f"{flag}={value}"] if value[0] in "-=" else [flag, value]
+    return words + ["--no-discover"] * args.no_discover

@@ -1,0 +1,156 @@
+"""Decides what `ddb undo` does with each key, from the changes in the history. undo.py shows and writes the result.
+
+A key goes back to what it was before its first change in the chosen revisions.
+
+Invariants:
+- A key that any other revision has changed since then is refused. Expiring does not count as such a change.
+- A key that is already back needs no write. So an undo that was interrupted can run again.
+- Locks and leases stand for running programs. An undo neither revives them nor takes a lock away.
+- The keys of a queue, a counter, a job or a replicated object must fit together. An undo brings them back only if they
+  were deleted, and then all or none. A queue whose counter went back would overwrite its own items.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
+from ddb.errors import DdbError
+
+Change = dict[str, Any]
+"""One change in a reply to `history` (docs/protocol.md)."""
+
+# The reasons for which a key is not written.
+CHANGED: Final = "changed since"
+BACK: Final = "already as before"
+HELD: Final = "part of a lock or a lease"
+EXPIRED: Final = "expired by now"
+MANAGED: Final = "part of a queue, counter, job or replicated object"
+
+TTL_OVER_S: Final = 0.001  # the history gives this `ttl` for a key whose time is over
+_OWNER: Final = re.compile(f"{ROOT}(queue|counter|once|object)/[^/]+/")
+
+
+@dataclass(slots=True)
+class Reversal:
+    """How to undo the changes to `key`.
+
+    `old` is what the key was before them, or None if it did not exist. `rev` is the revision that the key must still
+    have, and `ends_at` the moment on the monotonic clock at which `old` expires. `reason` is empty if the key is to be
+    written.
+    """
+
+    key: str
+    old: dict[str, Any] | None
+    rev: int = 0
+    ends_at: float | None = None
+    reason: str = ""
+
+    def operation(self) -> dict[str, Any]:
+        """The put or the delete that makes the key what it was. A key that expires gets the time that is left now."""
+        if self.old is None:
+            return {"op": "delete", "key": self.key}
+        put = {"op": "put", "key": self.key, "value": self.old["value"]}
+        if self.ends_at is not None:
+            put["ttl"] = max(round(self.ends_at - time.monotonic(), 3), TTL_OVER_S)
+        return put
+
+    def check_time(self) -> None:
+        """Leave the key out if its old value has expired by now."""
+        if self.ends_at is not None and self.ends_at - time.monotonic() <= TTL_OVER_S and self.reason != BACK:
+            self.reason = EXPIRED
+
+
+def plan(changes: Iterable[Change], revisions: Sequence[range]) -> list[Reversal]:
+    """Return a Reversal for each key that the `revisions` have changed, sorted by key. `changes` is the history from
+    the first of them until now. Raises DdbError if it lacks a value that a change has replaced."""
+    found: dict[str, Reversal] = {}
+    back: set[str] = set()
+    held: set[str] = set()
+    written: set[str] = set()  # the keys that the revisions have put, and not only deleted
+    for change in changes:
+        key = change["key"]
+        is_put = change["event"] == "put"
+        is_chosen = any(change["rev"] in some for some in revisions)
+        if is_chosen and key not in found:
+            found[key] = _reversal_of(change)
+        if (one := found.get(key)) is None:
+            continue
+        one.rev = change["rev"] if is_put else 0
+        if is_chosen:
+            if is_put:
+                written.add(key)
+            if _is_lock(key, change) or _is_lock(key, one.old or {}):
+                held.add(key)
+        elif change.get("reason") != "expired":
+            one.reason = CHANGED
+        # A chosen put of the same value is still undone, because it may have attached the key to a lease.
+        is_back = not is_chosen and _is_same(one.old, change) if is_put else one.old is None
+        back.add(key) if is_back else back.discard(key)
+    reversals = [found[key] for key in sorted(found)]
+    for one in reversals:
+        one.check_time()
+        one.reason = BACK if one.key in back else HELD if one.key in held else one.reason
+    for owner, its in _by_owner(reversals).items():
+        keys = {one.key for one in its}
+        # A call that is put back counts as older than the calls that stayed, so a log must come back with its head.
+        is_part_of_log = f"{owner}info/head" not in keys and any(key.startswith(f"{owner}log/") for key in keys)
+        if is_part_of_log or not keys.isdisjoint(written):
+            for one in its:
+                one.reason = BACK if one.reason == BACK else MANAGED
+    refuse_together(reversals)
+    return reversals
+
+
+def refuse_together(reversals: Iterable[Reversal]) -> None:
+    """If one key of a queue or a replicated object is refused, refuse its other keys too."""
+    for its in _by_owner(reversals).values():
+        if any(one.reason == CHANGED for one in its):
+            for one in its:
+                one.reason = one.reason or CHANGED
+
+
+def _by_owner(reversals: Iterable[Reversal]) -> dict[str, list[Reversal]]:
+    """Group the keys of queues, counters, jobs and replicated objects by their prefix. Their locks are left out."""
+    groups = defaultdict(list)
+    for one in reversals:
+        if (owner := _OWNER.match(one.key)) and one.reason != HELD and not is_held(one.key):
+            groups[owner[0]].append(one)
+    return groups
+
+
+def _reversal_of(change: Change) -> Reversal:
+    key = change["key"]
+    if "previous" not in change and change.get("version") != 1:
+        raise DdbError(
+            f"Nothing was changed, because the history does not tell what {key!r} was before revision {change['rev']}. "
+            "An older version of ddb has recorded that revision, or it has replaced more than the history keeps. "
+            f"`ddb get KEY --rev {change['rev'] - 1}` may still show the value."
+        )
+    old = change.get("previous")
+    if old is None:
+        return Reversal(key, None)
+    old = {**old, "value": value_to_copy({**old, "event": "put", "key": key})}
+    return Reversal(key, old, ends_at=time.monotonic() + old["ttl"] if "ttl" in old else None)
+
+
+def _is_lock(key: str, state: dict[str, Any]) -> bool:
+    """Whether `key` belongs to a lock or a lease while it is in this `state`. The locks and sessions of Consul's
+    clients have no lease of their own (tools/consul/layout.py)."""
+    if "leased" in state or is_held(key) or key.startswith(("consul/session/", "consul/held/")):
+        return True
+    value = state.get("value")
+    return key.startswith("consul/kv/") and isinstance(value, dict) and bool(value.get("session"))
+
+
+def _is_same(old: dict[str, Any] | None, put: Change) -> bool:
+    """Whether `put` has made its key what it was as `old`. This compares JSON, because Python takes True for 1."""
+    if old is None or ("ttl" in old) != ("ttl" in put):
+        return False
+    return wire.encode(old["value"]) == wire.encode(put["value"])
