@@ -39,8 +39,10 @@ METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 # 100-continue`).
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
+_NO_REQUEST_LINE: Final = "The request line is not of the form METHOD TARGET HTTP/1.1."
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
 _HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
+_NOT_ASCII = re.compile(rb"[\x80-\xff]")
 _HEAD_END = re.compile(rb"\n\r?\n")
 _HOST = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
 _ABSOLUTE = re.compile(r"https?://([^/?#]+)(.*)", re.IGNORECASE)
@@ -105,14 +107,20 @@ class HttpParser:
     """Cuts a stream of bytes into HTTP requests.
 
     `host_names` are the names, in lower case, that the `Host` header may have. A PUT or POST that declares no length is
-    refused if `needs_length` is set, and otherwise has an empty body.
+    refused if `needs_length` is set, and otherwise has an empty body. With `raw_utf8`, a request target may hold bytes
+    beyond ASCII, as some libraries send them. The parser percent-encodes those, so the target is an ordinary one.
     """
 
     def __init__(
-        self, body_bytes_max: int, host_names: Collection[str] = ("localhost",), needs_length: bool = True
+        self,
+        body_bytes_max: int,
+        host_names: Collection[str] = ("localhost",),
+        needs_length: bool = True,
+        raw_utf8: bool = False,
     ) -> None:
         self.error: DdbError | None = None
         self._needs_length = needs_length
+        self._raw_utf8 = raw_utf8
         self._body_bytes_max = body_bytes_max
         self._host_names = host_names
         self._input = bytearray()
@@ -156,6 +164,7 @@ class HttpParser:
     def _head(self) -> Steps[Request]:
         rest = self._input
         searched = 0  # the blank line that ends the headers is not before this offset
+        has_request_line = False
         while True:
             while rest[:2] == b"\r\n":  # empty lines before a request are ignored (RFC 9112 §2.2)
                 del rest[:2]
@@ -166,11 +175,17 @@ class HttpParser:
                 raise HttpError(431, f"The head of the request is over {HEAD_BYTES_MAX} bytes; send fewer headers.")
             if found:
                 break
+            # A malformed request line is refused at once, because its sender may never send a blank line.
+            if not has_request_line and (line_end := rest.find(b"\n", searched)) >= 0:
+                has_request_line = True
+                if b" HTTP/" not in rest[:line_end]:
+                    raise HttpError(400, _NO_REQUEST_LINE)
             searched = max(0, len(rest) - 2)
             yield
         if rest[max(0, end) : end + 4] != b"\r\n\r\n":
             raise HttpError(400, "Lines of an HTTP head end with CR LF, not with LF alone.")
-        head = parse_head(bytes(rest[:end]))
+        data = bytes(rest[:end])
+        head = parse_head(_with_ascii_target(data) if self._raw_utf8 else data)
         _refuse_foreign_host(head, self._host_names)
         del rest[: end + 4]
         return head
@@ -251,7 +266,7 @@ def parse_head(head: bytes) -> Request:
     request_line, *lines = head.split(b"\r\n")
     matched = _REQUEST_LINE.fullmatch(request_line)
     if matched is None:
-        raise HttpError(400, "The request line is not of the form METHOD TARGET HTTP/1.1.")
+        raise HttpError(400, _NO_REQUEST_LINE)
     method = matched[1].decode()
     target = matched[2].decode()
     if matched[3] != b"1":
@@ -270,6 +285,12 @@ def parse_head(head: bytes) -> Request:
     tokens = {token.strip() for token in headers.get("connection", "").lower().split(",")}
     keep_alive = "close" not in tokens and (minor > 0 or "keep-alive" in tokens)
     return Request(method, target, path, query, headers, b"", keep_alive, minor)
+
+
+def _with_ascii_target(head: bytes) -> bytes:
+    """`head`, with the bytes beyond ASCII in its request line percent-encoded."""
+    request_line, line_end, headers = head.partition(b"\r\n")
+    return _NOT_ASCII.sub(lambda byte: b"%%%02X" % byte[0][0], request_line) + line_end + headers
 
 
 def _parse_headers(lines: list[bytes]) -> dict[str, str]:
