@@ -33,7 +33,10 @@ from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
 from ddb.process import parent, standard_error
+from ddb.protocol.help import Help
 from ddb.protocol.messages import Contact
+from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
+from ddb.protocol.unknown_fields import check_unknown
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
 from ddb.tracing import prometheus
 from ddb.util.version import __version__
@@ -66,6 +69,8 @@ class Registry:
 
     def __init__(self, file: GrantFile, ttl_s: float = 3.0, now: Callable[[], float] = time.monotonic) -> None:
         self.routes: Routes = {**registry_routes(), **web.routes("registry.html")}
+        self.operations = REGISTRY_OPERATIONS
+        self._help = Help(REGISTRY_TOPICS)
         self.nodes: dict[str, RegisteredNode] = {}
         self._has_met_members = False  # whether a member of the cluster has registered since the registry started
         # The nodes that dropped off the list without unregistering. They may only be paused.
@@ -88,6 +93,7 @@ class Registry:
             "authority": self.security.authority,
             "join": self.security.join,
             "invite": self.security.invite,
+            "help": self._help.reply,
             "status": self._status,
             "metrics": self._metrics,
             "ping": lambda request: {"node": "registry", "time": time.time()},
@@ -105,14 +111,21 @@ class Registry:
     def request(self, request: Request, responder: Responder) -> None:
         """Answer a request. No operation of the registry waits for another server, so the reply is sent at once."""
         op = request.get("op")
-        operation = self._operations.get(op) if type(op) is str else None
-        if operation is None:
+        if type(op) is not str or op not in self.operations:
             raise BadRequest(
-                f"`op` must be one of {', '.join(sorted(self._operations))}, because this is the registry. "
+                f"`op` must be one of {', '.join(sorted(self.operations))}, because this is the registry."
+                f"{self._help.suggestion(op) if type(op) is str else ''} "
                 "Ask a node, or name this address to the client as its registry."
             )
+        operation = self.operations[op]
+        if ignored := check_unknown(request, operation):
+            responder.report_ignored(ignored, operation)
         self.security.check(request, responder.connection)
-        responder.reply(wire.encode({"ok": True, **operation(request)}))
+        fields = self._operations[op](request)
+        if op == "help":
+            responder.reply_with_help(fields)
+        else:
+            responder.reply(wire.encode({"ok": True, **fields}))
 
     def tick(self) -> None:
         """Drop the nodes from the list that have not registered again within --ttl seconds."""

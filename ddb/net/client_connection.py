@@ -1,8 +1,8 @@
 """A client's connection: requests come in as frames, lines or HTTP, and replies leave in the order of the requests.
 
-The first byte chooses the dialect (docs/protocol.md). A dialect has a parser, which cuts the input into messages, and a
+The first bytes choose the dialect (dialects.py). A dialect has a parser, which cuts the input into messages, and a
 kind of *responder*, which turns a reply into bytes. If the first byte starts a TLS handshake, the socket is wrapped in
-TLS and the first decrypted byte chooses.
+TLS and the first decrypted bytes choose.
 
 Each request gets a responder in the queue `pending`, and the service gives it the reply, now or later. The finished
 replies at the head of the queue are sent together at the end of the loop's iteration. Instead of replying, the service
@@ -22,14 +22,14 @@ from __future__ import annotations
 import math
 import socket
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, Internal, InvariantError, Overloaded, Unauthorized
-from ddb.net import http, http_api
+from ddb.net import dialects, http, http_api
 from ddb.net.access import Access, HttpHosts
 from ddb.net.connection import (
     LARGE_BYTES,
@@ -39,20 +39,25 @@ from ddb.net.connection import (
     log_exception,
     prepare_for_peer,
 )
+from ddb.net.dialects import Dialect
 from ddb.net.http import HttpParser
 from ddb.net.limits import Limiter
 from ddb.net.loop import Loop
 from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
+from ddb.protocol import unknown_fields, words
+from ddb.protocol.help import as_text
+from ddb.protocol.operations import Action, Operation, properties
 from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
-DIALECTS: Final = b"This port speaks frames (LENGTH LF JSON LF), lines (one JSON object, LF) and HTTP/1.1.\n"
 PLAIN_REFUSED: Final = (
     "This server takes only encrypted connections, from clients that have credentials: give ddb `--credentials FILE`, "
     "and curl an https:// address, `--cacert FILE` and a token."
 )
+INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT`, and send `help`."
 # Another member's first request starts with these bytes. A server admits members even when it is full.
 MEMBER: Final = b'{"op":"peer",'
 TRUE: Final = ord("t")  # every successful reply starts with `{"ok":true`, so its seventh byte tells it from an error
+BRACE: Final = ord("{")
 
 TLS_HANDSHAKE: Final = 0x16  # the first byte that a TLS client sends
 HELLO_HEAD_BYTES: Final = 9  # the TLS record header (5 bytes), and the ClientHello's type and length (4)
@@ -86,6 +91,10 @@ class Service(Protocol):
     def routes(self) -> http_api.Routes:
         """The HTTP paths of this service."""
 
+    @property
+    def operations(self) -> Mapping[str, Operation]:
+        """The operations of this service, which a client may also ask for in words."""
+
     def request(self, request: dict[str, Any], responder: Responder) -> None:
         """Handle `request`, and give `responder` the reply, now or later. A DdbError raised here becomes the reply."""
 
@@ -103,6 +112,7 @@ class ClientConnection(Connection):
         "_output_bytes_max",
         "_plain_members",
         "_recv_flags",
+        "_start",
         "_unread",
         "_waiting_bytes",
         "accepted_at",
@@ -158,7 +168,8 @@ class ClientConnection(Connection):
         # peeks, and leaves the bytes in the socket.
         may_encrypt = access.encrypt is not None and not self.is_local
         self._recv_flags = socket.MSG_PEEK if may_encrypt else 0
-        self.parser: Parser | None = None  # chosen by the client's first byte
+        self.parser: Parser | None = None  # chosen by the client's first bytes
+        self._start = b""  # those bytes, while they are too few to choose
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
         self._awaited: Responder | None = None  # later requests are not handled until this one has its reply
@@ -180,25 +191,34 @@ class ClientConnection(Connection):
 
     # -- the first bytes
 
-    def _open(self, data: bytes) -> Parser | None:
-        """Choose the dialect from the client's first bytes, and return its parser. Returns None if these bytes must not
-        be parsed: they were only peeked at, or the client is refused."""
+    def _open(self, data: bytes) -> bytes:
+        """Choose the dialect and its parser from the client's first bytes. Returns the input for that parser. There is
+        none if `data` was only peeked at, if more is needed to choose, or if the client is refused."""
         if self._recv_flags:  # `data` was only peeked at, so it will be read again
             if data[0] == TLS_HANDSHAKE:
                 self._check_hello(data)
             else:
                 self._recv_flags = 0
-            return None
-        parser = self._choose_dialect(data[0])
-        if parser is None:
-            return None
+            return b""
+        data = (self._start + data).lstrip(dialects.BLANK)
+        dialect = dialects.choose(data, self.ended)
+        self._start = data if dialect is None else b""
+        if dialect is None:
+            self._make_responder = HttpResponder  # for the error, if the rest of the line never comes
+            return b""
+        if dialect is Dialect.UNKNOWN:
+            self.send(dialects.UNKNOWN)
+            self.close_when_flushed()
+            return b""
+        self._speak(dialect)
         if not self.is_encrypted and self.access.requires_tls():
-            self._refuse(Unauthorized(PLAIN_REFUSED))
-            return None
-        if MEMBER not in data[:32] and not self.limiter.admit(self, self.is_local):
+            self._refuse(Unauthorized(PLAIN_REFUSED + (INSTEAD_OF_NC if dialect is Dialect.LINES else "")))
+            return b""
+        is_member = dialect is Dialect.FRAMES and MEMBER in data[:32]
+        if not is_member and not self.limiter.admit(self, self.is_local):
             self._refuse(Overloaded("Too many connections are open here; try again later, or another node."))
-            return None
-        return parser
+            return b""
+        return data
 
     def _check_hello(self, data: bytes) -> None:
         """Start TLS, unless the client announces an oversized ClientHello. OpenSSL would allocate as much memory as is
@@ -236,20 +256,17 @@ class ClientConnection(Connection):
         self.is_encrypted = True
         self.watch()
 
-    def _choose_dialect(self, first: int) -> Parser | None:
+    def _speak(self, dialect: Dialect) -> None:
         limit = self.limits.frame_bytes_max
-        if ord("1") <= first <= ord("9"):
+        if dialect is Dialect.FRAMES:
             self.parser = FrameBuffer(limit)
-        elif first == ord("{"):
+            self._make_responder = Responder
+        elif dialect is Dialect.LINES:
             self.parser = LineBuffer(limit)
             self._make_responder = LineResponder
-        elif ord("A") <= first <= ord("Z"):
+        else:
             self.parser = HttpParser(limit, self.hosts.names)
             self._make_responder = HttpResponder
-        else:
-            self.send(DIALECTS)
-            self.close_when_flushed()
-        return self.parser
 
     # -- requests
 
@@ -259,9 +276,11 @@ class ClientConnection(Connection):
             return
         parser = self.parser
         if parser is None:
-            parser = self._open(data)
-            if parser is None:
+            data = self._open(data)
+            if not data:
                 return
+            parser = self.parser
+            assert parser is not None
         self.arrived_at = self.loop.arrived_at
         piece_bytes = HTTP_PIECE_BYTES if type(parser) is HttpParser else PIECE_BYTES
         self._handle(iter(parser.feed(data)) if len(data) <= piece_bytes else _piecewise(parser, data, piece_bytes))
@@ -291,6 +310,8 @@ class ClientConnection(Connection):
         """
         if self.closed:  # the connection is already closing, and ends when its output has been sent
             return
+        if self._start and (data := self._open(b"")):  # the input has ended inside its first line
+            self.receive(data)
         if self.parser is None or self.has_heartbeats:
             self.end("closed by the other side")
             return
@@ -312,13 +333,13 @@ class ClientConnection(Connection):
                 responder = make_responder(self)
                 pending.append(responder)
                 try:
-                    content = responder.translate(message) if type(responder) is HttpResponder else decode(message)
+                    content = decode(message) if make_responder is Responder else responder.translate(message)
                     if content is not None:
                         if "id" in content:
                             id = encode(content["id"])
                             if len(id) > ID_BYTES_MAX:
                                 raise BadRequest(f"`id` has over {ID_BYTES_MAX} bytes; use a shorter one.")
-                            responder.id = id
+                            responder.added = b'"id":%b' % id
                         request(content, responder)
                 except DdbError as error:
                     responder.fail(error)
@@ -557,7 +578,7 @@ class ClientConnection(Connection):
             return
         if self.closed or (self._blocked and self.stuck_bytes):
             self.end("does not read its replies")
-        elif self.parser is not None and len(self.parser) and not self._paused:
+        elif (self._start or (self.parser is not None and len(self.parser))) and not self._paused:
             self._refuse(BadFrame("The rest of the message did not come in time."))
 
     # -- closing
@@ -623,12 +644,12 @@ def _piecewise(parser: Parser, data: bytes, size: int) -> Iterator[Any]:
 class Responder:
     """Answers one request with a frame."""
 
-    __slots__ = ("begin_by", "connection", "deadline", "deadline_max", "id", "out", "request_bytes", "tally")
+    __slots__ = ("added", "begin_by", "connection", "deadline", "deadline_max", "out", "request_bytes", "tally")
     encoding = staticmethod(as_frame)
 
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
-        self.id: bytes | None = None  # the request's "id", encoded
+        self.added: bytes | None = None  # the encoded fields that are added to the reply: `id` and `ignored`
         self.out: bytes | None = None  # the reply as it is sent; None while the request is unanswered
         # The service sets two time limits. Mind the names: the request's field `deadline` sets `begin_by`, while
         # `self.deadline` comes from the request's field `timeout`.
@@ -650,11 +671,25 @@ class Responder:
         earlier replies."""
         return self.connection.takes_more
 
+    def translate(self, message: Any) -> dict[str, Any] | None:
+        """The request in `message`. Returns None if the service has nothing to do, because it is answered already."""
+        return decode(message)
+
+    def report_ignored(self, names: Sequence[str], operation: Operation) -> None:
+        """Let the reply say that `operation` has ignored the fields `names`."""
+        if names:
+            report = unknown_fields.report(names, operation)
+            self.added = report if self.added is None else b"%b,%b" % (self.added, report)
+
+    def reply_with_help(self, fields: dict[str, Any]) -> None:
+        """Answer a `help` with these fields."""
+        self.reply(encode({"ok": True, **fields}))
+
     def reply(self, body: bytes) -> None:
         """Answer with the encoded JSON object `body`."""
         if self.out is None:
             # `_counted` and `_finish` are inlined for the common case.
-            if body[6] == TRUE and self.id is None:
+            if body[6] == TRUE and self.added is None:
                 self.tally[""] += 1
             else:
                 body = self._counted(body)
@@ -663,9 +698,9 @@ class Responder:
             self.connection.replied(len(out))
 
     def _counted(self, body: bytes) -> bytes:
-        """Count the reply `body` for the metrics, and return it with the `id` of the request."""
+        """Count the reply `body` for the metrics, and return it with the `added` fields."""
         self.tally["" if body[6] == TRUE else decode_trusted(body)["error"]] += 1
-        return body if self.id is None else splice(body, b'"id":%b' % self.id)
+        return body if self.added is None else splice(body, self.added)
 
     def _finish(self, out: bytes) -> None:
         self.out = out
@@ -687,10 +722,36 @@ class Responder:
 
 
 class LineResponder(Responder):
-    """Answers one request with a line."""
+    """Answers one line of JSON or of words with a line of JSON."""
 
-    __slots__ = ()
+    __slots__ = ("_is_words",)
     encoding = staticmethod(as_line)
+
+    def translate(self, message: bytes) -> dict[str, Any]:
+        self._is_words = False
+        if message[0] == BRACE:
+            return decode(message)
+        connection = self.connection
+        if dialects.is_other_protocol(message):
+            connection.finish()
+            raise BadRequest(dialects.OTHER_PROTOCOL)
+        if not dialects.is_words(message):
+            return decode(message)
+        self._is_words = True
+        operations = connection.service.operations
+        request = words.parse(message, operations)
+        # The input has ended, so this is a last line without a line feed. Unlike JSON, words that were cut off can
+        # still be a request: `del user/12` would become `del user/1`.
+        if connection.ended and request["op"] in operations and operations[request["op"]].action is not Action.QUERY:
+            raise BadRequest("The line may have been cut off, so nothing was done. End it with a line feed.")
+        return request
+
+    def reply_with_help(self, fields: dict[str, Any]) -> None:
+        if self._is_words:  # a person has asked, who could not read one long line of JSON
+            self.tally[""] += 1
+            self._finish(as_text(fields).encode())
+        else:
+            super().reply_with_help(fields)
 
     def reply(self, body: bytes) -> None:
         if self.out is None:
@@ -700,12 +761,13 @@ class LineResponder(Responder):
 class HttpResponder(Responder):
     """Answers one HTTP request."""
 
-    __slots__ = ("message", "show")
+    __slots__ = ("_ignored", "_operation", "message", "show")
 
     def __init__(self, connection: ClientConnection) -> None:
         super().__init__(connection)
         self.message: http.Request | None = None
         self.show: Callable[[bytes], http.Response] | None = None  # turns the reply into the response
+        self._ignored: Sequence[str] = ()  # the ignored parameters, and the ignored fields in the body of `POST /rpc`
 
     @property
     def token(self) -> str | None:
@@ -726,11 +788,21 @@ class HttpResponder(Responder):
             self._respond(answer)
             return None
         self.show = answer.show
+        if message.query or message.method != "GET":
+            operation = properties(answer.request.get("op"))
+            self.report_ignored(http_api.check_unused(answer, operation), operation)
         return answer.request
+
+    def report_ignored(self, names: Sequence[str], operation: Operation) -> None:
+        if names:
+            self._ignored = unknown_fields.shortened([*self._ignored, *names])
+            self._operation = operation
 
     def reply(self, body: bytes) -> None:
         if self.out is None:
             body = self._counted(body)
+            if self._ignored:
+                body = splice(body, unknown_fields.report(self._ignored, self._operation))
             assert self.show is not None
             try:
                 response = self.show(body)
@@ -760,6 +832,8 @@ class HttpResponder(Responder):
             origin = "" if self.message is None else self.message.headers.get("origin", "")
             if http_api.host_of(origin) in self.connection.hosts.pages:  # let that page read the response (CORS)
                 response = replace(response, headers=(*response.headers, *http_api.readable_by(origin)))
+            if self._ignored:  # the body may be a bare value or empty, so a header names them too
+                response = replace(response, headers=(*response.headers, http_api.ignored_header(self._ignored)))
             self._finish(http.render(response, self.message) + more)
 
 

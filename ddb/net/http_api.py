@@ -12,7 +12,7 @@ native protocol. The service knows nothing of HTTP.
 - 503 always means that nothing was done, because HTTP clients retry such a request automatically. A write that may have
   been applied gets 504.
 - A write is refused if it has a part that ddb would ignore but that changes its meaning, such as a condition in the
-  query string.
+  query string, or a misspelt parameter. Other unused parameters are named in the header `X-Ddb-Ignored`.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 from ddb.errors import BadRequest, DdbError, Forbidden
 from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpError, NotFound, Request, Response
 from ddb.protocol.foreign_fields import ddb_word
+from ddb.protocol.operations import OPERATIONS, Operation
+from ddb.protocol.unknown_fields import find_near_miss
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')
@@ -104,15 +106,14 @@ Routes = Mapping[str, Mapping[str, Handler]]
 
 def node_routes() -> Routes:
     """The paths of a node."""
-    changes = ("key", "prefix", "from", "to", "limit", "reverse")
     return {
         "/kv": {
-            "GET": operation("scan", *READ_FIELDS, *RANGE_FIELDS, "rev", "reverse", "keys_only", "limit"),
+            "GET": operation("scan", *COMMON_FIELDS, *OPERATIONS["scan"].fields),
             "DELETE": delete_range,
         },
         "/kv/": {"GET": get, "PUT": put, "DELETE": delete},
         "/watch": {"GET": watch},
-        "/history": {"GET": operation("history", *READ_FIELDS, *changes)},
+        "/history": {"GET": operation("history", *COMMON_FIELDS, *OPERATIONS["history"].fields)},
         "/members": {"GET": operation("members")},
         "/trace": {"GET": operation("trace")},
         **_common_routes(),
@@ -214,12 +215,46 @@ def _refuse_ignored(request: Request) -> None:
     names = [name for name in headers.keys() - harmless if name.startswith("if")]
     ignored = [f"The header {name[:60]}" for name in names if ddb_word(name)]
     ignored += [f"`{name}` in the query" for name in request.query if ddb_word(name)]
-    if request.method == "DELETE":  # ddb ignores the body of a DELETE (RFC 9110 §9.3.5), so look for a condition in it
-        names = _FIELD_NAME.findall(request.body[:4096].decode("latin-1"))
-        ignored += [f"`{name}` in the body" for name in names if ddb_word(name)]
+    ignored += [f"`{name}` in the body" for name in _names_in_unused_body(request) if ddb_word(name)]
     if ignored:
         instead = "`if` in the body" if is_rpc else 'the header If-Match: "REV" or If-None-Match: *'
         raise BadRequest(f"{min(ignored)} has no effect here, so nothing was done; for a condition, use {instead}.")
+
+
+def _names_in_unused_body(request: Request) -> list[str]:
+    """The names of the fields in the body of a DELETE, which ddb does not read (RFC 9110 §9.3.5)."""
+    return _FIELD_NAME.findall(request.body[:4096].decode("latin-1")) if request.method == "DELETE" else []
+
+
+def check_unused(native: NativeRequest, operation: Operation) -> list[str]:
+    """Return the parameters that did not become fields of `native`, which is a request for `operation`.
+
+    Raises BadRequest if it is a write, and lacks a field that its sender has misspelt or put in the wrong place.
+    """
+    source, request = native.source, native.request
+    is_rpc = source.path == "/rpc"
+    unused = [name for name in source.query if is_rpc or name not in request or name not in FIELDS]
+    if "key" in source.query and source.path.startswith("/kv/"):  # the key in the path counts
+        unused.append("key")
+    places = {name: f"`{name}` in the query" for name in unused}
+    places |= {name: f"`{name}` in the body" for name in _names_in_unused_body(source)}
+    if "x-ddb-ttl" in source.headers:  # only responses have this header
+        places["ttl"] = "The header X-Ddb-Ttl"
+    if not places:
+        return []
+    if source.method == "PUT" and not source.body:  # `?value=5` must not store the empty string
+        request = {name: value for name, value in request.items() if name != "value"}
+    if found := find_near_miss(places, request, operation):
+        name, meant = found
+        place = "query" if meant in FIELDS and not is_rpc else "body"
+        instead = "the header If-Match" if meant == "if" and not is_rpc else f"`{meant}` in the {place}"
+        raise BadRequest(f"{places[name]} has no effect here, so nothing was done. Did you mean {instead}?")
+    return unused
+
+
+def ignored_header(names: Iterable[str]) -> tuple[str, str]:
+    """The header that lists the ignored `names`. They are percent-encoded, so that none can break out of it."""
+    return "X-Ddb-Ignored", ", ".join(quote(name, safe="") for name in names)
 
 
 def host_of(origin: str) -> str:
@@ -300,7 +335,7 @@ def delete(request: Request) -> NativeRequest:
 
 def delete_range(request: Request) -> NativeRequest:
     """Delete all keys in a range. The operation takes no condition, so the service refuses a request with one."""
-    content = {"op": "delete_range", **_query(request, *RANGE_FIELDS)}
+    content = {"op": "delete_range", **_query(request, *OPERATIONS["delete_range"].fields)}
     if content.get("prefix") == "" and "start" not in content:
         raise BadRequest("The `prefix` is empty, perhaps by mistake. To delete all keys, write `start=`.")
     return _write(request, content, lambda reply, _: Response(200, reply))
@@ -312,7 +347,7 @@ def watch(request: Request) -> NativeRequest:
     The stream starts at the revision `from`. A browser that reconnects sends `Last-Event-ID`, and the stream then
     resumes after that revision.
     """
-    content = {"op": "watch", **_query(request, *COMMON_FIELDS, "key", "prefix", "from")}
+    content = {"op": "watch", **_query(request, *COMMON_FIELDS, *OPERATIONS["watch"].fields)}
     if "key" not in content:
         content.setdefault("prefix", "")
     last = request.headers.get("last-event-id")
@@ -421,10 +456,9 @@ def _flag(text: str, name: str) -> bool:
 
 COMMON_FIELDS: Final = ("timeout", "forward")
 READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
-RANGE_FIELDS: Final = ("prefix", "start", "end")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("key", "prefix", "start", "end", "read"), lambda text, name: text),
     **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "ttl", "timeout", "max_lag"), _number),
-    **dict.fromkeys(("forward", "reverse", "keys_only"), _flag),
+    **dict.fromkeys(("forward", "reverse", "keys_only", "previous"), _flag),
 }
 """For each parameter of a query string, the function that converts its text to the value of the request's field."""

@@ -1,6 +1,9 @@
 """The vocabulary that clients, nodes and the registry share.
 
-Begin with operations.py, which lists what a client may ask for. messages.py has the messages between members, and
-codec.py turns those into bytes. foreign_fields.py spots fields that were meant for another database. waiter.py
-describes how a request waits for its reply.
+Begin with operations.py, which lists what a client may ask for, and fields.py. words.py reads the requests that a
+person types, and help.py explains them. unknown_fields.py decides about a field that an operation does not have, with
+the guesses of spelling.py and foreign_fields.py.
+
+messages.py has the messages between members, and codec.py turns those into bytes. waiter.py describes how a request
+waits for its reply.
 """

@@ -60,7 +60,8 @@ def _is_condition(value: Any) -> bool:
 def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
     """Raise BadRequest if one of the fields `names` of `write` means a condition or a branch, and would be ignored."""
     op = write["op"]
-    own = _LISTS.get(op, ())
+    # A `value` may look like anything. A write that can't take an `if` is refused later, with better advice.
+    own = ("if", "value", *_LISTS.get(op, ()))
     if "created" in write:
         # The client puts back a whole item that a scan returned. Its `rev` and `version` are then not conditions.
         own += ("rev", "version")

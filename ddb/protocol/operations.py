@@ -1,17 +1,23 @@
-"""The operations of the protocol, each declared once with its properties (docs/protocol.md).
+"""The operations of the protocol, each declared once with its properties, its fields and its summary.
 
-The server, the rights and the client all look an operation up here. A node refuses one that is not in `OPERATIONS`,
-and a client never retries an unknown one. CONTRIBUTING.md shows how to add one.
+The server, the rights and the client all look an operation up here. So do the words that a person types (words.py),
+`help` (help.py), the check for typos (unknown_fields.py), and docs/reference.md. A node refuses one that is not in
+`OPERATIONS`, and a client never retries an unknown one. CONTRIBUTING.md shows how to add one.
 """
 
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 HEARTBEAT: Final = b'{"event":"heartbeat"}'
 """A node sends this, byte for byte, to a client that has asked for heartbeats and waits for a reply."""
+
+COMMON_FIELDS: Final = ("id", "timeout", "forward", "deadline", "timeout_max", "after")
+"""Any request may have these fields, besides `op` and those of its operation."""
+SESSION_FIELDS: Final = ("client", "seq")
+"""A write has these fields if it shall be applied exactly once."""
 
 
 class Action(enum.Enum):
@@ -75,17 +81,45 @@ class Operation:
     """A client does not queue the request behind others, because a delay could let a lock expire or stay held."""
     on_full_disk: bool = False
     """The write only removes data or changes rights, so it is accepted when the disks are too full for other writes."""
+    summary: str = ""
+    """What the operation does, in one sentence. `help` does not show an operation without one."""
+    fields: tuple[str, ...] = ()
+    """The operation's own fields. fields.py says what each one means."""
+    required: tuple[str, ...] = ()
+    positional: tuple[str, ...] = ()
+    """In words, the values of these fields follow the operation's name, in this order."""
+    example: str = ""
+    """The words that follow the operation's name in its example."""
+
+    def described(self, summary: str, fields: str = "", example: str = "") -> Operation:
+        """Return this operation with its description. `fields` is a list like "KEY VALUE ttl?". A name in capitals is
+        positional, and a question mark makes a field optional."""
+        marked = {word.rstrip("?").lower(): word for word in fields.split()}
+        return replace(
+            self,
+            summary=summary,
+            fields=tuple(marked),
+            required=tuple(name for name, word in marked.items() if not word.endswith("?")),
+            positional=tuple(name for name, word in marked.items() if word.isupper()),
+            example=example,
+        )
+
+    @property
+    def known_fields(self) -> frozenset[str]:
+        """All fields that a request for this operation may have."""
+        in_session = SESSION_FIELDS if self.action is Action.WRITE else ()
+        return frozenset(("op", *self.fields, *COMMON_FIELDS, *in_session))
 
 
-def _write(who: Who, retry: Retry, ordering: Ordering = Ordering.WRITE, **more: bool) -> Operation:
+def _write(who: Who, retry: Retry, ordering: Ordering = Ordering.WRITE, **more: Any) -> Operation:
     return Operation(Action.WRITE, who, retry, ordering, takes_user=True, **more)
 
 
-def _read(who: Who, **more: bool) -> Operation:
+def _read(who: Who, **more: Any) -> Operation:
     return Operation(Action.QUERY, who, Retry.HARMLESS, Ordering.READ, between_members=True, takes_user=True, **more)
 
 
-def _query(who: Who, retry: Retry = Retry.HARMLESS, ordering: Ordering | None = None, **more: bool) -> Operation:
+def _query(who: Who, retry: Retry = Retry.HARMLESS, ordering: Ordering | None = None, **more: Any) -> Operation:
     return Operation(Action.QUERY, who, retry, ordering, **more)
 
 
@@ -93,58 +127,173 @@ def _administer() -> Operation:
     return Operation(Action.ADMINISTER, Who.ADMINISTRATORS, Retry.NEVER, between_members=True)
 
 
-OPERATIONS: Final = {
-    # keys
-    "put": _write(Who.BY_KEYS, Retry.IN_SESSION),
-    "delete": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True),
-    "incr": _write(Who.BY_KEYS, Retry.IN_SESSION),
-    "batch": _write(Who.BY_KEYS, Retry.IN_SESSION),
-    "txn": _write(Who.BY_KEYS, Retry.IN_SESSION),
-    "delete_range": _write(Who.BY_KEYS, Retry.IDEMPOTENT, Ordering.RANGE_DELETE, on_full_disk=True),
-    "get": _read(Who.BY_KEYS),
-    "scan": _read(Who.BY_KEYS),
-    "count": _read(Who.BY_KEYS),
-    "history": _read(Who.BY_KEYS),
-    "watch": _query(Who.BY_KEYS, Retry.NEVER, takes_user=True),
-    # sessions and leases
-    "session_open": _write(Who.WRITERS, Retry.HARMLESS),
-    "session_close": _write(Who.OWNER, Retry.HARMLESS, on_full_disk=True),
-    "lease_grant": _write(Who.WRITERS, Retry.HARMLESS),
-    "lease_revoke": _write(Who.OWNER, Retry.IDEMPOTENT, on_full_disk=True, urgent=True),
-    "lease_keepalive": _read(Who.OWNER, urgent=True),
-    "lease_list": _read(Who.OWNER),
-    # users
-    "auth": _query(Who.ANYONE, Retry.NEVER, without_leader=True),
-    "authority": _query(Who.USERS),
-    "user_add": _write(Who.ADMINISTRATORS, Retry.IDEMPOTENT),
-    "user_allow": _write(Who.ADMINISTRATORS, Retry.IDEMPOTENT, on_full_disk=True),
-    "user_remove": _write(Who.ADMINISTRATORS, Retry.NEVER, on_full_disk=True),
-    "user_list": _query(Who.ADMINISTRATORS, ordering=Ordering.READ),
-    # the node that is asked
-    "ping": _query(Who.USERS, local=True, between_members=True),
-    "ready": _query(Who.ANYONE, Retry.NEVER),
-    "status": _query(Who.USERS, local=True, takes_user=True, without_leader=True),
-    "metrics": _query(Who.MONITORS, Retry.NEVER, without_leader=True),
-    "log": _query(Who.ADMINISTRATORS, local=True),
-    "snapshot": _query(Who.ADMINISTRATORS, local=True),
-    "backup": _query(Who.ADMINISTRATORS, local=True),
-    # the cluster
-    "peer": _query(Who.ANYONE, Retry.NEVER),  # members show a certificate instead of credentials
-    "members": _query(Who.USERS, between_members=True),
-    "member_remove": _administer(),
-    "member_promote": _administer(),
-    "transfer": _administer(),
-    "secure": _administer(),
-    "upgrade": _administer(),
-    # the live page
-    "trace": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True, takes_user=True),
-    "health": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True),
-    "fault": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True),
+_KEYS: Final = {
+    "put": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Set a key to a value.", "KEY VALUE if? lease? ttl?", 'city "New York"'
+    ),
+    "get": _read(Who.BY_KEYS).described("Read a key.", "KEY rev? read? max_lag?", "city"),
+    "delete": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
+        "Delete a key. In words, `del` does the same.", "KEY if?", "city"
+    ),
+    "incr": _write(Who.BY_KEYS, Retry.IN_SESSION).described("Add to the integer in a key.", "KEY BY? ttl?", "visits 5"),
+    "scan": _read(Who.BY_KEYS).described(
+        "List a range of keys with their values.",
+        "PREFIX? start? end? limit? reverse? keys_only? rev? read? max_lag?",
+        "user/ limit=10",
+    ),
+    "count": _read(Who.BY_KEYS).described(
+        "Count the keys in a range.", "PREFIX? start? end? rev? read? max_lag?", "user/"
+    ),
+    "watch": _query(Who.BY_KEYS, Retry.NEVER, takes_user=True).described(
+        "Send each change from now on, until you hang up.", "PREFIX? key? from?", "user/"
+    ),
+    "history": _read(Who.BY_KEYS).described(
+        "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? read? max_lag?", "city"
+    ),
 }
+_MANY_KEYS: Final = {
+    "batch": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Apply several puts and deletes, all or none.",
+        "OPS",
+        '[{"op":"put","key":"a","value":1},{"op":"delete","key":"b"}]',
+    ),
+    "txn": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Test conditions, and run one of two lists of operations.",
+        "if? then? else?",
+        'if={"key":"a","exists":false} then=[{"op":"put","key":"a","value":1}]',
+    ),
+    "delete_range": _write(Who.BY_KEYS, Retry.IDEMPOTENT, Ordering.RANGE_DELETE, on_full_disk=True).described(
+        "Delete all keys in a range. It needs at least one of its fields.", "prefix? start? end?", "prefix=example/"
+    ),
+}
+_SESSIONS: Final = {
+    "session_open": _write(Who.WRITERS, Retry.HARMLESS).described(
+        "Open a session, in which each write is applied exactly once."
+    ),
+    "session_close": _write(Who.OWNER, Retry.HARMLESS, on_full_disk=True).described("Close a session.", "CLIENT", "11"),
+}
+_LEASES: Final = {
+    "lease_grant": _write(Who.WRITERS, Retry.HARMLESS).described(
+        "Create a lease, whose keys are deleted when it ends.", "TTL", "60"
+    ),
+    "lease_revoke": _write(Who.OWNER, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
+        "End a lease, and delete its keys.", "LEASE", "15"
+    ),
+    "lease_keepalive": _read(Who.OWNER, urgent=True).described("Restart the countdown of a lease.", "LEASE", "15"),
+    "lease_list": _read(Who.OWNER).described("List all leases, or show one.", "LEASE? key? from? limit?"),
+}
+_USERS: Final = {
+    "auth": _query(Who.ANYONE, Retry.NEVER, without_leader=True).described(
+        "Say who you are, for the rest of this connection.", "TOKEN", "YOUR-TOKEN"
+    ),
+    "authority": _query(Who.USERS).described("Show the certificate of the cluster's authority."),
+    "user_add": _write(Who.ADMINISTRATORS, Retry.IDEMPOTENT).described(
+        "Add a user.", "NAME hash allow", 'ada hash=SHA-256-OF-THE-TOKEN allow={"jobs/":"rw"}'
+    ),
+    "user_allow": _write(Who.ADMINISTRATORS, Retry.IDEMPOTENT, on_full_disk=True).described(
+        "Change some of a user's rights.", "NAME allow", 'ada allow={"config/":"r"}'
+    ),
+    "user_remove": _write(Who.ADMINISTRATORS, Retry.NEVER, on_full_disk=True).described(
+        "Remove a user.", "NAME", "ada"
+    ),
+    "user_list": _query(Who.ADMINISTRATORS, ordering=Ordering.READ).described("List the users and their rights."),
+}
+_THIS_NODE: Final = {
+    "help": _query(Who.ANYONE, local=True).described("List the operations, or explain one.", "ABOUT?", "status"),
+    "ping": _query(Who.USERS, local=True, between_members=True).described(
+        "Show the node's name and its clocks.", "heartbeats?"
+    ),
+    "ready": _query(Who.ANYONE, Retry.NEVER).described("Succeed if the node can serve linearizable reads now."),
+    "status": _query(Who.USERS, local=True, takes_user=True, without_leader=True).described(
+        "Show the node's role, its log and its warnings."
+    ),
+    "metrics": _query(Who.MONITORS, Retry.NEVER, without_leader=True).described("Show the metrics for Prometheus."),
+    "log": _query(Who.ADMINISTRATORS, local=True).described(
+        "List entries of the node's replicated log.", "from? limit?", "limit=3"
+    ),
+    "snapshot": _query(Who.ADMINISTRATORS, local=True).described("Bring the snapshot on the node's disk up to date."),
+    "backup": _query(Who.ADMINISTRATORS, local=True).described(
+        "Fetch one chunk of a copy of the node's data.", "copy offset? done?", "copy=7"
+    ),
+}
+_CLUSTER: Final = {
+    "peer": _query(Who.ANYONE, Retry.NEVER),  # only for members, who show a certificate instead of credentials
+    "members": _query(Who.USERS, between_members=True).described("List the members of the cluster."),
+    "member_remove": _administer().described("Remove a member for good.", "NAME", "n9"),
+    "member_promote": _administer().described("Make a learner a voter.", "NAME", "n9"),
+    "transfer": _administer().described("Make another member the leader.", "TO?", "n2"),
+    "secure": _administer().described("Refuse unencrypted connections from now on."),
+    "upgrade": _administer().described("Enable this version's features, and shut out older versions."),
+}
+_LIVE_PAGE: Final = {
+    "trace": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True, takes_user=True).described(
+        "Send the messages and actions of all members, until you hang up.", "rev? after? revs?"
+    ),
+    "health": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
+        "Show a member's latencies, disk and memory over the last hour.", "NAME?"
+    ),
+    "fault": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
+        "Break a node of `ddb up` for 30 seconds.", "NAME DO? isolated?", "n2 isolate"
+    ),
+}
+
+Topics = dict[str, dict[str, Operation]]
+
+TOPICS: Final[Topics] = {
+    "Keys": _KEYS,
+    "Many keys": _MANY_KEYS,
+    "Sessions": _SESSIONS,
+    "Leases": _LEASES,
+    "Users": _USERS,
+    "This node": _THIS_NODE,
+    "Cluster": _CLUSTER,
+    "Live page": _LIVE_PAGE,
+}
+OPERATIONS: Final = {op: operation for topic in TOPICS.values() for op, operation in topic.items()}
 """The operations of a node."""
 
-_OF_THE_REGISTRY: Final = {"nodes": _query(Who.USERS, local=True)}
 _UNKNOWN: Final = Operation(Action.ADMINISTER, Who.ADMINISTRATORS, Retry.NEVER)
+
+
+def _at_registry() -> Operation:
+    """The registry has no users, and checks who may ask by itself (discovery/secured_registry.py)."""
+    return Operation(Action.QUERY, Who.ANYONE, Retry.NEVER)
+
+
+REGISTRY_TOPICS: Final[Topics] = {
+    "Registry": {
+        "nodes": _query(Who.USERS, local=True).described("List the nodes that are registered."),
+        "status": _at_registry().described("Show the registry's cluster and version."),
+        "ping": _at_registry().described("Show the registry's time.", "heartbeats?"),
+        "ready": _at_registry().described("Succeed, as long as the registry runs."),
+        "metrics": OPERATIONS["metrics"],
+        "help": OPERATIONS["help"],
+    },
+    "For nodes": {
+        "register": _at_registry().described(
+            "Add a node to the list, or keep it there.",
+            "ID NAME ADDRESS cluster? former? removed? secured?",
+            "example n9 127.0.0.1:8059",
+        ),
+        "unregister": _at_registry().described("Take a node off the list.", "ID", "example"),
+        "bootstrap": _at_registry().described(
+            "Ask whether a node may found the cluster.", "ID CLUSTER expect?", "example proposed"
+        ),
+    },
+    "Security": {
+        "authority": OPERATIONS["authority"],
+        "invite": _at_registry().described(
+            "Create a join code. Only the registry's Unix socket takes this.", "uses? cluster_of?", "uses=3"
+        ),
+        "join": _at_registry().described(
+            "Exchange a join code for a certificate.",
+            "id secret key hosts",
+            'id=example secret=HEX key=HEX hosts=["10.0.0.2"]',
+        ),
+    },
+}
+REGISTRY_OPERATIONS: Final = {op: operation for topic in REGISTRY_TOPICS.values() for op, operation in topic.items()}
+"""The operations of the registry."""
 
 
 def properties(op: object) -> Operation:
@@ -152,4 +301,4 @@ def properties(op: object) -> Operation:
     may know, gets the most cautious properties: it is never retried."""
     if not isinstance(op, str):
         return _UNKNOWN
-    return OPERATIONS.get(op) or _OF_THE_REGISTRY.get(op, _UNKNOWN)
+    return OPERATIONS.get(op) or REGISTRY_OPERATIONS.get(op, _UNKNOWN)

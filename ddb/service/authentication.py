@@ -172,7 +172,8 @@ class Authentication:
             then(user)
         elif requires_tls:
             raise Unauthorized(
-                'Say first who you are: {"op":"auth","token":…}, or over HTTP `Authorization: Bearer …`.'
+                'Say first who you are: {"op":"auth","token":…}, in words `auth TOKEN`, or over HTTP '
+                "`Authorization: Bearer …`."
             )
         else:
             then(None)

@@ -26,8 +26,10 @@ from ddb.net.http_api import node_routes
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.net.server import Server
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.help import Help
 from ddb.protocol.messages import Call, CallReply
-from ddb.protocol.operations import OPERATIONS, Action, Ordering
+from ddb.protocol.operations import OPERATIONS, TOPICS, Action, Ordering
+from ddb.protocol.unknown_fields import check_unknown
 from ddb.protocol.waiter import Continuation
 from ddb.replica.reads import NOTHING
 from ddb.service.administration import Administration
@@ -48,6 +50,7 @@ from ddb.tracing.traces import Traces
 TIMEOUT_S: Final = 5.0
 TIMEOUT_MAX_S: Final = 3600.0
 READY_S: Final = 1.0
+_QUERY: Final = Action.QUERY  # cached, because looking up an enum member on every request is slow
 
 Request = dict[str, Any]
 
@@ -87,6 +90,8 @@ class NodeService:
         # Counts the replies to each operation. Internal errors start at 0 instead of being absent, because Prometheus
         # can only alert on the increase of a counter that it has seen before.
         self._answered = {op: Tally({"": 0, "internal": 0}) for op in OPERATIONS}
+        self.operations = OPERATIONS
+        self._help = Help(TOPICS)
         self.routes = {**node_routes(), **web.routes("index.html", lambda: server.pages)}
         self.authentication = Authentication(identity, replica, cluster.removals, self._order)
         check_rights = self.authentication.check
@@ -118,6 +123,7 @@ class NodeService:
             "auth": self.authentication.authenticate,
             "authority": _answer(self._administration.authority),
             "user_list": reading.list_users,
+            "help": self._explain,
             "ping": self._ping,
             "ready": self._ready,
             "status": _answer(self.status.status_for),
@@ -138,7 +144,7 @@ class NodeService:
             "health": page.health,
             "fault": page.fault,
         }
-        self._ops = {op: (operation, handlers[op]) for op, operation in OPERATIONS.items()}
+        self._ops = {op: (operation, operation.known_fields, handlers[op]) for op, operation in OPERATIONS.items()}
 
     # --- requests of clients ------------------------------------------------------------------------------------
 
@@ -147,17 +153,20 @@ class NodeService:
         op: Any = request.get("op")
         known = self._ops.get(op) if type(op) is str else None
         if known is None:
-            raise _unknown(op)
-        operation, begin = known
+            raise self._help.unknown(op)
+        operation, fields, begin = known
         responder.tally = self._answered[op]
         if self._is_leaving:
             raise ShuttingDown("This node is leaving; ask another.")
+        # A member's introduction has other fields in each version, and the table does not list them.
+        if not fields.issuperset(request) and op != "peer":
+            responder.report_ignored(check_unknown(request, operation), operation)
         timeout_s = request.get("timeout")
         if timeout_s is None:
             timeout_s = TIMEOUT_S
         elif timeout_s.__class__ not in (int, float) or not 0 < timeout_s <= TIMEOUT_MAX_S:
             raise BadRequest(f"`timeout` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
-        if operation.action is Action.QUERY:
+        if operation.action is _QUERY:
             responder.deadline = self._now() + timeout_s
         else:
             self._limit_time(operation.action, request, responder, timeout_s)
@@ -200,6 +209,11 @@ class NodeService:
         # Later requests on this connection wait: if the watch succeeds, the connection belongs to it.
         responder.connection.await_reply(responder)
         self._order.add(Ordering.READ, partial(self.watchers.watch, user=user), request, responder)
+
+    def _explain(self, request: Request, responder: Responder) -> None:
+        """Handle `help`. A client that has yet to authenticate is also told how to do that."""
+        needs_token = self._has_certificate and self.authentication.lacks_credentials(responder)
+        responder.reply_with_help(self._help.reply(request, needs_token))
 
     def _ping(self, request: Request, responder: Responder) -> None:
         """Reply with this node's name and its clock for deadlines. Start heartbeats if the client asks for them."""
@@ -263,7 +277,7 @@ class NodeService:
 
     def _handler_between_members(self, op: object) -> Begin:
         if type(op) is str and op in self._ops:
-            operation, begin = self._ops[op]
+            operation, _, begin = self._ops[op]
             if operation.between_members:
                 return begin
         raise BadRequest("Members don't ask this of each other.")
@@ -316,9 +330,3 @@ def _timeout_max_s(given: Any) -> float:
     if given.__class__ not in (int, float) or not 0 < given <= TIMEOUT_MAX_S:
         raise BadRequest(f"`timeout_max` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
     return float(given)
-
-
-def _unknown(op: Any) -> BadRequest:
-    if type(op) is not str:
-        return BadRequest('The request needs an `op`, a string like "get".')
-    return BadRequest(f"There is no operation {op[:60]!r}; docs/protocol.md lists them.")

@@ -13,11 +13,11 @@ from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
 from ddb.net.request_order import Begin
 from ddb.protocol.messages import Member
-from ddb.protocol.operations import Retry, properties
+from ddb.protocol.operations import OPERATIONS, Retry, properties
 from ddb.replica.replica_state import ReplicaState
 
 FORWARDED_FIELDS: Final = frozenset(
-    {"op", "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to", "lease", "name"}
+    {"op", *(field for operation in OPERATIONS.values() if operation.between_members for field in operation.fields)}
 )
 """The fields of a request that are forwarded to the leader. Any others that the client sent are dropped."""
 

@@ -27,7 +27,8 @@ A *command* is a JSON array that begins with its name (`?` marks a part that may
 Invariants:
 - A request is checked as a whole before anything is proposed. Whether a command succeeds depends on the data alone.
 - A request is refused if it has a `client`, `seq`, `lease` or `ttl` that would have no effect, so that nobody relies on
-  it. The same goes for a field that looks like a misnamed condition or branch (protocol/foreign_fields.py).
+  it. So is a request with an unknown field in a condition or in a nested operation. The service has checked the
+  request's own unknown fields before (protocol/unknown_fields.py).
 """
 
 from __future__ import annotations
@@ -38,8 +39,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from ddb.errors import BadRequest, TooLarge
-from ddb.protocol.foreign_fields import refuse_foreign
 from ddb.protocol.operations import OPERATIONS
+from ddb.protocol.spelling import suggestion
+from ddb.protocol.unknown_fields import check_unknown
 from ddb.wire import check_own, encode, encode_string, optional
 
 if TYPE_CHECKING:
@@ -93,15 +95,17 @@ ON_RANGES: Final = frozenset({"scan", "count", "delete_range"})
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
 SUBJECTS: Final = ("rev", "version", "value", "exists")
 RANGE_SUBJECTS: Final = ("rev", "count")
-CONDITION_FIELDS: Final = frozenset({"op", "key", "prefix", "start", "end", *SUBJECTS, *RANGE_SUBJECTS})
-OPERATION_FIELDS: Final = frozenset(
-    {"op", "key", "value", "lease", "ttl", "by", "prefix", "start", "end", "limit", "reverse", "keys_only"}
-    | {"if", "client", "seq", "rev"}  # refused later, with a more helpful error than "no such field"
-)
-"""An operation within a batch or txn may have these fields."""
-_COMMON_PART_FIELDS: Final = OPERATION_FIELDS - {"rev"}
-_COMMON_FIELDS: Final = _COMMON_PART_FIELDS | {"id", "timeout", "timeout_max", "deadline", "after", "forward"}
-"""A request with only these fields can skip the search for misnamed conditions and branches (`refuse_foreign`)."""
+_CONDITION_NAMES: Final = (*SUBJECTS, "count", "op", "key", "prefix", "start", "end")
+CONDITION_FIELDS: Final = frozenset(_CONDITION_NAMES)
+NESTED_FIELDS: Final = {
+    op: ("op", *(name for name in OPERATIONS[op].fields if name not in ("if", "rev", "read", "max_lag")))
+    for op in ("put", "delete", "delete_range", "incr", "get", "scan", "count")
+}
+"""The fields of each operation within a batch or txn. It has no condition of its own, and reads what is there now."""
+_NESTED_SETS: Final = {op: frozenset(fields) for op, fields in NESTED_FIELDS.items()}
+OPERATION_FIELDS: Final = frozenset({"if", "client", "seq", "rev"}).union(*NESTED_FIELDS.values())
+"""An operation within a batch or txn may have these fields. The first four are refused with a more helpful error than
+that of an unknown field."""
 
 Prepared = tuple[bytes, "Command"]
 """A checked write in two forms: `(entry, command)`. The entry is the command encoded as JSON, for the log."""
@@ -117,8 +121,6 @@ def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) ->
     prepare_op = _PREPARE.get(op) if type(op) is str else None
     if prepare_op is None:
         raise BadRequest(f"{_shown(op)} is not a write; the writes are {_listed(sorted(WRITES))}.")
-    if not _COMMON_FIELDS.issuperset(request):
-        refuse_foreign(request, request.keys() - _COMMON_FIELDS)
     if op != "put" and not _RESTRICTED_FIELDS.isdisjoint(request):  # a put accepts all of these fields
         _refuse_useless(request)
     prepared = prepare_op(request)
@@ -286,11 +288,12 @@ def _refuse_useless(request: dict[str, Any]) -> None:
             raise BadRequest(refusal)
 
 
-def _refuse_unknown(part: dict[str, Any], known: frozenset[str]) -> None:
+def _refuse_unknown(part: dict[str, Any], known: frozenset[str], suggested: Sequence[str]) -> None:
     """Raise BadRequest if a condition or a nested operation has an unknown field. If a misspelt field were ignored, the
-    request would do something that the client did not mean."""
+    request would do something that the client did not mean. The error names the nearest of the `suggested` fields."""
     if not part.keys() <= known:
-        raise BadRequest(f"There is no field {_shown(min(part.keys() - known))} here.")
+        name = min(part.keys() - known)
+        raise BadRequest(f"There is no field {_shown(name)} here.{suggestion(name, suggested)}")
 
 
 def _once(request: dict[str, Any], prepared: Prepared, level: int) -> Prepared:
@@ -455,16 +458,16 @@ def _operations(
         if prepare_op is None:
             raise BadRequest(
                 f"`{field}`[{number}] must be an object whose `op` is {_listed(sorted(known), 'or')}, "
-                f"not {_shown(operation if op is None else op)}."
+                f"not {_shown(operation if op is None else op)}.{suggestion(op, known) if type(op) is str else ''}"
             )
         try:
             if not _RESTRICTED_FIELDS.isdisjoint(operation):
                 if any(operation.get(name) is not None for name in ("if", "client", "seq")):
                     raise BadRequest("`if`, `client` and `seq` belong to the whole request; use the `if` of a txn.")
                 _refuse_useless(operation)
-            if op not in READS and not _COMMON_PART_FIELDS.issuperset(operation):
-                refuse_foreign(operation, operation.keys() - _COMMON_PART_FIELDS)
-            _refuse_unknown(operation, OPERATION_FIELDS)
+            if not _NESTED_SETS[operation["op"]].issuperset(operation):
+                check_unknown(operation, OPERATIONS[operation["op"]])
+                _refuse_unknown(operation, OPERATION_FIELDS, NESTED_FIELDS[operation["op"]])
             entry, command = prepare_op(operation)
         except BadRequest as error:
             raise BadRequest(f"`{field}`[{number}]: {error.message}") from None
@@ -498,7 +501,7 @@ def _conditions(request: dict[str, Any], own_key: str | None) -> list[dict[str, 
 def _condition(condition: Any, own_key: str | None) -> dict[str, Any]:
     if type(condition) is not dict:
         raise BadRequest(f'A condition is an object like {{"key":"a","rev":12}}, not {_shown(condition)}.')
-    _refuse_unknown(condition, CONDITION_FIELDS)
+    _refuse_unknown(condition, CONDITION_FIELDS, _CONDITION_NAMES)
     subjects: tuple[str, ...] = SUBJECTS
     if any(condition.get(name) is not None for name in ("prefix", "start", "end")):
         if condition.get("key") is not None:

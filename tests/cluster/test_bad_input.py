@@ -254,7 +254,7 @@ def test_after_all_of_this_the_node_serves(node: NodeServer) -> None:
         (b"GET /kv/ HTTP/1.1\r\nHost: localhost\r\n\r\n", 400),
         (b"GET /kv/%ff HTTP/1.1\r\nHost: localhost\r\n\r\n", 400),
         (b"GET /../../etc/passwd HTTP/1.1\r\nHost: localhost\r\n\r\n", 404),
-        (b"OK\n\n", 400),
+        (b"OK HTTP/1.1\n\n", 400),
     ],
 )
 def test_a_bad_http_request_gets_its_status_and_a_sentence(node: NodeServer, stream: bytes, status: int) -> None:

@@ -31,7 +31,7 @@ from tests.support.harness import Cluster, NodeServer, Server
 from tests.support.operations import Given, Place, Reply, Row, table
 from tests.support.proving import few, size
 from tests.support.small_disks import Disk
-from tests.support.talk import Talk, line
+from tests.support.talk import Talk, line, words
 
 READS = ("get", "scan", "count", "history")
 _prefixes = count(1)
@@ -56,12 +56,19 @@ def fits(said: Any, wanted: Any, strictly: bool = True) -> bool:
 def by_frames(node: Server, row: Row) -> None:
     with Talk(node.address) as talk:
         said = talk.ask(op=row.op, **row.fields)
-    assert fits(said, row.reply), said
+    assert fits(said, row.reply) and "ignored" not in said, said
 
 
 def by_lines(node: Server, row: Row) -> None:
     with Talk(node.address) as talk:
         said = json.loads(talk.send(line({"op": row.op, **row.fields})).line())
+    assert fits(said, row.reply), said
+
+
+def by_words(node: Server, row: Row) -> None:
+    request = {"op": row.op, **row.fields}
+    with Talk(node.address) as talk:
+        said = json.loads(talk.send(line(request) if row.op == "help" else words(request)).line())  # help gives text
     assert fits(said, row.reply), said
 
 
@@ -97,10 +104,10 @@ def requested(node: Server, place: Place) -> tuple[int, Any]:
 
 
 def by_command(node: Server, row: Row) -> None:
-    words = row.command or []
+    arguments = row.command or []
     output = io.StringIO()
     with contextlib.redirect_stdout(output), contextlib.redirect_stderr(io.StringIO()) as complaint:
-        code = main.guarded(lambda: main.run(["--server", node.address, "--json", *words]))
+        code = main.guarded(lambda: main.run(["--server", node.address, "--json", *arguments]))
     if "error" in row.reply:
         assert code != 0 and complaint.getvalue()
     else:
@@ -130,6 +137,7 @@ def _plain(result: Any) -> Any:
 DIALECTS: dict[str, tuple[Callable[[Server, Row], None], str]] = {
     "frames": (by_frames, "op"),
     "lines": (by_lines, "op"),
+    "words": (by_words, "op"),
     "rpc": (by_rpc, "op"),
     "HTTP": (by_place, "place"),
     "command line": (by_command, "command"),
@@ -321,6 +329,7 @@ def registry_table(node: Reply) -> list[Row]:
         Row("ping", {}, {"node": "registry"}),
         Row("ready", {}, {"ok": True}, place=Place("GET", "/readyz")),
         Row("authority", {}, {"error": "bad_request"}, 400),
+        Row("help", {"about": "nodes"}, {"operations": [{"op": "nodes"}]}),
         Row("join", {}, {"error": "bad_request"}, 400),
         Row("invite", {}, {"error": "forbidden"}, 403),
     ]
@@ -329,7 +338,7 @@ def registry_table(node: Reply) -> list[Row]:
 def test_every_operation_of_the_registry_answers_as_its_table_says(stages: Stages) -> None:
     registry = stages.cluster.registry
     assert registry is not None
-    for dialect in ("frames", "lines", "rpc", "HTTP"):
+    for dialect in ("frames", "lines", "words", "rpc", "HTTP"):
         for row in registry_table(stages.node("leader").status()):
             ask_in(dialect, registry, row)
 

@@ -22,9 +22,9 @@ from tests.support import processes
 from tests.support.harness import Cluster, Server
 from tests.support.operations import Given, table
 from tests.support.proving import few
-from tests.support.talk import Talk, http, line
+from tests.support.talk import Talk, http, line, words
 
-FOR_ALL = {"auth", "ready", "peer"}
+FOR_ALL = {"auth", "help", "ready", "peer"}
 FOR_USERS = {
     "authority", "ping", "status", "members", "session_close", "lease_keepalive", "lease_list", "lease_revoke",
 }  # fmt: skip
@@ -68,13 +68,18 @@ def by_lines(talk: Talk, token: str, request: dict[str, Any]) -> Any:
     return json.loads(talk.send(line(request)).line())
 
 
+def by_words(talk: Talk, token: str, request: dict[str, Any]) -> Any:
+    is_special = request["op"] in ("help", "peer")  # one answers with text, and the other has no fields in words
+    return json.loads(talk.send(line(request) if is_special else words(request)).line())
+
+
 def by_http(talk: Talk, token: str, request: dict[str, Any]) -> Any:
     headers = {"authorization": f"Bearer {token}"} if token else {}
     return talk.send(http("POST", "/rpc", json.dumps(request).encode(), **headers)).response("POST").json
 
 
 Ask = Callable[[Talk, str, dict[str, Any]], Any]
-DIALECTS: dict[str, Ask] = {"frames": by_frames, "lines": by_lines, "HTTP": by_http}
+DIALECTS: dict[str, Ask] = {"frames": by_frames, "lines": by_lines, "words": by_words, "HTTP": by_http}
 
 
 def connect(cluster: Cluster, node: Server, ask: Ask, user: str) -> Talk:

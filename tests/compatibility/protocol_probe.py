@@ -16,7 +16,7 @@ Request = dict[str, Any]
 UNKNOWN = ("There is no operation", "is not available in this version", "`op` must be one of")
 PARAMETERS = (
     "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to",
-    "read", "max_lag", "timeout", "forward", "client", "seq", "lease", "ttl",
+    "read", "max_lag", "timeout", "forward", "client", "seq", "lease", "ttl", "previous",
 )  # fmt: skip
 COMMON_ROUTES = ("GET /", "GET /status", "GET /healthz", "GET /readyz", "GET /metrics", "POST /rpc", "OPTIONS /rpc")
 NODE_ROUTES = (
@@ -54,6 +54,8 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "lease_revoke", "lease": lease},
         *({"op": op} for op in ("ping", "ready", "status", "members", "snapshot", "metrics", "upgrade", "trace")),
         {"op": "ping", "heartbeats": True},
+        {"op": "help", "about": "get"},
+        {"op": "count", "prefx": "a"},  # its reply has `ignored` and `hint`
         {"op": "log", "from": 1, "limit": 10_000},
         {"op": "user_add", "name": "ada", "hash": hash_token("ada"), "allow": {"a": "r"}},
         {"op": "user_allow", "name": "ada", "allow": {"b": "r"}},
@@ -74,6 +76,7 @@ def registry_requests(unused: str) -> list[Request]:
         {"op": "bootstrap", "id": "probe", "cluster": "proposed"},
         {"op": "unregister", "id": "probe"},
         *({"op": op} for op in ("nodes", "status", "ping", "ready", "metrics", "invite")),
+        {"op": "help", "about": "unregister"},
     ]
 
 
@@ -131,7 +134,7 @@ def _of_parameters(address: str, route: str) -> Iterator[str]:
 
     def outcome(query: str) -> object:
         response = _response(address, route + query)
-        if b"in the query has no effect" in response.body:  # refused as a misnamed condition
+        if b"in the query has no effect" in response.body:  # refused as a misnamed condition, or as a typo
             return without
         listed = response.json if route in ("GET /kv", "GET /history") else {}
         found = listed.get("items", listed.get("changes", ()))

@@ -113,7 +113,7 @@ def test_a_reply_has_no_id_where_the_request_had_none() -> None:
 # --- dialects
 
 
-@pytest.mark.parametrize("first", [b"0", b"a", b" ", b"\n", b"\x00", b"\xff", b"[", b'"', b"-", b"\x16\x03\x01"])
+@pytest.mark.parametrize("first", [b"0", b" ?", b"\n\x16", b"\x00", b"\xff", b"[", b'"', b"-", b"\x16\x03\x01"])
 def test_any_other_first_byte_gets_one_line_that_names_the_dialects(first: bytes) -> None:
     with running() as server:
         said = talk(server, first + b"whatever\n" * 100)
@@ -233,7 +233,8 @@ def shared_server() -> Any:
 @pytest.mark.parametrize(
     ("sent", "expected"),
     [
-        (b"hello\n", b"This port speaks frames"),
+        (b"?\n", b"This port speaks frames"),
+        (b"PING", b"bad_request"),
         (b"1x\n", b"bad_frame"),
         (frames(ECHO), b'"value":1'),
         (b'{"op":"echo","value":1}', b'"value":1'),

@@ -94,7 +94,11 @@ def test_a_handler_that_takes_the_user_gets_it_at_the_leader_and_need_not_check_
         add_user(three, "ada", {"": "admin"})
         monkeypatch.setitem(OPERATIONS, "whoami", operation)
         for node in three.cluster.running:
-            node.service._ops["whoami"] = operation, node.service._forwarding.at_leader(tell_user)
+            node.service._ops["whoami"] = (
+                operation,
+                operation.known_fields,
+                node.service._forwarding.at_leader(tell_user),
+            )
             node.service._answered["whoami"] = node.service._answered["ping"]
         for name in (three.leader, three.followers[0]):
             of_bob, of_ada = (Talk(three, name, token).ask(op="whoami") for token in ("bob", "ada"))

@@ -561,7 +561,10 @@ def test_a_misspelt_field_within_a_request_is_refused(db: Database) -> None:
     assert 'no field "kye"' in error_of({**put, "if": {"kye": "a", "exists": False}})
     for name in ("ops", "then", "else"):
         request = {"op": "batch" if name == "ops" else "txn", name: [put, {**put, "laese": 7}]}
-        assert error_of(request) == f'`{name}`[1]: There is no field "laese" here.'
+        assert (
+            error_of(request)
+            == f"`{name}`[1]: This put has no field `laese`, so nothing was done. Did you mean `lease`?"
+        )
 
 
 @pytest.mark.parametrize(

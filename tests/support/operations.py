@@ -141,6 +141,7 @@ def table(g: Given) -> list[Row]:
             ["lease", "revoke", str(g.ending_lease)], lambda c: c.lease_revoke(g.ending_lease)),
         Row("session_open", {}, {"client": int}),
         Row("session_close", {"client": g.ending_session}, {"closed": 1}),
+        Row("help", {"about": "put"}, {"operations": [{"op": "put", "example": {"op": "put"}}]}),
         Row("ping", {}, {"node": str}, 200, None, None, lambda c: c.ping()),
         Row("ready", {}, {"ok": True}, 200, Place("GET", "/readyz")),
         Row("status", {}, {"leader": {"name": str, "address": str}}, 200, Place("GET", "/status"), ["status"],

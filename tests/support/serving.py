@@ -18,6 +18,7 @@ from ddb.net.http_api import Routes, node_routes
 from ddb.net.limits import Limits
 from ddb.net.loop import Loop
 from ddb.net.server import Server
+from ddb.protocol.operations import OPERATIONS
 
 TIMEOUT_S = 10.0
 
@@ -27,6 +28,7 @@ class Echo:
 
     def __init__(self, routes: Routes | None = None) -> None:
         self.routes = node_routes() if routes is None else routes
+        self.operations = OPERATIONS
         self.held: list[tuple[dict[str, Any], Responder]] = []
         self.most_held = 0
         self.other: Callable[[dict[str, Any], Responder], None] | None = None

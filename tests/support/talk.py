@@ -26,6 +26,12 @@ def line(content: Any) -> bytes:
     return (content if isinstance(content, bytes) else json.dumps(content).encode()) + b"\n"
 
 
+def words(request: dict[str, Any]) -> bytes:
+    """`request` as a line of words, in which each field has its name."""
+    fields = [f"{name}={json.dumps(value)}" for name, value in request.items() if name != "op"]
+    return " ".join([request["op"], *fields]).encode() + b"\n"
+
+
 def http(method: str, target: str, body: bytes = b"", **headers: str) -> bytes:
     """An HTTP/1.1 request with a Host, a Content-Length where it has a body, and `headers` (`if_match` →
     `if-match`)."""

@@ -14,36 +14,14 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from ddb.protocol.foreign_fields import ddb_word
-from ddb.state.commands import CONDITION_FIELDS, OPERATION_FIELDS
+from ddb.protocol.operations import OPERATIONS, SESSION_FIELDS
+from ddb.protocol.spelling import near_miss, suggestion
+from ddb.state.commands import CONDITION_FIELDS, NESTED_FIELDS, OPERATION_FIELDS, SUBJECTS
 from ddb.tools.cli.console import UsageError, parse_json, printable_json
 
 BRANCHES: Final = ("then", "else")
-TRANSACTION: Final = ("if", *BRANCHES)
-ANY_REQUEST: Final = ("op", "id", "timeout", "forward", "client", "seq")
-RANGE: Final = ("prefix", "start", "end")
-OPERATIONS: Final = {
-    "put": ("op", "key", "value", "lease", "ttl"),
-    "delete": ("op", "key"),
-    "delete_range": ("op", *RANGE),
-    "incr": ("op", "key", "by", "ttl"),
-    "get": ("op", "key"),
-    "scan": ("op", *RANGE, "limit", "reverse", "keys_only"),
-    "count": ("op", *RANGE),
-}
-
-SYNONYMS: Final = {
-    "then": ("ops", "operations", "do"),
-    "op": ("verb", "result", "type", "action", "operation", "operator"),
-    "rev": ("revision", "modrevision", "mod", "index", "modifyindex", "previndex", "cas"),
-    "exists": ("exist", "prevexist", "prevexists", "createrevision", "absent"),
-    "end": ("rangeend",),
-    "lease": ("session",),
-    "ttl": ("ttls", "ex", "expire", "expires", "expiresin", "expiry"),
-    "by": ("amount", "delta"),
-}
-"""For each of our fields, the names that users may try instead, in lower case and without underscores. They are used
-for "Did you mean …?". `ddb_word` knows more names for `if`, `then` and `else`."""
-CONDITIONAL: Final = ("if", "rev", "version", "value", "prevvalue", "exists")
+TRANSACTION: Final = OPERATIONS["txn"].fields
+ANY_REQUEST: Final = ("op", "id", "timeout", "forward", *SESSION_FIELDS)
 
 
 class _Fields(tuple[tuple[str, Any], ...]):
@@ -76,8 +54,8 @@ def _check_transaction(transaction: _Fields) -> None:
 def _check_operation(operation: _Fields, place: str) -> None:
     op = str(dict(operation).get("op"))
     absent = [name for name, value in operation if value is None and name in OPERATION_FIELDS]
-    if op in OPERATIONS:
-        _check(operation, f"The {op} {place}", OPERATIONS[op], unlisted=absent)
+    if op in NESTED_FIELDS:
+        _check(operation, f"The {op} {place}", NESTED_FIELDS[op], unlisted=absent)
     else:  # an unknown operation is left to the server, whose error lists the valid ones
         _check(operation, f"The operation {place}", sorted(OPERATION_FIELDS))
 
@@ -96,15 +74,7 @@ def _check(fields: _Fields, what: str, known: Sequence[str], unlisted: Sequence[
 
 
 def _advice(name: str, known: Sequence[str]) -> str:
-    word = name.lower().replace("_", "").replace("-", "").strip()
-    word = next((ours for ours, theirs in SYNONYMS.items() if word in theirs), word)
-    if word not in known and word not in CONDITIONAL:
-        word = ddb_word(name) or word
-    if word in known:
-        return f"Did you mean `{word}`?"
-    if word in CONDITIONAL:
+    meant = near_miss(name, known)
+    if meant is None and "if" not in known and (ddb_word(name) == "if" or near_miss(name, SUBJECTS)):
         return 'A condition belongs in the `if` of the transaction, like {"if":[{"key":"a","rev":12}],"then":[…]}.'
-    import difflib  # imported here because it is slow to load, and needed only after a typo
-
-    close = difflib.get_close_matches(word, known, 1, 0.5)
-    return f"Did you mean `{close[0]}`?" if close else f"Valid fields: {', '.join(f'`{one}`' for one in known)}."
+    return suggestion(name, known).strip() or f"Valid fields: {', '.join(f'`{one}`' for one in known)}."

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb.client.generated.client import Client
-from ddb.state.commands import OPERATION_FIELDS
+from ddb.state.commands import NESTED_FIELDS, OPERATION_FIELDS
 from ddb.tools.cli import main, txn_fields
 
 PUT = '{"op":"put","key":"owner","value":"bob"}'
@@ -49,9 +49,9 @@ def test_a_field_without_effect_is_refused(
 def test_every_field_of_the_protocol_passes_and_values_are_not_looked_into(
     client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    then = [{"op": op, **dict.fromkeys(OPERATION_FIELDS - {"op"})} for op in txn_fields.OPERATIONS]
+    then = [{"op": op, **dict.fromkeys(OPERATION_FIELDS - {"op"})} for op in NESTED_FIELDS]
     assert txn_fields.request_in(json.dumps({"then": then}))["then"] == then
-    assert OPERATION_FIELDS - set().union(*txn_fields.OPERATIONS.values()) == {"if", "client", "seq", "rev"}
+    assert OPERATION_FIELDS - set().union(*NESTED_FIELDS.values()) == {"if", "client", "seq", "rev"}
     value = {"If": [{"compare": 10**30}]}
     put = {"op": "put", "key": "a", "value": value}
     request = {"op": "txn", "id": 1, "timeout": 9, "if": {"key": "a", "op": "!=", "value": value}, "then": [put]}

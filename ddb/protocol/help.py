@@ -1,0 +1,115 @@
+"""The operation `help`: the table of operations as JSON for programs, and as text for a person at `nc`.
+
+Help is the same in every cluster of one version, so it reveals nothing, and anybody may ask for it. Each example is
+declared in words, and the parser of words turns it into JSON. So the two forms always agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any, Final
+
+from ddb import wire
+from ddb.errors import BadRequest
+from ddb.protocol import words
+from ddb.protocol.fields import meaning
+from ddb.protocol.operations import COMMON_FIELDS, SESSION_FIELDS, Topics
+from ddb.protocol.spelling import suggestion
+
+INTRODUCTION: Final = "Send one request on each line, in words or in JSON. Give more fields as name=value."
+SECURED: Final = "This cluster is secured. Begin with `auth TOKEN`, with the token from your credentials file."
+
+Entry = dict[str, Any]
+
+
+class Help:
+    """Explains the operations of one kind of server."""
+
+    def __init__(self, topics: Topics) -> None:
+        self._topics = topics
+        self._operations = {op: one for topic in topics.values() for op, one in topic.items() if one.summary}
+
+    @cached_property
+    def entries(self) -> dict[str, Entry]:
+        """The description of each operation, as the reply to `help` has it."""
+        return {op: self._entry(op, name) for name, topic in self._topics.items() for op in topic if topic[op].summary}
+
+    def _entry(self, op: str, topic: str) -> Entry:
+        operation = self._operations[op]
+        example = f"{op} {operation.example}".strip()
+        return {
+            "op": op,
+            "topic": topic,
+            "summary": operation.summary,
+            "usage": words.usage(op, operation),
+            "fields": _fields(op, operation.fields, operation.required),
+            "words": example,
+            "example": words.parse(example.encode(), self._operations),
+        }
+
+    def reply(self, request: dict[str, Any], needs_token: bool = False) -> dict[str, Any]:
+        """The fields of the reply to the `help` in `request`. Raises BadRequest if it is about no known operation."""
+        about = request.get("about")
+        if about is None:
+            entries = list(self.entries.values())
+        elif type(about) is not str:
+            raise BadRequest('`about` is the name of an operation, like "status".')
+        elif (op := words.ALIASES.get(about, about)) in self.entries:
+            entries = [self.entries[op]]
+        else:
+            raise self.unknown(about)
+        known = set[str]().union(*[self._operations[entry["op"]].known_fields for entry in entries])
+        common = _fields("", [name for name in (*COMMON_FIELDS, *SESSION_FIELDS) if name in known])
+        return {"operations": entries, "common": common, **({"hint": SECURED} if needs_token else {})}
+
+    def suggestion(self, op: str) -> str:
+        """A sentence that names the operation nearest to the unknown `op`, or "" if none is near."""
+        return suggestion(op, self._operations)
+
+    def unknown(self, op: object) -> BadRequest:
+        """The error for a request whose `op` is not known."""
+        if type(op) is not str:
+            return BadRequest('The request needs an `op`, a string like "get". {"op":"help"} lists the operations.')
+        case = " Operations are in lower case." if op != op.lower() else ""
+        return BadRequest(f"There is no operation {op[:60]!r}.{self.suggestion(op)}{case} `help` lists them all.")
+
+
+def as_text(reply: dict[str, Any]) -> str:
+    """The reply to `help`, for a person to read."""
+    entries = reply["operations"]
+    lines = _explanation(entries[0]) if len(entries) == 1 else _overview(entries)
+    if "hint" in reply:
+        lines += ["", reply["hint"]]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _overview(entries: list[Entry]) -> list[str]:
+    """Show the operations of the first topic with their examples. Only name the others, so that all fits on a
+    screen."""
+    first, *others = dict.fromkeys(entry["topic"] for entry in entries)
+    lines = [INTRODUCTION, ""]
+    for entry in entries:
+        if entry["topic"] == first:
+            lines += [f"  {entry['usage']:<16}{entry['summary']}", f"  {'':<16}{_example(entry)}"]
+    lines.append("")
+    for topic in others:
+        lines.append(f"  {topic + ':':<16}{' '.join(entry['op'] for entry in entries if entry['topic'] == topic)}")
+    return [*lines, "", f"`help {entries[0]['op']}` shows the fields of an operation, and an example."]
+
+
+def _explanation(entry: Entry) -> list[str]:
+    lines = [entry["usage"], entry["summary"], ""]
+    for field in entry["fields"]:
+        lines.append(f"  {field['name']:<12}{field['meaning']}")
+    if entry["fields"]:
+        lines.append("")
+    return [*lines, "For example, in words and in JSON:", f"  {entry['words']}", f"  {_example(entry)}"]
+
+
+def _example(entry: Entry) -> str:
+    return wire.encode(entry["example"]).decode()
+
+
+def _fields(op: str, names: Iterable[str], required: tuple[str, ...] = ()) -> list[dict[str, Any]]:
+    return [{"name": name, "required": name in required, "meaning": meaning(op, name)} for name in names]

@@ -1,0 +1,110 @@
+"""Guesses which of ddb's names somebody meant by a wrong one.
+
+There are two degrees of certainty. `near_miss` is sure enough to refuse a write, so it must let unrelated names such as
+`ts` or `tag` pass. `nearest` only feeds "Did you mean …?", so it may guess more freely.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from functools import lru_cache
+from typing import Final
+
+from ddb.protocol.foreign_fields import NAME_MAX, ddb_word
+
+_SYNONYMS: Final = {
+    "by": "amount delta step increment incr inc add incrby value count n",
+    "ttl": "ex px exp expire expires expiry expiration expirein expiresin expireat expiresat expireafter "
+    "expirationttl timetolive lifetime maxage",
+    "lease": "leaseid",
+    "value": "val",
+    "prefix": "key keyprefix startswith beginswith pfx prfx",
+    "start": "key startkey rangestart from fromkey begin first min",
+    "end": "endkey rangeend to tokey stop until before last max",
+    "to": "name node member target",
+    "rev": "revision modrevision mod index modifyindex previndex cas",
+    "exists": "prevexist prevexists createrevision absent",
+    "then": "ops operations do",
+    "op": "verb result type action operation operator",
+}
+"""For each of ddb's fields, the names that people try in its place, in lower case and without punctuation."""
+
+_LOOSE_SYNONYMS: Final = {
+    "lease": "session",
+    "put": "set write insert update",
+    "get": "read",
+    "delete": "del rm remove",
+    "scan": "ls list keys range",
+    "incr": "increment incrby decr",
+    "watch": "subscribe",
+    "status": "info stats",
+}
+"""More names for fields and operations. They are good for a suggestion, but no reason to refuse a write."""
+
+# These words are one letter away from `end`, `seq` or `ttl`, but they are hardly ever typos.
+_UNRELATED: Final = frozenset({"env", "send", "req", "sec", "set", "tel"})
+_NO_LETTER: Final = re.compile(r"[\W_]+")
+_UNIT: Final = re.compile(r"(in)?(m?s|m?secs?|(milli)?seconds?|millis|mins?|minutes|hours|days)$")
+
+
+def near_miss(name: str, fields: Collection[str]) -> str | None:
+    """The one of `fields` that `name` almost certainly stands for, if any.
+
+    Letter case and punctuation don't count. `name` may have a unit (`ttl_ms`), be a synonym (`amount` for `by`), or
+    have one typo (`ned` for `end`).
+    """
+    return _near_miss(name, tuple(fields)) if len(name) <= NAME_MAX else None
+
+
+# The guesses are cached, because a program that sends an unknown field sends it with every request.
+@lru_cache(1024)
+def _near_miss(name: str, fields: tuple[str, ...]) -> str | None:
+    word = _plain(name)
+    if word in _UNRELATED:
+        return None
+    forms = (word, _UNIT.sub("", word))
+    for field in fields:
+        if any(form == field.replace("_", "") or form in _SYNONYMS.get(field, "").split() for form in forms):
+            return field
+    return next((field for field in fields if any(_is_typo(form, field.replace("_", "")) for form in forms)), None)
+
+
+def nearest(name: str, known: Collection[str]) -> str | None:
+    """The one of the `known` fields or operations that is most like `name`, or None if none is much like it."""
+    return _nearest(name, tuple(known)) if len(name) <= NAME_MAX else None
+
+
+@lru_cache(1024)
+def _nearest(name: str, known: tuple[str, ...]) -> str | None:
+    word = _plain(name)
+    synonym = next((ours for ours in known if word in _LOOSE_SYNONYMS.get(ours, "").split()), None)
+    for guess in (synonym, near_miss(name, known), ddb_word(name)):
+        if guess is not None and guess in known:
+            return guess
+    import difflib  # imported here because it is slow to load, and needed only after a typo
+
+    return next(iter(difflib.get_close_matches(word, known, 1, 0.7)), None)
+
+
+def suggestion(name: str, known: Collection[str]) -> str:
+    """The sentence " Did you mean `…`?" with the nearest of the `known` names, or "" if none is near."""
+    meant = nearest(name, known)
+    return "" if meant is None else f" Did you mean `{meant}`?"
+
+
+def _plain(name: str) -> str:
+    return _NO_LETTER.sub("", name).lower()
+
+
+def _is_typo(word: str, right: str) -> bool:
+    """Whether `word` is `right` with one letter added, dropped or replaced, or with two neighbours swapped."""
+    if abs(len(word) - len(right)) > 1:
+        return False
+    # Too many names are one letter away from `by` or `if`. So count only swapped and doubled letters there.
+    if len(right) <= 2:
+        return set(word) == set(right)
+    while word and right and word[0] == right[0]:
+        word, right = word[1:], right[1:]
+    is_swapped = word[:2] == right[1::-1] and word[2:] == right[2:]
+    return is_swapped or word[1:] in (right, right[1:]) or word == right[1:]

@@ -1,0 +1,92 @@
+"""A near miss refuses a write, and every other unknown field is only reported."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ddb.errors import BadRequest
+from ddb.protocol.operations import OPERATIONS
+from ddb.protocol.unknown_fields import UNKNOWN_MAX, check_unknown
+from ddb.state.commands import prepare
+
+PUT = {"op": "put", "key": "a", "value": 1}
+INCR = {"op": "incr", "key": "a"}
+RANGE = {"op": "delete_range", "start": "a"}
+
+
+def ignored(request: dict[str, Any]) -> list[str]:
+    return check_unknown(request, OPERATIONS[request["op"]])
+
+
+@pytest.mark.parametrize(
+    ("write", "meant", "names"),
+    [
+        (
+            PUT,
+            "ttl",
+            "TTL ttl_s ttl_ms ttlSeconds ttl-in-seconds tll tl ex EX expire expires_in expire_ms time_to_live",
+        ),
+        (PUT, "lease", "Lease leas laese lease_id leaseID"),
+        (PUT, "if", "iif"),
+        (PUT, "client", "Client clinet"),
+        ({"op": "put", "key": "a"}, "value", "val vaule values"),
+        (INCR, "by", "amount delta step value BY yb byy"),
+        (RANGE, "end", "ned edn en emd End range_end endKey to stop"),
+        (RANGE, "prefix", "prefx perfix key_prefix"),
+        ({"op": "delete_range", "prefix": "a"}, "start", "strat from key"),
+        ({"op": "lease_grant"}, "ttl", "ttl_s"),
+        ({"op": "transfer"}, "to", "name To"),
+    ],
+)
+def test_a_near_miss_of_an_absent_field_refuses_a_write(write: dict[str, Any], meant: str, names: str) -> None:
+    for name in names.split():
+        with pytest.raises(BadRequest, match=f"`{name}`, so nothing was done. Did you mean `{meant}`"):
+            ignored({**write, name: 5})
+        assert ignored({**write, name: 5, meant: 5}) == [name]
+        assert ignored({**write, name: None}) == []
+
+
+@pytest.mark.parametrize(
+    "write", [PUT, INCR, RANGE, {"op": "txn"}, {"op": "delete", "key": "a"}], ids=lambda w: w["op"]
+)
+def test_unrelated_names_pass(write: dict[str, Any]) -> None:
+    names = "ts tag tags ip in is my db env req sec url user time type note trace_id client_id session leader _ s 🐬"
+    assert ignored({**write, **dict.fromkeys(names.split(), 5)}) == names.split()
+
+
+def test_a_read_is_never_refused() -> None:
+    assert ignored({"op": "scan", "prefx": "a", "if": {"rev": 1}}) == ["prefx", "if"]
+
+
+def test_a_field_of_another_operation_is_ignored() -> None:
+    assert ignored({**PUT, "prefix": "a"}) == ["prefix"]
+
+
+def test_nothing_is_reported_of_a_whole_item_or_of_what_the_clients_add() -> None:
+    item = {"ok": True, "found": True, "rev": 3, "created": 2, "version": 2, "ttl": 1.5, "leader": "a:1", "lag": 0.1}
+    added = {"id": 1, "timeout": 1, "timeout_max": 2, "deadline": 3, "after": [1, 1], "forward": False, "if": []}
+    assert ignored({**PUT, **item, **added, "client": 1, "seq": 2}) == []
+
+
+def test_a_write_with_too_many_unknown_fields_is_not_searched_for_typos() -> None:
+    with pytest.raises(BadRequest, match="unknown fields"):
+        ignored({**PUT, **{f"field {n}": n for n in range(UNKNOWN_MAX + 1)}})
+
+
+@pytest.mark.parametrize(
+    ("write", "meant"),
+    [
+        ({"op": "batch", "ops": [{**PUT, "ttl_s": 5}]}, "ttl"),
+        ({"op": "batch", "ops": [{**PUT, "op": "set"}]}, "put"),
+        ({"op": "txn", "then": [{**INCR, "value": 5}]}, "by"),
+        ({"op": "txn", "then": [{"op": "delete_range", "prefix": "a", "key": "ab"}]}, "start"),
+        ({"op": "txn", "else": [{"op": "scan", "prefx": "a"}]}, "prefix"),
+        ({**PUT, "if": {"revision": 3}}, "rev"),
+        ({**PUT, "if": {"exist": True}}, "exists"),
+    ],
+)
+def test_an_error_in_a_nested_operation_or_a_condition_names_the_right_field(write: dict[str, Any], meant: str) -> None:
+    with pytest.raises(BadRequest, match=f"Did you mean `{meant}`"):
+        prepare(write)
