@@ -7,6 +7,7 @@ from typing import Any
 from tests.programs.reference_answers import NO_SESSION, Request
 
 VALUE_BYTES_MAX = 512 * 1024
+NO_UUID = "1" * 36
 
 
 def _txn(*operations: dict[str, Any]) -> Request:
@@ -47,10 +48,10 @@ BAD_INPUT = [
     *(Request(method, "kv/k", {"dc": "other"}) for method in ("GET", "PUT", "DELETE")),
     Request("GET", "session/list", {"dc": "other"}),
     # Session ids
-    *(Request("PUT", "kv/k", {name: text}) for name in ("acquire", "release") for text in ("", "x")),
-    Request("GET", "session/info/x"),
-    Request("PUT", "session/renew/x"),
-    Request("PUT", "session/destroy/x"),
+    *(Request("PUT", "kv/k", {name: text}) for name in ("acquire", "release") for text in ("", NO_UUID)),
+    Request("GET", f"session/info/{NO_UUID}"),
+    Request("PUT", f"session/renew/{NO_UUID}"),
+    Request("PUT", f"session/destroy/{NO_UUID}"),
     # Settings of sessions
     *(_create({"TTL": ttl}) for ttl in ("9s", "24h1s", "-10s", "x", "10", 10)),
     *(
@@ -83,7 +84,7 @@ BAD_INPUT = [
         )
     ),
     _txn({"Verb": "set", "Key": "k"}, {"Verb": "x", "Key": "k"}),
-    _txn({"Verb": "lock", "Key": "k", "Session": "x"}),
+    _txn({"Verb": "lock", "Key": "k", "Session": NO_UUID}),
     # Limits
     Request("PUT", "kv/k", body=b"x" * (VALUE_BYTES_MAX + 1)),
     _txn({"Verb": "set", "Key": "k", "Value": "eHh4" * (VALUE_BYTES_MAX // 4)}),

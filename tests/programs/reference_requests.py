@@ -33,7 +33,7 @@ WORDS = (
     "{}[],:;",
     ".x",
 )
-ODD_WORDS = ("tab\t", "line\n", "\0", "\x1b", "\u2028", "\u00a0", "/", ".", "..")
+ODD_WORDS = ("tab\t", "line\n", "\0", "\x1b", "\x9b", "\x85", "/", ".", "..")
 """Only a transaction can write keys with these. In a URL, Consul refuses or redirects them."""
 VALUES = (
     b"",

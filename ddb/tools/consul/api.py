@@ -31,6 +31,9 @@ FROM_LEADER: Final = (("X-Consul-Knownleader", "true"), ("X-Consul-Lastcontact",
 NOT_OFFERED: Final = "ddb offers Consul's keys, sessions and transactions, and no services, checks, ACLs or other APIs."
 UNKNOWN: Final = "The outcome is unknown."
 KV_FIELDS: Final = ("verb", "key", "value", "flags", "index", "session", "namespace", "partition")
+# The characters that a path may not hold. Consul refuses all that are unprintable. But that set shrinks with each
+# version of Unicode, so `str.isprintable` would let one front write a key that a front on an older Python can't read.
+CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 Headers = tuple[tuple[str, str], ...]
 Handler = Callable[[Request, str], Awaitable[Response]]
@@ -257,7 +260,7 @@ def _path_of(request: Request) -> str:
         path = unquote(request.path, errors="strict")
     except UnicodeDecodeError:
         raise HttpError(400, "The path is not UTF-8. In ddb, all keys are.") from None
-    if not path.isprintable() or re.search("%(?![0-9A-Fa-f]{2})", request.path):
+    if CONTROL_CHARACTER.search(path) or re.search("%(?![0-9A-Fa-f]{2})", request.path):
         raise HttpError(400, "The path has an unprintable character, or a % that is not written as %25.")
     return path
 

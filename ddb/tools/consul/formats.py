@@ -8,7 +8,6 @@ from fractions import Fraction
 from typing import Any, Final, TypeVar
 
 from ddb.errors import DdbError
-from ddb.net.http import HttpError
 from ddb.wire import decode_value
 
 T = TypeVar("T")
@@ -26,6 +25,7 @@ UNITS_NS: Final = {
 }
 ESCAPES: Final = {character: "\\" + name for character, name in zip('"\\\a\b\f\n\r\t\v', '"\\abfnrtv')}
 KINDS: Final = {str: "a string", int: "a whole number", list: "a list"}
+NO_SESSION: Final = "00000000-0000-0000-0000-000000000000"
 
 _TERM: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]{{0,30}})?|\.[0-9]{{1,30}})({'|'.join(UNITS_NS)})")
 _DURATION: Final = re.compile(rf"[+-]?(?:0|(?:{_TERM.pattern}){{1,10}})")
@@ -52,11 +52,9 @@ def unsigned(text: str) -> int:
 
 
 def session_id(text: str) -> str:
-    """Return the id of a session in lower case. Raises HttpError if `text` is not a UUID."""
-    if not _UUID.fullmatch(text.lower()):
-        cause = "UUID must be 36 characters" if len(text) != 36 else "Invalid UUID"
-        raise HttpError(500, f"failed session lookup: index error: {cause}")
-    return text.lower()
+    """Return the id of a session in lower case. If `text` is not a UUID, return an id that no session has. So the
+    caller finds an unknown session, and the text never becomes part of a ddb key."""
+    return text.lower() if _UUID.fullmatch(text.lower()) else NO_SESSION
 
 
 def quoted(text: str) -> str:

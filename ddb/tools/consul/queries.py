@@ -3,7 +3,7 @@
 Each response has an *index*. A caller that sends it back gets its answer after the next change, or when its `wait` is
 over. The index of an existing key is its revision. A prefix or a missing key gets the revision of the read instead,
 because the revisions of the remaining keys would not show a deletion. If the history shows no change since the caller's
-index, the caller gets the same index back.
+index, the caller gets the same index back. Only the index 1 always counts as out of date.
 
 A waiting query costs the cluster nothing. The front has one watch, and each change wakes the queries that it affects.
 
@@ -133,6 +133,8 @@ class Queries:
         """Whether a key in `scope` may have changed after `seen_rev`."""
         if seen_rev == read.rev:
             return False
+        if seen_rev == 1:  # a client that has read nothing yet may send the lowest index, and Consul answers it at once
+            return True
         if read.newest_rev > seen_rev or read.rev < seen_rev:  # the revision goes back if a new cluster has taken over
             return True
         key, prefix = (None, scope.key) if scope.is_prefix else (scope.key, None)

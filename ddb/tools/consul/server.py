@@ -2,9 +2,10 @@
 
 Invariants:
 - A request with a wrong `Host`, `Origin` or token is refused as soon as its headers are in. Its body is not kept.
+  Only a GET of the OPEN_PATHS needs no token.
 - A connection handles one request at a time, and reads ahead only about AHEAD_BYTES_MAX.
 - Idle connections can't lock others out. A full server closes the connection that has been idle the longest, and
-  prefers those that never sent a valid request.
+  prefers those that never sent a valid request with the token.
 - If a caller hangs up, its blocking query stops waiting. Its write is still completed, as in Consul.
 """
 
@@ -40,6 +41,8 @@ AHEAD_BYTES_MAX: Final = 64 << 10
 STALL_S: Final = 30.0  # close a connection that makes no progress for this long within a request or a response
 # After a refusal, the server waits this long for the caller to hang up, and then drops the connection.
 LINGER_S: Final = 10.0
+# Consul asks for no token at these paths, so some of its clients send none.
+OPEN_PATHS: Final = ("/v1/status/leader", "/v1/status/peers")
 TLS_HELLO: Final = b"\x16\x03"
 TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu matches this wording
 FULL: Final = "The front holds too much data for other connections. Try again later."
@@ -64,10 +67,23 @@ class Guard:
         """Raise Forbidden unless `request` is allowed."""
         if request.method not in ("GET", "HEAD"):
             refuse_foreign_origin(request, self.allow_hosts)
-        given = request.query.get("token") or request.headers.get("x-consul-token") or request.token or ""
-        if self.token is not None and not hmac.compare_digest(given.encode(), self.token.encode()):
-            cause = "The token is wrong" if given else "There is no token"
+        if not self.trusts(request) and not _is_open(request):
+            cause = "The token is wrong" if _token_of(request) else "There is no token"
             raise Forbidden(f"Permission denied. {cause}. Put the one from the front's file in CONSUL_HTTP_TOKEN.")
+
+    def trusts(self, request: Request) -> bool:
+        """Whether `request` has the token, or the front has none."""
+        return self.token is None or hmac.compare_digest(_token_of(request).encode(), self.token.encode())
+
+
+def _token_of(request: Request) -> str:
+    return request.query.get("token") or request.headers.get("x-consul-token") or request.token or ""
+
+
+def _is_open(request: Request) -> bool:
+    """Whether `request` needs no token. It may have no body, with which a stranger could fill the front's memory."""
+    has_body = request.headers.get("content-length", "0") != "0" or "transfer-encoding" in request.headers
+    return request.method == "GET" and request.path in OPEN_PATHS and not has_body
 
 
 class Limiter:
@@ -80,7 +96,7 @@ class Limiter:
             self.connections_max = min(CONNECTIONS_MAX, max(descriptors_max - DESCRIPTORS_KEPT, descriptors_max // 2))
         self._held: dict[asyncio.Transport, int] = {}
         self._held_bytes = 0
-        self._new: dict[asyncio.Transport, None] = {}  # connections without a valid request yet, oldest first
+        self._new: dict[asyncio.Transport, None] = {}  # connections without a trusted request yet, oldest first
         self._idle: dict[asyncio.Transport, None] = {}  # connections between two requests, oldest first
 
     def admit(self, connection: asyncio.Transport) -> bool:
@@ -105,7 +121,7 @@ class Limiter:
         self._idle.pop(connection, None)
 
     def note_idle(self, connection: asyncio.Transport) -> None:
-        if connection in self._held:
+        if connection in self._held and connection not in self._new:
             self._idle[connection] = None
 
     def hold(self, connection: asyncio.Transport, size_bytes: int) -> bool:
@@ -126,7 +142,9 @@ class Connection(asyncio.Protocol):
         self._answer = answer
         self._guard = guard
         self._limiter = limiter
-        self._parser: HttpParser | None = HttpParser(BODY_BYTES_MAX, guard.host_names, needs_length=False)
+        self._parser: HttpParser | None = HttpParser(
+            BODY_BYTES_MAX, guard.host_names, needs_length=False, raw_utf8=True
+        )
         self._requests: deque[Request | bytes] = deque()
         # Wakes the task: set when input arrives or ends, when an answer is ready, and when the output has been sent.
         self._changed = asyncio.Event()
@@ -187,7 +205,8 @@ class Connection(asyncio.Protocol):
         request = await self._receive()
         if request is None:
             return False
-        self._limiter.note_busy(self._transport)
+        if self._guard.trusts(request):  # a full server may close a stranger's connection even during a request
+            self._limiter.note_busy(self._transport)
         try:
             response = await self._respond(request)
         except Exception:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
 
 import pytest
 
@@ -154,6 +156,25 @@ def test_the_stored_form_stays_as_it_is(consul, client):
     assert client["consul/kv/bytes"] == {**stored, "value": b"\xff", "flags": "0"}
 
 
+def status_of_unescaped(front, method, target):
+    with socket.create_connection((front.host, front.port), 30) as connection:
+        connection.sendall(b"%s %s HTTP/1.0\r\n\r\n" % (method, target))
+        return int(connection.makefile("rb").read().split()[1])
+
+
+# Unicode 15 added U+1FAE8, which Python 3.11 does not know. No version has U+E0080 yet. U+200D joins emoji.
+@pytest.mark.parametrize("key", ["café", "ключ/🦀", "\U0001fae8", "\U000e0080", "👩\u200d💻", "à\xa0b"], ids=ascii)
+def test_a_key_may_hold_any_character_escaped_or_not(front, key):
+    assert status_of_unescaped(front, b"PUT", f"/v1/kv/{key}".encode()) == 200
+    assert front.send("GET", f"/v1/kv/{quote(key)}").json[0]["Key"] == key
+    assert status_of_unescaped(front, b"GET", f"/v1/kv/?keys&separator={key}".encode()) == 200
+
+
+@pytest.mark.parametrize("key", [b"caf\xe9", b"\xc2\x9b", b"\xed\xa0\x80", b"%\xc3\xa9"])
+def test_unescaped_bytes_must_be_a_key_too(front, client, key):
+    assert (status_of_unescaped(front, b"PUT", b"/v1/kv/" + key), client.count()) == (400, 0)
+
+
 def test_a_value_that_a_native_program_wrote_is_shown_as_text(consul, client):
     client.update({"consul/kv/a": "é", "consul/kv/b": b"\xff", "consul/kv/c": {"value": [10**30], "flags": "x"}})
     shown = [entry["Value"] for entry in consul.kv.get("", recurse=True)[1]]
@@ -169,6 +190,7 @@ def test_a_value_that_a_native_program_wrote_is_shown_as_text(consul, client):
         ("PUT", "/v1/kv/" + "k" * 4001, 400, "The key is too long"),
         ("PUT", "/v1/kv/%ff", 400, "The path is not UTF-8"),
         ("PUT", "/v1/kv/a%00", 400, "The path has an unprintable"),
+        ("PUT", "/v1/kv/a%C2%9B", 400, "The path has an unprintable"),
         ("PUT", "/v1/kv/100%", 400, "The path has an unprintable"),
         ("PUT", "/v1/kv/a?cas=0&acquire=x&token=secret", 400, "Conflicting flags: acquire=x&cas=0"),
         ("DELETE", "/v1/kv/kept?recurse&cas=1", 400, "Conflicting flags: cas=1&recurse="),

@@ -76,6 +76,12 @@ def test_other_changes_leave_the_index_as_it_is(filled, client, query):
     assert time.monotonic() - began_s >= 0.3
 
 
+@pytest.mark.parametrize("query", ["kv/new?", "kv/new/?recurse&", "kv/new/?keys&", "kv/a/1?", "session/list?"])
+def test_the_index_1_is_answered_at_once(filled, query):
+    reply, plain = filled.send("GET", f"/v1/{query}index=1&wait=5m"), filled.send("GET", f"/v1/{query}")
+    assert (reply.status, reply.body) == (plain.status, plain.body) and reply.index > 1
+
+
 def test_py_consul_waits_for_a_key_and_for_sessions(consul, front, pool):
     consul.kv.put("k", "1")
     index, _ = consul.kv.get("k")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
+import re
 import resource
 import signal
 import socket
@@ -13,6 +15,7 @@ import stat
 import pytest
 from consul import ACLPermissionDenied, Consul
 
+from ddb.net.http import Response
 from ddb.tools.consul import queries, server
 from tests.support.alone import proc
 from tests.support.consul import Front
@@ -106,13 +109,52 @@ def test_callers_send_the_token_as_they_do_to_consul(secured, tmp_path):
         assert front.send("GET", "/v1/kv/k?raw", headers={"Authorization": f"Bearer {token}"}).text == "secret"
         for wrong in (None, token[:-1], token + "x", "é"):
             with Consul(front.host, front.port, token=wrong) as consul:
-                for call in (lambda: consul.kv.get("k"), lambda: consul.kv.put("k", "x"), consul.status.leader):
+                for call in (lambda: consul.kv.get("k"), lambda: consul.kv.put("k", "x"), consul.agent.self):
                     with pytest.raises(ACLPermissionDenied):
                         call()
         with connections(front, 1, head("PUT /v1/kv/k", "Content-Length: 5000")) as (stranger,):
             assert stranger.recv(100).startswith(b"HTTP/1.1 403")  # before it has sent its body
         front.restart()
         assert front.send("GET", f"/v1/kv/k?raw&token={token}").text == "secret"
+
+
+def test_only_the_leader_and_the_peers_are_told_without_a_token(secured, tmp_path):
+    with secured_front(secured, tmp_path) as front:
+        for token in (None, "wrong"):
+            with Consul(front.host, front.port, token=token) as consul:
+                assert [consul.status.leader()] == consul.status.peers() == [secured.nodes[0].address]
+        assert front.send("GET", "/v1/status/peers?token=wrong&pretty").status == 200
+        for path in ("status/", "status/leader/", "status/leaders", "status/leader/../../kv/k", "kv/v1/status/leader"):
+            assert front.send("GET", f"/v1/{path}").status == 403
+        assert front.send("PUT", "/v1/status/leader").status == 403
+        assert front.send("GET", "/v1/status/leader", "a body").status == 403
+        assert front.send("GET", "/v1/status/leader", headers={"Host": "evil.invalid"}).status == 403
+        with connections(front, 1, head("GET /v1/status/leader") + head("GET /v1/kv/k")) as (stranger,):
+            assert re.findall(rb"HTTP/1.1 (\d+)", all_from(stranger)) == [b"200", b"403"]
+
+
+def test_a_full_front_closes_a_stranger_who_waits_for_the_leader():
+    async def ask():
+        limiter, guard, asked = server.Limiter(), server.Guard("token"), asyncio.Event()
+        limiter.connections_max = 1
+
+        async def answer(request):
+            if not guard.trusts(request):
+                asked.set()
+                await asyncio.Event().wait()  # as if the cluster did not answer
+            return Response(200)
+
+        loop = asyncio.get_running_loop()
+        async with await loop.create_server(lambda: server.Connection(answer, guard, limiter), "127.0.0.1", 0) as front:
+            address = front.sockets[0].getsockname()
+            with socket.create_connection(address) as stranger:
+                stranger.sendall(head("GET /v1/status/leader"))
+                await asked.wait()
+                with socket.create_connection(address) as caller:
+                    caller.sendall(head("GET /v1/kv/k?token=token", "Connection: close"))
+                    return await asyncio.to_thread(all_from, caller)
+
+    assert asyncio.run(ask()).startswith(b"HTTP/1.1 200")
 
 
 def test_a_front_of_another_user_does_not_take_a_session_for_expired(secured, tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from urllib.parse import quote
 
 import pytest
 from consul import ConsulException, NotFound
@@ -103,6 +104,17 @@ def test_a_lock_has_one_holder_and_counts_them(consul):
     assert state() == (b"plain", 0, bob)
     with pytest.raises(ConsulException, match=f'500 invalid session "{UNKNOWN}"'):
         consul.kv.put("other", "x", acquire=UNKNOWN)
+
+
+@pytest.mark.parametrize("session", ["1" * 36, "x", "g" * 36, "a/🦀", "x" * 5000], ids=lambda text: text[:4])
+def test_an_id_that_is_no_uuid_is_an_unknown_session(front, client, session):
+    session = quote(session)
+    assert front.send("GET", f"/v1/session/info/{session}").json == []
+    assert front.send("PUT", f"/v1/session/renew/{session}").status == 404
+    assert front.send("PUT", f"/v1/session/destroy/{session}").json is True
+    assert front.send("PUT", f"/v1/kv/k?acquire={session}").text.startswith("invalid session")
+    assert front.send("PUT", f"/v1/kv/k?release={session}").json is False
+    assert client.count() == 0
 
 
 @pytest.mark.parametrize("behavior", ["release", "delete"])
