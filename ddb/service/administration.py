@@ -28,6 +28,7 @@ from ddb.security.tls import machine_of
 
 NODE_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(\+[0-9a-f]{8})?")
 NOT_SECURED: Final = "Node {} has no certificate. To secure the cluster, start each node with --join CODE first."
+REMOVE_BY_ID: Final = "A machine that is no longer a member can be removed by its id, which the registry's log shows."
 
 Request = dict[str, Any]
 
@@ -65,7 +66,7 @@ class Administration:
         if config.member(id) is None and self._identity.has_certificate and NODE_ID.fullmatch(id):
             member = Member(id, id, "", voter=False)
         else:
-            member = named_member(config, request, "name")
+            member = named_member(config, request, "name", REMOVE_BY_ID if self._identity.has_certificate else "")
         config = config.without(member.id)
         present = {self._identity.id, *self._peers.introduced()}
         machine = machine_of(member.id)
@@ -245,18 +246,16 @@ class Administration:
                 self._transfers.append(responder)
 
 
-def named_member(config: Configuration, request: Request, field: str) -> Member:
-    """The member that `request[field]` names, by name or id. Raises BadRequest unless exactly one matches."""
+def named_member(config: Configuration, request: Request, field: str, advice: str = "") -> Member:
+    """The member that `request[field]` names, by name or id. Raises BadRequest unless exactly one matches. If none
+    does, the message ends with `advice`."""
     name = request.get(field)
     if type(name) is not str or not name:
         raise BadRequest(f"`{field}` is the name or the id of a member.")
     found = [m for m in config.members if m.id == name] or [m for m in config.members if m.name == name]
     if not found:
         known = ", ".join(sorted(m.name for m in config.members))
-        raise BadRequest(
-            f"No member is called {name[:60]!r}; the members are {known}. A machine that is no longer a member can be "
-            "removed by its id, which the log of the registry shows."
-        )
+        raise BadRequest(f"No member is called {name[:60]!r}; the members are {known}. {advice}".rstrip())
     if len(found) > 1:
         same = " and ".join(f"{m.id} at {m.address}" for m in found)
         raise BadRequest(f"Several members are called {name[:60]!r}: {same}. Give the id of one.")

@@ -226,6 +226,11 @@ def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(clu
 
 
 @pytest.mark.slow
+def test_only_a_removal_explains_how_to_remove_a_machine_that_is_no_member(cluster: Cluster) -> None:
+    assert "removed by its id" in cluster.leader().ask(op="member_remove", name="n99")["message"]
+    assert "removed" not in cluster.leader().ask(op="member_promote", name="n99")["message"]
+
+
 def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Cluster) -> None:
     leader, removed = cluster.leader(), cluster.followers()[0]
     id, to = removed.status()["id"], leader.status()["id"]

@@ -67,6 +67,12 @@ def test_snapshot_brings_the_snapshot_of_the_asked_node_up_to_date(cluster: Clus
     assert said and node.status()["snapshot"]["rev"] == int(said[1]) >= written
 
 
+@pytest.mark.parametrize("command", ["promote", "transfer", "remove"])
+def test_an_unknown_member_gets_the_names_and_no_advice_that_cannot_help(cluster: Cluster, command: str) -> None:
+    said = ddb(cluster.addresses, command, "n9").stderr
+    assert re.fullmatch(r"ddb: No member is called 'n9'; the members are [n\d, ]+\.\n", said)
+
+
 def test_promote_asks_the_leader_and_shows_its_answer(cluster: Cluster) -> None:
     assert re.fullmatch(r"n2 is a voter as of revision \d+\n", ddb(cluster.addresses, "promote", "n2").stdout)
     refused = ddb(cluster.addresses, "promote", "n4")
