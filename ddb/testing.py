@@ -36,6 +36,7 @@ from ddb.tools.admin.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
 from ddb.tools.local import local_cluster
 from ddb.tools.local.child import Child
 from ddb.tools.local.node_options import Tuning, flags_of
+from ddb.util.paths import expanded
 
 __all__ = ["Cluster", "Node"]
 
@@ -74,7 +75,7 @@ class Cluster:
             if data_dir is None:
                 data_dir = tempfile.mkdtemp(prefix="ddb-test-")
                 opened.callback(shutil.rmtree, data_dir, ignore_errors=True)
-            self.data_dir: Path = Path(data_dir).resolve()
+            self.data_dir: Path = Path(expanded(data_dir)).resolve()
             """The directory with each server's data and log."""
             settings = local_cluster.Settings(
                 self.data_dir,

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from ddb.errors import BadRequest
 from ddb.util import text
+from ddb.util.paths import expanded
 from ddb.wire import encode
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ class Credentials:
     def load(cls, path: str | os.PathLike[str]) -> Credentials:
         """Load the credentials in the file `path`. Raises BadRequest if it is unreadable or malformed."""
         try:
-            found = json.loads(text.read(path))
+            found = json.loads(text.read(expanded(path)))
             credentials = cls(tuple(found["servers"]), found["authority"], found["token"])
             fields = [*credentials.servers, credentials.authority, credentials.token]
             if not credentials.servers or not all(type(one) is str for one in fields):

@@ -27,6 +27,7 @@ from ddb import wire
 from ddb.client.transport.deadlines import Expiry, Pace
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
+from ddb.util.paths import expanded
 
 _log = logging.getLogger("ddb.client")
 VARIABLE: Final = "DDB_CREDENTIALS"
@@ -295,7 +296,7 @@ def new_cluster_view(
         elif isinstance(text, str) and "/" in text and "://" not in text:
             if not hasattr(socket, "AF_UNIX"):
                 raise BadRequest(f"{text} is a path, but this system has no Unix sockets; give HOST:PORT of a node.")
-            addresses.append(os.path.abspath(text))
+            addresses.append(os.path.abspath(expanded(text)))
             discover = False  # only the local socket works without credentials, so don't use other nodes
         elif text != "":
             addresses.append(wire.format_address(*wire.parse_address(text)))
