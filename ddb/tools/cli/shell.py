@@ -107,6 +107,11 @@ class Shell:
                     reason = unfinished.reason
                     self._begun = line[:-1] if reason == "backslash" else f"{line}\n"
                     continue
+                except UsageError as error:
+                    self._keep(line)
+                    complain(error.message)
+                    self._begun, code = "", USAGE
+                    continue
                 self._begun = ""
                 if [*own, *words] in (["exit"], ["quit"], [r"\q"]):
                     break
@@ -250,7 +255,7 @@ class Shell:
 
 def _read(line: str) -> tuple[list[str], list[str]]:
     """Split `line` into the words of the shell's own backslash command, and the remaining words. Raises Unfinished if
-    the command continues on the next line."""
+    the command continues on the next line, and UsageError if it holds invalid JSON."""
     _, own, rest = _OWN.split(line, 1)
     return own.split(), words_of(rest)
 
@@ -298,10 +303,10 @@ def _write_history(lines: Sequence[str], mode: str) -> None:
 def shell(client: Client, args: argparse.Namespace) -> int:
     """Run commands interactively, with completion and history.
 
-    Type commands without `ddb`, and quote as in any shell: put user/7 '{"age": 41}' -t json
+    Type commands without `ddb`, and quote as in any shell. JSON needs no quotes: put user/7 {"age": 41} -t json
 
-    In a transaction or with -t json, JSON needs no quotes and can span several lines. A # starts a comment if it is a
-    word by itself or starts the line. `help` also lists the shell's own commands.
+    In a transaction or after -t json, JSON can span several lines. A # starts a comment if it is a word by itself or
+    starts the line. `help` also lists the shell's own commands.
 
     Tab completes commands, options and keys. Ctrl-C cancels the current line or command, and Ctrl-D exits. History is
     saved in ~/.local/state/ddb/history, except for lines that start with a space.

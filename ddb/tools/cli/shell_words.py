@@ -1,7 +1,8 @@
 """Splits a line of `ddb shell` into the words of a command.
 
 Words are quoted as in a POSIX shell, with one addition: a JSON object or list may be typed without quotes, and may span
-several lines. That applies if the command takes JSON, or if its arguments would be invalid otherwise.
+several lines. That applies if the command takes JSON, if its arguments would be invalid otherwise, or if a word has
+quotes within brackets, like `{"a":1}`. Such a word never loses its quotes: it is valid JSON, or an error.
 
 A `#` that stands alone begins a comment. Unlike in a POSIX shell, `#ff0000` is a word.
 """
@@ -19,6 +20,8 @@ from ddb.tools.cli.arguments import COMMANDS, find, parse, split
 from ddb.tools.cli.console import UsageError
 
 _WORD_OR_BLANKS: Final = re.compile(r"""(?>[^ \t\r\n'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*+")++|[ \t\r\n]+""", re.DOTALL)
+_OPTION_BEFORE_JSON: Final = re.compile(r"--[a-z-]+=(?=[\[{])")  # as in --if-value={"a":1}
+_UP_TO_A_QUOTE: Final = re.compile(rf"""(?:{_OPTION_BEFORE_JSON.pattern})?[\[{{][^\s'"\\]*['"]""")
 
 
 class Unfinished(Exception):
@@ -31,11 +34,11 @@ class Unfinished(Exception):
 
 def words_of(line: str) -> list[str]:
     """Split `line` into words, without its comments. Raises Unfinished if a quote or a JSON bracket is still open, or
-    if the line ends with a backslash."""
+    if the line ends with a backslash. Raises UsageError if a word looks like JSON, but is not valid."""
     line = _without_comments(line)
     with contextlib.suppress(Unfinished):  # an unmatched quote may be inside JSON, so try that below
         words = _split(line)
-        if not _wants_json(words):
+        if not _wants_json(words) and not any(map(_looks_like_json, _WORD_OR_BLANKS.findall(line))):
             return words
     return _split(_with_json_quoted(line))
 
@@ -74,15 +77,24 @@ def _wants_json(words: Sequence[str]) -> bool:
     return name == "txn" or getattr(args, "type", None) == "json"
 
 
+def _looks_like_json(typed: str) -> bool:
+    """Whether the word that `typed` begins with starts with a bracket, and has a quote before that bracket is closed.
+    `{"a":1}` does, but `{user}:"a b"` does not."""
+    found = _UP_TO_A_QUOTE.match(typed)
+    return found is not None and len(re.findall(r"[\[{]", found[0])) > len(re.findall(r"[]}]", found[0]))
+
+
 def _with_json_quoted(line: str) -> str:
-    """`line` with quotes around each word that is a JSON object or list. Raises Unfinished if one is still open."""
+    """`line` with quotes around each word that is a JSON object or list. Raises as `words_of` does."""
     parts, at = [], 0
     while at < len(line):
         if end := _end_of_json(line, at):
             parts.append(shlex.quote(line[at:end]))
         else:
-            found = _WORD_OR_BLANKS.match(line, at)
+            found = _OPTION_BEFORE_JSON.match(line, at) or _WORD_OR_BLANKS.match(line, at)
             end = found.end() if found else len(line)  # an unclosed quote takes the rest of the line
+            if _looks_like_json(line[at:end]) and not line.endswith("\\"):  # the next line may still complete it
+                raise UsageError(f"{line[at:end][:60]!r} does not begin valid JSON. If it is text, put it in quotes.")
             parts.append(line[at:end])
         at = end
     return "".join(parts)

@@ -207,12 +207,43 @@ def test_no_command_of_a_script_reads_the_script(client: Client) -> None:
         ('put k {"a": 1}', ["put", "k", '{"a": 1}']),
         ("put 'a {\"b\"} c' '[1]' -t json", ["put", 'a {"b"} c', "[1]", "-t", "json"]),
         (r"put {k}:1 [\"a\"] -t json", ["put", "{k}:1", '["a"]', "-t", "json"]),
-        ('put k {"a":1}', ["put", "k", "{a:1}"]),
+        ('put k {"a":1}', ["put", "k", '{"a":1}']),
+        (r'put k [[1],"it\\","🌊 # b"]', ["put", "k", r'[[1],"it\\","🌊 # b"]']),
+        ('put k 2 --if-value={"a":1}', ["put", "k", "2", '--if-value={"a":1}']),
+        ('put {user}:"a b" [1,2]', ["put", "{user}:a b", "[1,2]"]),
+        ('lock a -- [ "x" ]', ["lock", "a", "--", "[", "x", "]"]),
         ("scan {", ["scan", "{"]),
     ],
 )
 def test_json_needs_no_quotes_where_the_line_can_mean_nothing_else(line: str, words: list[str]) -> None:
     assert words_of(line) == words
+
+
+def test_json_keeps_its_quotes_or_is_refused(client: Client) -> None:
+    wrong = ["{'a':1}", '{"a":1,}', '{a:"b"}', '["a"]x', "['1'] -t json", '1 --if-value={"a":}']
+    lines = [
+        *(f"put j/no {value}" for value in wrong),
+        'put j/a {"a":1}',
+        'put j/b {"a":',
+        "1}",
+        'put j/c ["c",\\',
+        "2]",
+    ]
+    ran = script(client, "\n".join(lines))
+    assert ran.returncode == 2 and ran.stderr.count("does not begin valid JSON") == len(wrong)
+    assert [item.value for item in client.scan("j/")] == ['{"a":1}', '{"a":\n1}', '["c",2]']
+
+
+def test_a_tilde_is_the_home_directory_in_the_names_of_files_only(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "v").write_text("from a file")
+    lines = ["put ~/a ~/v", "put ~/b @~/v", "export ~/all.jsonl --prefix ~/", "import ~/all.jsonl --into copy"]
+    ran = script(client, "\n".join(lines))
+    assert ran.returncode == 0 and (tmp_path / "all.jsonl").exists(), ran.stderr
+    assert {item.key: item.value for item in client.scan("copy")} == {"copy~/a": "~/v", "copy~/b": "from a file"}
 
 
 def test_json_takes_as_many_lines_as_it_needs(client: Client) -> None:
