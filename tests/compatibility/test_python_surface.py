@@ -52,8 +52,8 @@ BREAKS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "aio.Client.log(from_, limit)": lambda patch: patch.setattr(operations.Operations, "log", swapped),
     "aio.Client.__aiter__": lambda patch: patch.delattr(aio_runtime.Dictionary, "__aiter__"),
     "Client.lock(wait_s=)": lambda patch: patch.setattr(recipes.Options, "__annotations__", {"value": Any}),
-    "Client.lock(ttl_s=10.0)": lambda patch: patch.setattr(ddb.Client.lock, "__defaults__", (5.0,)),
-    "Client.lock(name)": lambda patch: patch.setattr(ddb.Client.lock, "__defaults__", None),
+    "Client.lock(ttl_s=10.0)": lambda patch: patch.setattr(ddb.Client.lock.__wrapped__, "__defaults__", (5.0,)),
+    "Client.lock(name)": lambda patch: patch.setattr(ddb.Client.lock.__wrapped__, "__defaults__", None),
     "Task.guard": lambda patch: patch.delattr(ddb.Task, "guard"),
     "Timeout.code == 'timeout'": lambda patch: patch.setattr(ddb.Timeout, "code", "late"),
 }

@@ -10,6 +10,7 @@ from typing import Any
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks import Hold, Holdable, Semaphore
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
 from ddb.client.runtime.aio import interrupt_safe_exit
@@ -17,6 +18,7 @@ from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, LockLost
 
 
+@explains_keywords
 class Barrier(Holdable):
     """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Tasks may share the object."""
 
@@ -95,6 +97,7 @@ class Barrier(Holdable):
             await self._release(hold.holder)
 
 
+@explains_keywords
 class DoubleBarrier(Semaphore):
     """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Tasks
     that share the object count as several participants.

@@ -21,6 +21,7 @@ from ddb.client.aio.queues import Counter, Queue
 from ddb.client.aio.replicated import Replicated
 from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
 from ddb.client.aio.view import View
+from ddb.client.keywords import explains_keywords
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.runtime.aio import opening
@@ -38,6 +39,7 @@ TIMEOUT_S: Final = 5.0
 MEMBERS_MAX: Final = 1 << 62  # a party is a semaphore whose limit is so high that no member ever waits
 
 
+@explains_keywords
 def connect(
     servers: str | Sequence[str] | None = None,
     *,
@@ -80,6 +82,7 @@ def connect(
     )
 
 
+@explains_keywords
 class Client(Core):
     """A client of a cluster, made by `connect`. Use it in an `async with` statement, or `close` it.
 
@@ -87,6 +90,7 @@ class Client(Core):
     `error.definite` is False, the write may still have been applied. Any number of tasks may share a client.
     """
 
+    @explains_keywords
     def __init__(
         self,
         servers: str | Sequence[str] | ClusterView | None,

@@ -19,6 +19,7 @@ from ddb.client.aio.session_pool import SessionPool
 from ddb.client.aio.sessions import Session, current
 from ddb.client.aio.watch import Feed, Watch
 from ddb.client.generated import cleanup as blocking_cleanup
+from ddb.client.keywords import explains_keywords
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.runtime.aio import Background, opening
@@ -38,6 +39,7 @@ UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an und
 UNDO_MAX_S: Final = 3600.0
 
 
+@explains_keywords
 class Core(LeaseOwner):
     """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them."""
 

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from ddb.client.aio.cleanup import send_last
 from ddb.client.aio.operations import Operations
+from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.runtime.aio import (
     INTERRUPTS,
@@ -49,6 +50,7 @@ class Closable(Protocol):
         """End its background task. The client calls this when it closes."""
 
 
+@explains_keywords
 class LeaseOwner(Operations):
     """The part of a client that grants leases, and remembers which tasks must end when the client closes."""
 
@@ -140,6 +142,7 @@ class LeaseOwner(Operations):
         return closables
 
 
+@explains_keywords
 class Lease:
     """A lease, made by `Client.lease`. `id` is its number in the cluster. It is guaranteed to last until `until_s`, on
     the clock `ddb.util.clock.now`."""

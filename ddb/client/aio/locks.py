@@ -33,6 +33,7 @@ from ddb.client import requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease, end_all
 from ddb.client.aio.watch import DirectWatch, Watch
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import (
     Leader,
     at_least_one,
@@ -383,6 +384,7 @@ class Options(TypedDict, total=False):
     on_lost: Callable[[], object] | None
 
 
+@explains_keywords
 class Semaphore(Holdable):
     """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
 
@@ -641,6 +643,7 @@ class ReadLock(WriteLock):
         return key[len(self.prefix)] == WriteLock.mark
 
 
+@explains_keywords
 class Election(Lock):
     """An election, made by `Client.election`. Its `async with` block campaigns, and resigns at the end."""
 

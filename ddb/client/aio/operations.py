@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, overload
 
 from ddb.client import requests, results
+from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import prefetched_in
 from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
 from ddb.client.results import (
@@ -29,6 +30,7 @@ from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
 T = TypeVar("T")
 
 
+@explains_keywords
 class Operations(Dictionary):
     """The methods that build a request and read its reply. They all send it through `call`."""
 

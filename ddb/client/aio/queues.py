@@ -21,6 +21,7 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks import Recipe
 from ddb.client.aio.numbering import Numbered, Request, end
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import is_numbered
 from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
@@ -74,6 +75,7 @@ class _Removal:
     put: Numbered | None = None
 
 
+@explains_keywords
 class Queue(ExactlyOnceRecipe):
     """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
 

@@ -28,6 +28,7 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.locks import POLL_S, outlast_outage
 from ddb.client.aio.replicated_follower import Attempts, Follower
 from ddb.client.aio.replicated_log import Call, CallLog, Check, End, Head, View
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one
 from ddb.client.replicated.isolation import raise_if_from_signal
 from ddb.client.replicated.local_copy import STATE_BYTES_PER_CALL, Copy, Snapshot
@@ -56,6 +57,7 @@ CHECKED_CALLS: Final = 5
 so that copies which differ are noticed early. After that, the larger the state, the fewer calls carry one."""
 
 
+@explains_keywords
 class Replicated(Generic[S]):
     """An object of a program's own class that all programs share. Made by `Client.replicated`. Keep it, because it
     holds a copy of the state. Any number of tasks may use it."""

@@ -23,6 +23,7 @@ from typing import Any, Final, Generic, TypeVar
 from ddb.client import requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.operations import Operations
+from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.runtime.aio import Subscripts, sleep
@@ -65,6 +66,7 @@ class Later(Generic[T]):
         return self._outcome if isinstance(self._outcome, DdbError) else None
 
 
+@explains_keywords
 class Pipeline:
     """Collects calls, and sends them when its `async with` block ends. If the block raises an exception, nothing is
     sent. Made by `Client.pipeline`. Its methods are those of the client."""
@@ -141,6 +143,7 @@ class Pipeline:
             await self.send()
 
 
+@explains_keywords
 class Attempt(Subscripts):
     """One attempt at a transaction, for an `async with` block. It remembers what it reads, and writes when the block
     ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from ddb.client.aio.core import Core
 from ddb.client.aio.view_follower import Follower
+from ddb.client.keywords import explains_keywords
 from ddb.client.runtime.aio import Closing, resume_after_fork, this_task
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
@@ -48,6 +49,7 @@ class Pin:
         return id(key) in self.key_ids and time.monotonic() < self.ends_at
 
 
+@explains_keywords
 class View(Mapping[str, Any]):
     """A read-only mapping of all keys with a prefix to their values, which stays current in the background. Made by
     `Client.view`. Any task may read it. All readers share the values, so don't change one.

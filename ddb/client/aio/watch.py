@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client import results
+from ddb.client.keywords import explains_keywords
 from ddb.client.results import Event
 from ddb.client.runtime.aio import INTERRUPTS, Background, Closing, Monitor, close_with, run_callback
 from ddb.client.transport.aio_connections import Connections, Stream
@@ -46,6 +47,7 @@ SILENCE_S: Final = 8.0
 BUFFER_BYTES_MAX: Final = 8 << 20
 
 
+@explains_keywords
 class Watch:
     """An iterator over changes that ends only when it is closed. Made by `Client.watch`."""
 
@@ -158,6 +160,7 @@ class Watch:
         self._feed.end()  # in case the program has dropped the watch without closing it
 
 
+@explains_keywords
 class DirectWatch(Watch):
     """A faster watch for one task that waits for a lock or a barrier. That task reads the changes itself, without a
     background task. It reads from the leader, because followers learn of a change later. If anything goes wrong there,

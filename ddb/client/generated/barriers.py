@@ -13,6 +13,7 @@ from typing import Any
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.locks import Hold, Holdable, Semaphore
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
 from ddb.client.runtime.threads import interrupt_safe_exit
@@ -20,6 +21,7 @@ from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, LockLost
 
 
+@explains_keywords
 class Barrier(Holdable):
     """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Threads may share the object."""
 
@@ -98,6 +100,7 @@ class Barrier(Holdable):
             self._release(hold.holder)
 
 
+@explains_keywords
 class DoubleBarrier(Semaphore):
     """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Threads
     that share the object count as several participants.

@@ -24,6 +24,7 @@ from ddb.client.generated.queues import Counter, Queue
 from ddb.client.generated.replicated import Replicated
 from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
 from ddb.client.generated.view import View
+from ddb.client.keywords import explains_keywords
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.transport.connections import Connections
@@ -40,6 +41,7 @@ TIMEOUT_S: Final = 5.0
 MEMBERS_MAX: Final = 1 << 62  # a party is a semaphore whose limit is so high that no member ever waits
 
 
+@explains_keywords
 def connect(
     servers: str | Sequence[str] | None = None,
     *,
@@ -82,6 +84,7 @@ def connect(
     )
 
 
+@explains_keywords
 class Client(Core):
     """A client of a cluster, made by `connect`. Use it in a `with` statement, or `close` it.
 
@@ -89,6 +92,7 @@ class Client(Core):
     `error.definite` is False, the write may still have been applied. Any number of threads may share a client.
     """
 
+    @explains_keywords
     def __init__(
         self,
         servers: str | Sequence[str] | ClusterView | None,

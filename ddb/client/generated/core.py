@@ -22,6 +22,7 @@ from ddb.client.generated.session_pool import SessionPool
 from ddb.client.generated.sessions import Session, current
 from ddb.client.generated.watch import Feed, Watch
 from ddb.client.generated import cleanup as blocking_cleanup
+from ddb.client.keywords import explains_keywords
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.runtime.threads import Background
@@ -41,6 +42,7 @@ UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an und
 UNDO_MAX_S: Final = 3600.0
 
 
+@explains_keywords
 class Core(LeaseOwner):
     """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them."""
 

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 
 from ddb.client.generated.cleanup import send_last
 from ddb.client.generated.operations import Operations
+from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.runtime.threads import (
     INTERRUPTS,
@@ -51,6 +52,7 @@ class Closable(Protocol):
         """End its background thread. The client calls this when it closes."""
 
 
+@explains_keywords
 class LeaseOwner(Operations):
     """The part of a client that grants leases, and remembers which threads must end when the client closes."""
 
@@ -141,6 +143,7 @@ class LeaseOwner(Operations):
         return closables
 
 
+@explains_keywords
 class Lease:
     """A lease, made by `Client.lease`. `id` is its number in the cluster. It is guaranteed to last until `until_s`, on
     the clock `ddb.util.clock.now`."""

@@ -36,6 +36,7 @@ from ddb.client import requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease, end_all
 from ddb.client.generated.watch import DirectWatch, Watch
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import (
     Leader,
     at_least_one,
@@ -386,6 +387,7 @@ class Options(TypedDict, total=False):
     on_lost: Callable[[], object] | None
 
 
+@explains_keywords
 class Semaphore(Holdable):
     """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
 
@@ -644,6 +646,7 @@ class ReadLock(WriteLock):
         return key[len(self.prefix)] == WriteLock.mark
 
 
+@explains_keywords
 class Election(Lock):
     """An election, made by `Client.election`. Its `with` block campaigns, and resigns at the end."""
 

@@ -24,6 +24,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.locks import Recipe
 from ddb.client.generated.numbering import Numbered, Request, end
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import is_numbered
 from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
@@ -77,6 +78,7 @@ class _Removal:
     put: Numbered | None = None
 
 
+@explains_keywords
 class Queue(ExactlyOnceRecipe):
     """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
 

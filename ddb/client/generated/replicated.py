@@ -31,6 +31,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.locks import POLL_S, outlast_outage
 from ddb.client.generated.replicated_follower import Attempts, Follower
 from ddb.client.generated.replicated_log import Call, CallLog, Check, End, Head, View
+from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one
 from ddb.client.replicated.isolation import raise_if_from_signal
 from ddb.client.replicated.local_copy import STATE_BYTES_PER_CALL, Copy, Snapshot
@@ -59,6 +60,7 @@ CHECKED_CALLS: Final = 5
 so that copies which differ are noticed early. After that, the larger the state, the fewer calls carry one."""
 
 
+@explains_keywords
 class Replicated(Generic[S]):
     """An object of a program's own class that all programs share. Made by `Client.replicated`. Keep it, because it
     holds a copy of the state. Any number of threads may use it."""

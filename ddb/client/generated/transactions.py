@@ -26,6 +26,7 @@ from typing import Any, Final, Generic, TypeVar
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.operations import Operations
+from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.runtime.threads import Subscripts, sleep
@@ -68,6 +69,7 @@ class Later(Generic[T]):
         return self._outcome if isinstance(self._outcome, DdbError) else None
 
 
+@explains_keywords
 class Pipeline:
     """Collects calls, and sends them when its `with` block ends. If the block raises an exception, nothing is
     sent. Made by `Client.pipeline`. Its methods are those of the client."""
@@ -144,6 +146,7 @@ class Pipeline:
             self.send()
 
 
+@explains_keywords
 class Attempt(Subscripts):
     """One attempt at a transaction, for a `with` block. It remembers what it reads, and writes when the block
     ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its

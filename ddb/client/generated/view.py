@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from ddb.client.generated.core import Core
 from ddb.client.generated.view_follower import Follower
+from ddb.client.keywords import explains_keywords
 from ddb.client.runtime.threads import Closing, resume_after_fork, this_task
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
@@ -51,6 +52,7 @@ class Pin:
         return id(key) in self.key_ids and time.monotonic() < self.ends_at
 
 
+@explains_keywords
 class View(Mapping[str, Any]):
     """A read-only mapping of all keys with a prefix to their values, which stays current in the background. Made by
     `Client.view`. Any thread may read it. All readers share the values, so don't change one.

@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client import results
+from ddb.client.keywords import explains_keywords
 from ddb.client.results import Event
 from ddb.client.runtime.threads import INTERRUPTS, Background, Closing, Monitor, close_with, run_callback
 from ddb.client.transport.connections import Connections, Stream
@@ -49,6 +50,7 @@ SILENCE_S: Final = 8.0
 BUFFER_BYTES_MAX: Final = 8 << 20
 
 
+@explains_keywords
 class Watch:
     """An iterator over changes that ends only when it is closed. Made by `Client.watch`."""
 
@@ -161,6 +163,7 @@ class Watch:
         self._feed.end()  # in case the program has dropped the watch without closing it
 
 
+@explains_keywords
 class DirectWatch(Watch):
     """A faster watch for one thread that waits for a lock or a barrier. That thread reads the changes itself, without a
     background thread. It reads from the leader, because followers learn of a change later. If anything goes wrong there,

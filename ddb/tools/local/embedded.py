@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final, Self, TypeVar, Unpack
 
 from ddb import wire
+from ddb.client.keywords import explains_keywords
 from ddb.config import IS_UNIX, NEEDS_UNIX
 from ddb.errors import BadRequest, StartupError
 from ddb.net.addresses import addresses_at
@@ -38,6 +39,7 @@ P = TypeVar("P", bound="_ServerProcess")
 _started: set[_ServerProcess] = set()
 
 
+@explains_keywords
 class _ServerProcess:
     """A node or a registry that this program has started."""
 
