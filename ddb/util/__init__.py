@@ -1,5 +1,5 @@
 """Small helpers that know nothing about the database. Each stands alone.
 
-clock.py measures durations, histogram.py counts them for the metrics, plural.py writes "1 key" and "2 keys", and
-text.py reads files as editors save them. version.py has the version of ddb.
+clock.py measures durations, histogram.py counts them for the metrics, paths.py expands `~`, plural.py writes "1 key"
+and "2 keys", and text.py reads files as editors save them. version.py has the version of ddb.
 """

@@ -23,6 +23,7 @@ from ddb.config import IS_UNIX, NEEDS_UNIX, seconds, whole
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
 from ddb.tools.cli.console import UsageError, is_utf8
+from ddb.util.paths import expanded
 
 UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 TIMEOUT_S: Final = 5.0
@@ -39,7 +40,7 @@ class Argument:
 
     The command finds the value in `args`: `--if-rev` as `args.if_rev`, and a positional like `add|remove` as
     `args.choice`. `kind` is a function that checks and converts the typed string. `sets` gives values to other
-    arguments when this flag is used.
+    arguments when this flag is used. In a FILE, DIR or PATH, a leading `~` is the home directory.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Argument:
         try:
             if self.choices and text not in self.choices:
                 raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")
-            return self._kind(text)
+            return self._kind(expanded(text) if self.value in ("FILE", "DIR", "PATH") else text)
         except argparse.ArgumentTypeError as error:
             named = self.flags[-1] if self.flags else "" if self.choices else self.value
             raise UsageError(f"{named}: {error}.".removeprefix(": ")) from None

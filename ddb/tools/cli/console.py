@@ -28,6 +28,7 @@ import ddb.util.text
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.tools.admin.cluster_status import aligned, wants_colour
+from ddb.util.paths import expanded
 
 OK, ERROR, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE = 0, 1, 3, 4, 5, 130, 141
 
@@ -278,7 +279,7 @@ def _content(argument: str) -> bytes:
         return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
     if argument == "@":
         raise UsageError("Put a file name after @. For text that starts with @, write @@.")
-    with open(argument[1:], "rb") as file:
+    with open(expanded(argument[1:]), "rb") as file:
         return _all_of(file, argument[1:])
 
 
