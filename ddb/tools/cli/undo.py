@@ -4,7 +4,8 @@ The server knows nothing of undoing. This command reads the history, and sends o
 
 Invariants:
 - Each write has the condition that its key is still as the history showed it.
-- An undo that fits into one transaction is atomic. A larger one takes several steps.
+- An undo that fits into one transaction is atomic. A larger one takes several steps, and first saves the old values in
+  a file, because its own writes may push them out of the history.
 - Each step is sent in a session, so it is applied exactly once, even if the leader fails.
 """
 
@@ -12,9 +13,11 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import re
 import shlex
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
@@ -95,7 +98,8 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     Locks, keys that had a lease and keys that have expired are left out. Queues, counters, jobs and replicated objects
     come back if they were deleted, but their other changes stay.
 
-    An undo of more than 10,000 keys or 8 MiB takes several steps. If interrupted, run the same command again.
+    An undo of more than 10,000 keys or 8 MiB takes several steps. If interrupted, run the same command again. Until it
+    is complete, the old values are also in a temporary file for `ddb import`.
     """
     reversals = _read_plan(client, args.revisions, args.prefix)
     if not args.json:
@@ -107,7 +111,10 @@ def undo(client: Client, args: argparse.Namespace) -> int:
         if not args.yes and not _confirmed(wanted, args):
             say("Nothing was changed.")
             return ERROR
+        saved = _save(wanted)
         made = _write(client, wanted, args)
+        if saved and not (made and _is_refused(wanted, args)):
+            os.unlink(saved)
         _say_reasons(wanted)
     return _conclude(reversals, made, args)
 
@@ -206,7 +213,11 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
         say(f"{_counted(wanted)} at revision{'s' * (len(made) > 1)} {_written(made)}")
     if is_refused:
         done = f"The undo has stopped after writing revision {_written(made)}." if made else "Nothing was changed."
-        complain(f"{done} To undo the other keys, add --skip-changed." if wanted else done)
+        if wanted:
+            done += " To undo the other keys, add --skip-changed."
+        if latest := max((one.changed_at for one in reversals if one.reason == CHANGED), default=0):
+            done += f" To undo the later changes too, name the revisions up to {latest}."
+        complain(done)
     elif not wanted:
         complain("Nothing was changed." if code else "There is nothing left to undo.")
     elif args.dry_run:
@@ -215,6 +226,21 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
 
 
 # -------------------------------------------------------------------- write
+
+
+def _save(wanted: Sequence[Reversal]) -> str | None:
+    """If `wanted` takes several steps, write its old values to a private file, and return the path of that."""
+    if len(_next_step(wanted, OPERATIONS_MAX)) == sum(not one.reason for one in wanted):
+        return None
+    with tempfile.NamedTemporaryFile(prefix="ddb-undo-", suffix=".jsonl", delete=False) as file:
+        for record in (one.operation() for one in wanted if not one.reason):
+            if record.pop("op") == "put":
+                file.write(wire.encode(record) + b"\n")
+    complain(
+        "This takes several steps. If it stops halfway, and the history has lost the old values by then, "
+        f"`ddb import {shlex.quote(file.name)}` writes them all."
+    )
+    return file.name
 
 
 def _write(client: Client, wanted: Sequence[Reversal], args: argparse.Namespace) -> list[int]:

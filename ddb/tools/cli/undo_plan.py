@@ -43,7 +43,7 @@ class Reversal:
 
     `old` is what the key was before them, or None if it did not exist. `rev` is the revision that the key must still
     have, and `ends_at` the moment on the monotonic clock at which `old` expires. `reason` is empty if the key is to be
-    written.
+    written. `changed_at` is the latest other revision that has changed the key since, or 0.
     """
 
     key: str
@@ -51,6 +51,7 @@ class Reversal:
     rev: int = 0
     ends_at: float | None = None
     reason: str = ""
+    changed_at: int = 0
 
     def operation(self) -> dict[str, Any]:
         """The put or the delete that makes the key what it was. A key that expires gets the time that is left now."""
@@ -89,7 +90,7 @@ def plan(changes: Iterable[Change], revisions: Sequence[range]) -> list[Reversal
             if _is_lock(key, change) or _is_lock(key, one.old or {}):
                 held.add(key)
         elif change.get("reason") != "expired":
-            one.reason = CHANGED
+            one.reason, one.changed_at = CHANGED, change["rev"]
         # A chosen put of the same value is still undone, because it may have attached the key to a lease.
         is_back = not is_chosen and _is_same(one.old, change) if is_put else one.old is None
         back.add(key) if is_back else back.discard(key)

@@ -32,6 +32,14 @@ ODD: dict[str, Any] = {
 }  # fmt: skip
 
 
+@pytest.fixture(autouse=True)
+def temporary(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder for temporary files."""
+    folder = tmp_path_factory.mktemp("temporary")
+    monkeypatch.setattr("tempfile.tempdir", str(folder))
+    return folder
+
+
 @pytest.fixture
 def run(client: Client, capsys: pytest.CaptureFixture[str]) -> Run:
     def run_main(*argv: object) -> tuple[int, str, str]:
@@ -130,9 +138,10 @@ def test_keys_that_have_changed_since_are_named_and_nothing_is_written(client: C
     revisions = span(client, lambda: client.delete_prefix(""))
     client.put("a", True)
     client.put("b", 2)
-    client.delete("b")
+    latest = client.delete("b").rev
     refused = "ddb: Refused 2 keys (changed since): 'a', 'b'.\n"
-    advice = "ddb: Nothing was changed. To undo the other keys, add --skip-changed.\n"
+    advice = "ddb: Nothing was changed. To undo the other keys, add --skip-changed."
+    advice += f" To undo the later changes too, name the revisions up to {latest}.\n"
     for option in ("--yes", "--dry-run"):
         assert run("undo", revisions, option)[::2] == (4, refused + advice)
     assert rows(client) == {"a": True}
@@ -293,8 +302,26 @@ def test_the_steps_are_applied_once_if_replies_are_lost_and_an_interrupted_undo_
             return failure("timeout")
 
         relay.answer = losing
-        assert run("undo", revisions, "--yes", "--server", relay.address)[::2] == (0, "")
+        assert run("undo", revisions, "--yes", "--server", relay.address)[0] == 0
     assert len(lost) == 2 and {item.key: item.version for item in client.scan_all()} == values
+
+
+def test_an_interrupted_undo_leaves_its_values_in_a_private_file_and_a_complete_one_does_not(
+    alone: Cluster, client: Client, run: Run, monkeypatch: pytest.MonkeyPatch, temporary: Path
+) -> None:
+    monkeypatch.setattr(undo, "OPERATIONS_MAX", 2)
+    for key, value in ODD.items():
+        client.put(key, value)
+    assert run("undo", span(client, lambda: client.delete_prefix("")), "--yes")[0] == 0
+    assert not list(temporary.iterdir())
+    revisions = span(client, lambda: client.delete_prefix(""))
+    with Relay(alone.nodes[0]) as relay:
+        relay.answer = lambda one: failure("forbidden") if one.get("seq") == 2 else relay.passed_on(one)
+        said = run("undo", revisions, "--yes", "--server", relay.address)[2]
+    [saved] = temporary.iterdir()
+    assert f"`ddb import {saved}`" in said and saved.stat().st_mode & 0o777 == 0o600 and len(rows(client)) == 2
+    assert run("import", saved)[0] == 0
+    assert rows(client) == ODD
 
 
 def test_a_value_that_fits_into_no_transaction_is_put_back_alone(client: Client, run: Run) -> None:

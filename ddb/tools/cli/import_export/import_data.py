@@ -275,7 +275,7 @@ class Importer:
             raise UsageError(f"{error.message} To start over, add --restart.") from None
         self._done = place
         if place.lines:
-            complain(f"Resuming after {self._source.unit} {place.lines:,}.")
+            complain(f"Resuming after {self._source.unit} {place.lines:,}. To start over, add --restart.")
         return session
 
     def _save(self) -> None:

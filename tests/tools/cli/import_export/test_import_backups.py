@@ -98,7 +98,10 @@ def test_an_interrupted_import_resumes_only_with_the_same_prefix(
         relay.answer = lambda one: failure("forbidden") if one.get("seq") == 2 else relay.passed_on(one)
         assert run("import", file, "--prefix", "a/", "--server", relay.address)[0] == 1
     state = Path("b.db.import").read_bytes()
-    assert "Resuming after key 2.\nddb: 4 keys written" in run("import", file, "--prefix", "a/")[2]
+    assert (
+        "Resuming after key 2. To start over, add --restart.\nddb: 4 keys written"
+        in run("import", file, "--prefix", "a/")[2]
+    )
     assert rows(client) == ODD
     Path("b.db.import").write_bytes(state)
     assert run("import", file, "--prefix", "b")[2].startswith("ddb: 1 key written")

@@ -29,7 +29,7 @@ FORMATS: Final = {
 }
 ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env", "csv": "csv", "tsv": "csv"}
 NO_TEXT: Final = {
-    "\x1f\udc8b": "It is compressed. Unpack it: gunzip < FILE | ddb import -",
+    "\x1f\udc8b": "It is compressed. Unpack it with gunzip, and import the result.",
     "PK\x03\x04": "It is a workbook or an archive. Save the sheet as CSV UTF-8.",
     "SQLite format 3": "It is a database. To import a ddb backup, give the name of its file, and no --format.",
 }
