@@ -11,6 +11,7 @@ from ddb import config, registry, wire
 from ddb.client.aio import view_follower
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits
+from ddb.protocol import unknown_fields
 from ddb.security import credentials, joining
 from ddb.service import handlers
 from ddb.state import commands, history, kv, leases, sessions, users
@@ -32,6 +33,7 @@ LIMITS: dict[str, list[float]] = {
     "Request size": [NODE.frame_bytes_max],
     "JSON nesting": [wire.DEPTH_MAX],
     "JSON separators": [wire.VALUES_MAX],
+    "Unknown fields in a write": [unknown_fields.UNKNOWN_MAX],
     "Request `id`": [client_connection.ID_BYTES_MAX],
     "Request `timeout`": [handlers.TIMEOUT_S, handlers.TIMEOUT_MAX_S],
     "HTTP head": [http.HEAD_BYTES_MAX, http.HEADERS_MAX],

@@ -28,8 +28,8 @@ from urllib.parse import quote, unquote_to_bytes
 
 from ddb.errors import BadRequest, DdbError, Forbidden
 from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpError, NotFound, Request, Response
-from ddb.protocol.foreign_fields import ddb_word
-from ddb.protocol.operations import OPERATIONS, Operation
+from ddb.protocol.foreign_fields import ddb_word, refuse_restraint
+from ddb.protocol.operations import OPERATIONS, Action, Operation
 from ddb.protocol.unknown_fields import find_near_miss
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
@@ -242,6 +242,9 @@ def check_unused(native: NativeRequest, operation: Operation) -> list[str]:
         places["ttl"] = "The header X-Ddb-Ttl"
     if not places:
         return []
+    if operation.action is Action.WRITE:
+        for name in unused:
+            refuse_restraint(request["op"], name, source.query[name])
     if source.method == "PUT" and not source.body:  # `?value=5` must not store the empty string
         request = {name: value for name, value in request.items() if name != "value"}
     if found := find_near_miss(places, request, operation):

@@ -57,6 +57,22 @@ def _is_condition(value: Any) -> bool:
     return has_number or type(first.get("exists")) is bool
 
 
+def refuse_restraint(op: str, name: str, value: Any) -> None:
+    """Raise BadRequest if the unknown field or HTTP parameter `name` asks the write `op` to do less than it would, as
+    `"dry_run":true` does."""
+    word = _NO_LETTER.sub("", name[:NAME_MAX]).lower()
+    is_off = value in (False, "false", "0")
+    if word == "dryrun" and not is_off:
+        advice = "a write has no dry run, so read the keys first"
+    elif word in ("overwrite", "replace") and is_off:
+        advice = 'to keep a value, use the condition "if":{"exists":false}, or the header If-None-Match: *'
+    elif (op, word) == ("delete_range", "limit"):
+        advice = "it deletes its whole range, so give it an `end`"
+    else:
+        return
+    raise BadRequest(f"`{name}` has no effect in this {op}, so nothing was done; {advice}.")
+
+
 def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
     """Raise BadRequest if one of the fields `names` of `write` means a condition or a branch, and would be ignored."""
     op = write["op"]
@@ -68,6 +84,7 @@ def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
     for name in sorted(names):
         if name in own or write[name] is None:
             continue
+        refuse_restraint(op, name, write[name])
         word = "then" if (op, name) == ("txn", "ops") else ddb_word(name)
         if word is None and _is_condition(write[name]):
             word = "if"

@@ -14,11 +14,13 @@ from ddb import wire
 from ddb.errors import BadRequest
 from ddb.protocol import words
 from ddb.protocol.fields import meaning
-from ddb.protocol.operations import COMMON_FIELDS, SESSION_FIELDS, Topics
+from ddb.protocol.operations import COMMON_FIELDS, ORDER_FIELDS, SESSION_FIELDS, Topics
 from ddb.protocol.spelling import suggestion
 
 INTRODUCTION: Final = "Send one request on each line, in words or in JSON. Give more fields as name=value."
-SECURED: Final = "This cluster is secured. Begin with `auth TOKEN`, with the token from your credentials file."
+SECURED: Final = (
+    "This cluster is secured. Send `auth TOKEN` within 10 seconds of connecting. The token is in your credentials file."
+)
 
 Entry = dict[str, Any]
 
@@ -60,7 +62,7 @@ class Help:
         else:
             raise self.unknown(about)
         known = set[str]().union(*[self._operations[entry["op"]].known_fields for entry in entries])
-        common = _fields("", [name for name in (*COMMON_FIELDS, *SESSION_FIELDS) if name in known])
+        common = _fields("", [name for name in (*COMMON_FIELDS, *SESSION_FIELDS, *ORDER_FIELDS) if name in known])
         return {"operations": entries, "common": common, **({"hint": SECURED} if needs_token else {})}
 
     def suggestion(self, op: str) -> str:
@@ -71,6 +73,8 @@ class Help:
         """The error for a request whose `op` is not known."""
         if type(op) is not str:
             return BadRequest('The request needs an `op`, a string like "get". {"op":"help"} lists the operations.')
+        if op.lower() in ("quit", "exit"):
+            return BadRequest("There is no operation for leaving. Hang up: in `nc`, press Ctrl-C.")
         case = " Operations are in lower case." if op != op.lower() else ""
         return BadRequest(f"There is no operation {op[:60]!r}.{self.suggestion(op)}{case} `help` lists them all.")
 

@@ -14,10 +14,12 @@ from typing import Any, Final
 HEARTBEAT: Final = b'{"event":"heartbeat"}'
 """A node sends this, byte for byte, to a client that has asked for heartbeats and waits for a reply."""
 
-COMMON_FIELDS: Final = ("id", "timeout", "forward", "deadline", "timeout_max", "after")
+COMMON_FIELDS: Final = ("id", "timeout", "forward", "deadline", "timeout_max")
 """Any request may have these fields, besides `op` and those of its operation."""
 SESSION_FIELDS: Final = ("client", "seq")
 """A write has these fields if it shall be applied exactly once."""
+ORDER_FIELDS: Final = ("after",)
+"""A write in a session has these fields if it must not overtake another one."""
 
 
 class Action(enum.Enum):
@@ -108,7 +110,8 @@ class Operation:
     def known_fields(self) -> frozenset[str]:
         """All fields that a request for this operation may have."""
         in_session = SESSION_FIELDS if self.action is Action.WRITE else ()
-        return frozenset(("op", *self.fields, *COMMON_FIELDS, *in_session))
+        in_order = ORDER_FIELDS if in_session and self.ordering is not Ordering.RANGE_DELETE else ()
+        return frozenset(("op", *self.fields, *COMMON_FIELDS, *in_session, *in_order))
 
 
 def _write(who: Who, retry: Retry, ordering: Ordering = Ordering.WRITE, **more: Any) -> Operation:

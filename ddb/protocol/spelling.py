@@ -14,16 +14,17 @@ from typing import Final
 from ddb.protocol.foreign_fields import NAME_MAX, ddb_word
 
 _SYNONYMS: Final = {
-    "by": "amount delta step increment incr inc add incrby value count n",
+    "by": "amount delta step increment incr inc add incrby value count n b bye",
     "ttl": "ex px exp expire expires expiry expiration expirein expiresin expireat expiresat expireafter "
     "expirationttl timetolive lifetime maxage",
     "lease": "leaseid",
     "value": "val",
     "prefix": "key keyprefix startswith beginswith pfx prfx",
-    "start": "key startkey rangestart from fromkey begin first min",
-    "end": "endkey rangeend to tokey stop until before last max",
+    "start": "key startkey rangestart from fromkey begin first min after since gt gte",
+    "end": "endkey rangeend to tokey stop until before last max upto finish lt lte",
     "to": "name node member target",
     "rev": "revision modrevision mod index modifyindex previndex cas",
+    "seq": "sequence",
     "exists": "prevexist prevexists createrevision absent",
     "then": "ops operations do",
     "op": "verb result type action operation operator",
@@ -52,7 +53,7 @@ def near_miss(name: str, fields: Collection[str]) -> str | None:
     """The one of `fields` that `name` almost certainly stands for, if any.
 
     Letter case and punctuation don't count. `name` may have a unit (`ttl_ms`), be a synonym (`amount` for `by`), or
-    have one typo (`ned` for `end`).
+    have one typo (`ned` for `end`, `amout` for `by`).
     """
     return _near_miss(name, tuple(fields)) if len(name) <= NAME_MAX else None
 
@@ -67,7 +68,12 @@ def _near_miss(name: str, fields: tuple[str, ...]) -> str | None:
     for field in fields:
         if any(form == field.replace("_", "") or form in _SYNONYMS.get(field, "").split() for form in forms):
             return field
-    return next((field for field in fields if any(_is_typo(form, field.replace("_", "")) for form in forms)), None)
+    for field in fields:
+        # One letter away from a short synonym, there are too many unrelated names.
+        long_synonyms = [synonym for synonym in _SYNONYMS.get(field, "").split() if len(synonym) > 5]
+        if any(_is_typo(form, right) for form in forms for right in (field.replace("_", ""), *long_synonyms)):
+            return field
+    return None
 
 
 def nearest(name: str, known: Collection[str]) -> str | None:
@@ -98,13 +104,14 @@ def _plain(name: str) -> str:
 
 
 def _is_typo(word: str, right: str) -> bool:
-    """Whether `word` is `right` with one letter added, dropped or replaced, or with two neighbours swapped."""
+    """Whether `word` is `right` with one letter added, dropped or replaced, or with its letters in another order."""
     if abs(len(word) - len(right)) > 1:
         return False
     # Too many names are one letter away from `by` or `if`. So count only swapped and doubled letters there.
     if len(right) <= 2:
         return set(word) == set(right)
+    if sorted(word) == sorted(right):
+        return True
     while word and right and word[0] == right[0]:
         word, right = word[1:], right[1:]
-    is_swapped = word[:2] == right[1::-1] and word[2:] == right[2:]
-    return is_swapped or word[1:] in (right, right[1:]) or word == right[1:]
+    return word[1:] in (right, right[1:]) or word == right[1:]

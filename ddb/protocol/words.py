@@ -8,7 +8,8 @@ A word is one of:
 - anything else up to the next space. If it is JSON, like `5` or `true`, it has that value. Otherwise it is a string.
 
 Invariants:
-- The parser never guesses. It refuses a word too many, an unknown field, and a field that is given twice.
+- The parser never guesses. It refuses a word too many, an unknown field, a field that is given twice, and a value like
+  3.10, which may be a number or a version.
 - It rewrites the words as JSON, and `wire.decode` reads that. So words have the same limits as every other request.
 - No line takes more than linear time.
 """
@@ -120,8 +121,18 @@ def _value(text: str, at: int, name: str, is_string: bool) -> tuple[bytes, int]:
         raise BadRequest(f'A value must follow `{name}=`, without a space. The empty string is "".')
     if '"' in word or word.startswith(_OTHER_QUOTES):
         raise BadRequest(f"`{name}` has a stray quote, so nothing was done. {QUOTING}")
-    is_json = not is_string and _SCALAR.fullmatch(word)
-    return word.encode() if is_json else wire.encode_string(word), at + len(word)
+    if is_string or not _SCALAR.fullmatch(word):
+        return wire.encode_string(word), at + len(word)
+    if name == "value":
+        _refuse_altered_number(word)
+    return word.encode(), at + len(word)
+
+
+def _refuse_altered_number(word: str) -> None:
+    """Refuse a value that would not read back as it was typed, such as the version 3.10 or the hash 1234e56."""
+    stored = wire.encode(wire.decode_value(word.encode())).decode()
+    if stored != word:
+        raise BadRequest(f"`{word[:60]}` would be stored as the number {stored}. Write that, or text in double quotes.")
 
 
 def _end_of_json(text: str, at: int, name: str) -> int:

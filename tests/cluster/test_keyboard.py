@@ -122,6 +122,7 @@ def test_a_typo_changes_no_write(alone: Cluster, talk: Talk) -> None:
     rev = talk.ask(op="put", key="log/3", value=1)["rev"]
     assert "`end`" in talk.ask(op="delete_range", start="log/1", ned="log/2")["message"]
     assert "`by`" in talk.ask(op="incr", key="log/3", amount=5)["message"]
+    assert "`start`" in talk.ask(op="delete_range", after="log/4", end="log/9")["message"]
     put = b'{"op":"put","key":"log/3","value":2}'
     with Talk(alone.addresses) as web:
         for request, meant in (
@@ -135,6 +136,8 @@ def test_a_typo_changes_no_write(alone: Cluster, talk: Talk) -> None:
         ):
             response = web.send(request).response()
             assert response.status == 400 and f"Did you mean {meant}?" in response.json["message"], request
+        for target in ("/kv?prefix=log/&limit=1", "/kv/log/3?dry_run"):
+            assert "nothing was done" in web.send(http("DELETE", target)).response().json["message"]
     assert talk.ask(op="get", key="log/3")["rev"] == rev
 
 

@@ -254,10 +254,8 @@ SMUGGLINGS = {
     "no colon": smuggling(b"POST /rpc HTTP/1.1\nHost: localhost\nContent-Length\nContent-Length: 0"),
     "two hosts": smuggling(b"GET /healthz HTTP/1.1\nHost: localhost\nHost: y"),
     "no host": smuggling(b"GET /healthz HTTP/1.1\nX: y"),
-    "HTTP/0.9": b"GET /healthz\r\n\r\n" + SMUGGLED,
     "HTTP/2": smuggling(b"PRI * HTTP/2.0", b"SM\r\n\r\n"),
     "HTTP/1.10": smuggling(b"GET /healthz HTTP/1.10\nHost: localhost"),
-    "http/1.1": smuggling(b"GET /healthz http/1.1\nHost: localhost"),
     "blanks in the target": smuggling(b"GET /health z HTTP/1.1\nHost: localhost"),
     "two blanks": smuggling(b"GET  /healthz HTTP/1.1\nHost: localhost"),
     "tab": smuggling(b"GET\t/healthz HTTP/1.1\nHost: localhost"),
@@ -306,6 +304,14 @@ def test_what_can_be_read_in_two_ways_is_refused(node: NodeServer, registry: Reg
                 is_sentence(response.json, "bad_request", "too_large")
                 assert talk.rest() == b""
         assert ask(node.address, op="get", key="smuggled")["found"] is False
+
+
+@pytest.mark.parametrize("head", [b"GET /healthz", b"GET /healthz http/1.1\nHost: localhost"])
+def test_a_request_without_a_version_of_http_is_taken_for_words_and_hides_none(node: NodeServer, head: bytes) -> None:
+    with Talk(node.address) as talk:
+        replies = talk.send(smuggling(head)).rest().splitlines()
+    assert {json.loads(reply)["error"] for reply in replies} == {"bad_request"}
+    assert ask(node.address, op="get", key="smuggled")["found"] is False
 
 
 def test_bad_chunks_are_refused(node: NodeServer) -> None:

@@ -32,10 +32,10 @@ def ignored(request: dict[str, Any]) -> list[str]:
         (PUT, "if", "iif"),
         (PUT, "client", "Client clinet"),
         ({"op": "put", "key": "a"}, "value", "val vaule values"),
-        (INCR, "by", "amount delta step value BY yb byy"),
-        (RANGE, "end", "ned edn en emd End range_end endKey to stop"),
-        (RANGE, "prefix", "prefx perfix key_prefix"),
-        ({"op": "delete_range", "prefix": "a"}, "start", "strat from key"),
+        (INCR, "by", "amount delta step value BY yb byy b bye amout ammount"),
+        (RANGE, "end", "ned edn en emd End range_end endKey to stop upto lt"),
+        (RANGE, "prefix", "prefx perfix pefrix key_prefix"),
+        ({"op": "delete_range", "prefix": "a"}, "start", "strat from key after"),
         ({"op": "lease_grant"}, "ttl", "ttl_s"),
         ({"op": "transfer"}, "to", "name To"),
     ],
@@ -56,8 +56,23 @@ def test_unrelated_names_pass(write: dict[str, Any]) -> None:
     assert ignored({**write, **dict.fromkeys(names.split(), 5)}) == names.split()
 
 
+@pytest.mark.parametrize(
+    ("write", "name", "restraining", "harmless"),
+    [
+        (RANGE, "dry_run", True, False),
+        (PUT, "dryRun", "yes", 0),
+        (PUT, "overwrite", False, True),
+        (RANGE, "limit", 1, None),
+    ],
+)
+def test_a_field_that_asks_a_write_to_do_less_refuses_it(write, name, restraining, harmless) -> None:
+    with pytest.raises(BadRequest, match=f"`{name}` has no effect"):
+        ignored({**write, name: restraining})
+    assert ignored({**write, name: harmless}) == ([] if harmless is None else [name])
+
+
 def test_a_read_is_never_refused() -> None:
-    assert ignored({"op": "scan", "prefx": "a", "if": {"rev": 1}}) == ["prefx", "if"]
+    assert ignored({"op": "scan", "prefx": "a", "if": {"rev": 1}, "after": "a"}) == ["prefx", "if", "after"]
 
 
 def test_a_field_of_another_operation_is_ignored() -> None:
