@@ -33,6 +33,9 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
     """Reads first, because a repeated write of a session takes a revision."""
     for request, reply in sorted(answers["replies"], key=lambda pair: "client" in pair[0]):
         today = answer(node, request)
+        # A node that replays the old log learns from it who made each change. The releases did not tell that.
+        for change in today.get("changes", ()):
+            change.pop("user", None)
         assert {name: today.get(name) for name in reply} == reply, (node.name, request)
 
 
