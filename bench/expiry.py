@@ -1,4 +1,4 @@
-"""What keys that expire cost: puts with a `ttl` against plain ones, the memory of many, and the delay when many end.
+"""The cost of expiring keys: puts with a `ttl` against plain ones, the memory of many, and the delay when many end.
 
 python -m bench.expiry                        # 3 minutes
 """

@@ -42,7 +42,7 @@ class Run(TypedDict):
 
 
 class Record(TypedDict):
-    """What the cluster knows about a job. `runs` has the last runs, oldest first, and is never empty."""
+    """The record of a job in the cluster. `runs` has the last runs, oldest first, and is never empty."""
 
     every_s: float
     anchor_at: float

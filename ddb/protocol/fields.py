@@ -1,4 +1,4 @@
-"""What each field of a request means. operations.py says which operations have it.
+"""The meaning of each field of a request. operations.py says which operations have it.
 
 A field that means something else in one operation has a second entry, named like `transfer.to`.
 """

@@ -84,7 +84,7 @@ class Operation:
     on_full_disk: bool = False
     """The write only removes data or changes rights, so it is accepted when the disks are too full for other writes."""
     summary: str = ""
-    """What the operation does, in one sentence. `help` does not show an operation without one."""
+    """One sentence that describes the operation. `help` does not show an operation without one."""
     fields: tuple[str, ...] = ()
     """The operation's own fields. fields.py says what each one means."""
     required: tuple[str, ...] = ()

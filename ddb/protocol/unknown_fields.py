@@ -1,4 +1,4 @@
-"""What happens to a field that its operation does not have.
+"""Ignores or refuses a field that its operation does not have.
 
 A server ignores such a field, so that newer clients can talk to it, and its reply names the field in `ignored`. But a
 typo must never change what a write does: `{"op":"delete_range","start":"a","ned":"b"}` would delete everything from `a`

@@ -1,4 +1,4 @@
-"""`once` in both clients. What depends on time runs on the simulated clock."""
+"""`once` in both clients. Tests that depend on time run on the simulated clock."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class Backup:
 
     @property
     def description(self) -> str:
-        """What the file is, for the message at the end of the import."""
+        """A description of the file, for the message at the end of the import."""
         return f"a backup of revision {self._meta.applied}"
 
     @property
