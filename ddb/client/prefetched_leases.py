@@ -1,9 +1,10 @@
 """Prefetched leases: a client that takes one lock after another asks for the next lease while it releases a lock.
 
-That saves a round trip, and each acquisition still has its own lease. Nothing here does I/O or reads a clock.
+That saves a round trip, and each acquisition still has its own lease. A queue's worker also stores its lease here when
+an item is finished, because the lease then has no keys. Nothing here does I/O or reads a clock.
 
 Invariants:
-- A prefetched lease is used once, and only by the process that asked for it.
+- A prefetched lease has no keys. It has one user at a time, in the process that asked for it.
 - A prefetched lease is not renewed while it waits. So it is used only while it is *young*, long before its first
   keep-alive is due.
 - `leases()` hides the prefetched leases of all clients of the program, because the program has not asked for them.
@@ -28,7 +29,7 @@ YOUNG_MAX_S: Final = 1.0
 
 @dataclass(eq=False)
 class PrefetchedLease:
-    """A lease that no lock has used yet. The client sent the request for it just after `asked_at`."""
+    """A lease that waits for its next user. The client sent the request for it just after `asked_at`."""
 
     id: int
     cluster_id: object
@@ -73,8 +74,12 @@ class PrefetchedLeases:
         self._released_at = now
         return self._series >= SERIES_MIN and len(self._leases) < PREFETCHED_MAX
 
+    def wants_back(self, ttl_s: float, asked_at: float, now: float) -> bool:
+        """Like `release`, for a lease that has no keys left. Returns whether to `add` that lease itself."""
+        return self.release(ttl_s, now) and _is_young(ttl_s, now - asked_at)
+
     def add(self, lease: int, cluster_id: object, ttl_s: float, asked_at: float) -> None:
-        """Store a newly granted lease for a later `take`, and hide it from `leases()`."""
+        """Store a lease for a later `take`, and hide it from `leases()`."""
         prefetched = PrefetchedLease(lease, cluster_id, ttl_s, asked_at, Owner())
         self._leases.append(prefetched)
         with _of_program_lock.lock:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from typing import Any
-from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb import errors
+from ddb import aio, errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.state import kv
@@ -43,7 +42,7 @@ def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_on
         left = 20
         assert slow.get(wait_s=0) == 20
         left = 1
-        with slow.take(wait_s=0) as task:
+        with Slow(client, "q").take(wait_s=0) as task:
             assert task.value == 39
         with pytest.raises(errors.NotInTime):
             slow.get(wait_s=0)
@@ -143,15 +142,15 @@ async def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_
 async def test_an_item_that_was_put_back_shortly_before_its_claim_is_finished(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put("letter")
-    put_own = queue._put_own
+    sim.delays_s["txn"] = 0.1
 
-    async def claim(*arguments: Any) -> Any:
-        await sim.operate(op="put", key=f"{queue.prefix}item/64{1:014x}", value="letter")
-        return await put_own(*arguments)
+    async def put_back() -> None:
+        await sim.until(lambda: "txn" in sim.ops)
+        await sim.operate(op="put", key=f"{queue.prefix}item/64{1:014x}", value="the same letter")
 
-    with mock.patch.object(queue, "_put_own", claim):
-        async with queue.take() as task:
-            assert task.value == "letter"
+    putting = asyncio.create_task(put_back())
+    async with queue.take() as task:
+        assert putting.done() and task.value == "the same letter"
     assert not await queue.size()
 
 
@@ -186,8 +185,8 @@ async def test_workers_take_different_items_instead_of_fighting_for_the_first(si
                 await asyncio.sleep(1)
 
     await asyncio.gather(*(work() for _ in range(12)))
-    claims = [request for request in sim.asked if "/claim/" in request.get("key", "") and request["op"] == "put"]
-    assert sorted(taken) == list(range(60)) and len(claims) < 3 * 60
+    claims = [request for request in sim.asked if request["op"] == "txn" and request["then"][0]["op"] == "put"]
+    assert sorted(taken) == list(range(60)) and 60 <= len(claims) < 3 * 60
 
 
 @simulated()
@@ -216,3 +215,84 @@ async def test_a_worker_that_waits_longer_than_its_lease_lives_takes_another_one
     taken = await task
     assert taken.value == "letter" and not taken.lost
     await taken.__aexit__(None)
+
+
+# A producer or a worker that is alone guesses
+
+
+async def take_one(queue: aio.Queue) -> Any:
+    async with queue.take(wait_s=0) as task:
+        return task.value
+
+
+@simulated()
+async def test_a_lone_producer_needs_one_request_for_an_item_and_a_lone_worker_two(sim: Observed) -> None:
+    queue = sim.connect().queue("q")
+    await queue.put_all(range(4))
+    await queue.put(4)
+    sim.asked.clear()
+    values = [STRINGS[:5], 10**30, b"\xff", "", None]
+    assert [await queue.put(value) for value in values] == [6, 7, 8, 9, 10]
+    assert sim.ops == ["txn"] * 5
+    assert [await take_one(queue) for _ in range(5)] == [0, 1, 2, 3, 4]
+    sim.asked.clear()
+    assert [await take_one(queue) for _ in values] == [list(STRINGS[:5]), *values[1:]]
+    assert sim.ops == ["txn"] * 10
+
+
+@given(seed=SEEDS, loss=st.sampled_from([0, 0.2]))
+@examples(size(12, 200))
+@simulated()
+async def test_wrong_guesses_change_neither_order_nor_priorities(sim: Observed, seed: int, loss: float) -> None:
+    sim.loss = loss
+    queues = [sim.connect().queue("q") for _ in range(2)]
+    queued: list[tuple[int, int]] = []  # the priority and the number of each item, which are also its value
+    number = 0
+    for _ in range(60):
+        queue = queues[sim.rng.random() < 0.15]
+        if not queued or sim.rng.random() < 0.4:
+            priority = sim.rng.choice([100, 100, 100, 1])
+            items = [(priority, number := number + 1) for _ in range(sim.rng.choice([1, 1, 2, 17]))]
+            assert await queue.put_all(items, priority=priority) == number
+            queued = sorted(queued + items)
+        elif sim.rng.random() < 0.1:
+            with contextlib.suppress(OSError):
+                async with queue.take() as task:
+                    assert tuple(task.value) == queued[0]
+                    task.value.clear()  # the next worker must not see this
+                    raise OSError
+        else:
+            assert tuple(await (queue.get() if sim.rng.random() < 0.1 else take_one(queue))) == queued.pop(0)
+    assert await queues[0].size() == len(queued)
+
+
+@simulated()
+async def test_a_value_that_a_guessing_producer_cannot_store_is_refused_and_blocks_nothing(sim: Observed) -> None:
+    queue = sim.connect().queue("q")
+    for value in range(3):
+        await queue.put(value)
+    with pytest.raises(errors.TooLarge):
+        await queue.put("x" * 20_000_000)
+    await queue.put("x" * 500_000)
+    assert [await take_one(queue) for _ in range(4)] == [0, 1, 2, "x" * 500_000]
+
+
+@simulated()
+async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_claim(sim: Observed) -> None:
+    db = sim.connect()
+    queue = db.queue("q")
+    await queue.put_all(range(16))
+
+    async def lease_of_next(work_s: float = 0.0) -> int:
+        async with queue.take() as task:
+            await asyncio.sleep(work_s)
+            return task.guard["value"]
+
+    *_, before, reused = [await lease_of_next() for _ in range(4)]
+    assert before == reused == await lease_of_next(work_s=2) and not await db.leases()
+    assert (young := await lease_of_next()) != reused
+    await sim.connect().queue("q").get()  # so the next guess is wrong
+    assert await lease_of_next() == young
+    assert young not in sim.leases and await lease_of_next() != young
+    await db.close()
+    assert not sim.leases

@@ -157,6 +157,24 @@ def test_each_item_of_a_queue_goes_to_one_client_whichever_put_it(client: Client
     assert queue.size() == 0
 
 
+def test_an_old_client_may_come_between_the_items_of_a_lone_producer_or_worker(client: Client, old: Old) -> None:
+    queue = client.queue(NAME)
+    for number in range(12):
+        if number % 4 == 3:
+            old(f"db.queue(NAME).put({number})")
+        else:
+            queue.put(number, priority=0 if old.release == "4.0.0" else 100)  # as the old client does
+    for number in range(12):
+        if number % 4 == 3:
+            assert old("(task := db.queue(NAME).take(0, 60).__enter__()).value") == number
+            continue
+        with queue.take(0) as task:
+            assert task.value == number
+        if number in (4, 8):
+            assert old("task.__exit__(None, None, None)") is None
+    assert old("task.__exit__(None, None, None)") is None and queue.size() == 0
+
+
 def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
     counter = client.counter(NAME)
     assert [counter.incr(), old("db.counter(NAME).incr(10)"), counter.incr()] == [1, 11, 12]

@@ -114,6 +114,19 @@ class LeaseOwner(Operations):
             with self._state.lock:
                 self._prefetched.add(outcomes[-1]["lease"], self._cluster.cluster_id, lease.ttl_s, asked_at)
 
+    async def _reuse_or_end(self, lease: Lease) -> None:
+        """Store `lease`, which has no keys, as a prefetched one. Revoke it if it is too old, or unlikely to be used."""
+        asked_at = lease.until_s - lease.ttl_s
+        with self._state.lock:
+            is_wanted = self._prefetched.wants_back(lease.ttl_s, asked_at, now())
+        if not is_wanted:
+            await self._end_and_prefetch(lease)
+            return
+        await lease.close()
+        lease.until_s = 0.0
+        with self._state.lock:
+            self._prefetched.add(lease.id, self._cluster.cluster_id, lease.ttl_s, asked_at)
+
     async def _end_leases(self) -> None:
         """Revoke the leases that are being kept alive, and the prefetched ones. A prefetched lease has no keys, so its
         revocation is not worth a retry."""

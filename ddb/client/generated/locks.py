@@ -81,7 +81,7 @@ SHORT_LINE: Final = 100
 
 
 @contextlib.contextmanager
-def _putting(key: str) -> Iterator[None]:
+def putting(key: str) -> Iterator[None]:
     """Wrap the request that puts `key` with a lease, and turn the error "no such lease" into LockLost."""
     try:
         yield
@@ -110,6 +110,7 @@ class Recipe:
     """The base of locks, barriers and queues: a name, and the keys below their prefix."""
 
     kind: ClassVar[str]
+    _prefetches: ClassVar[bool] = False  # whether it uses the client's prefetched leases
 
     def __init__(self, db: Core, name: str) -> None:
         self.name = name
@@ -128,7 +129,7 @@ class Recipe:
         """Put `key`, attached to `lease`. The key must not exist yet, or with `exists`, it must. Only this program
         writes the key, so the put is safe to retry. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
-        with _putting(key):
+        with putting(key):
             return self._db._ask(request, results.put_result, self._db.timeout_s, repeat=True)
 
     def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], bool]) -> bool:
@@ -158,8 +159,11 @@ class Recipe:
                     raise
 
     def _new_lease(self, ttl_s: float) -> Lease:
-        """Get a lease for `_with_lease`. `Semaphore` overrides this to use a prefetched one."""
-        return self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
+        """Get a lease for `_with_lease`: a prefetched one if possible."""
+        prefetched = self._db._take_prefetched(ttl_s) if self._prefetches else None
+        if prefetched is None:
+            return self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
+        return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
 
     def _until(
         self,
@@ -392,6 +396,7 @@ class Semaphore(Holdable):
     """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
 
     kind = "semaphore"
+    _prefetches = True
     mark: ClassVar[str] = ""  # the letter before the lease id in its keys: "r" or "w" for read and write locks
 
     def __init__(
@@ -433,12 +438,6 @@ class Semaphore(Holdable):
             ) from None
         finally:
             self._waiting.pop(deadline, None)
-
-    def _new_lease(self, ttl_s: float) -> Lease:
-        prefetched = self._db._take_prefetched(ttl_s)
-        if prefetched is None:
-            return super()._new_lease(ttl_s)
-        return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
 
     def _join(self, lease: Lease, deadline: Deadline, holder: object, lost: Hold | None) -> bool:
         """Put this contender's key with `lease`, and wait until it holds the lock. Returns False if the `deadline`
@@ -491,7 +490,7 @@ class Semaphore(Holdable):
             return [item for page in pages for item in page.items], reply["rev"]
 
         # Bypass any session. The transaction is safe to retry without one, and a session would store its large reply.
-        with _putting(key):
+        with putting(key):
             reply = self._db._connections.call(request, None, self._db.timeout_s, True)
         return results.read(request, read, reply)
 

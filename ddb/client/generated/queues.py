@@ -6,6 +6,9 @@
 An item is a key below `item/`. Its name is the priority, followed by a sequence number. A consumer claims an item by
 putting a key below `claim/` with a lease. The consumer that deletes the item's key owns the item.
 
+A producer or a worker that is alone saves round trips by guessing the next number or the next item. The cluster checks
+each guess in the transaction that relies on it, so a wrong guess only costs time.
+
 Invariants:
 - If `get` fails after it may have deleted an item, the item is put back once (undo.py), or a warning is logged.
 - The block of `take` never begins with a claim that is known to be lost.
@@ -15,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import random
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self, TypeVar
@@ -22,7 +26,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
-from ddb.client.generated.locks import Recipe
+from ddb.client.generated.locks import Recipe, putting
 from ddb.client.generated.numbering import Numbered, Request, end
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import is_numbered
@@ -36,6 +40,8 @@ _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
 # A consumer asks for this many items in one scan, plus two for each item that another consumer has claimed.
 PAGE: Final = 16
+# A producer guesses the numbers for at most this many items. The reply to a transaction grows with each of its puts.
+GUESSED_MAX: Final = 16
 PRIORITY: Final = 100  # the default priority of an item
 
 
@@ -83,6 +89,13 @@ class Queue(ExactlyOnceRecipe):
     """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
 
     kind = "queue"
+    _prefetches = True
+
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self._last_number: int | None = None  # of the last item that was put through this object
+        self._puts_alone = False  # whether no other producer came between its last two puts
+        self._upcoming: deque[Item] = deque()  # the items that followed the last one taken, if no other was claimed
 
     def put(self, value: Any, *, priority: int = PRIORITY) -> int:
         """Add `value` at the end, exactly once. Returns a number that grows from item to item.
@@ -106,13 +119,31 @@ class Queue(ExactlyOnceRecipe):
             raise BadRequest("`values` must contain at least one item.")
         # Reserve numbers from a counter first. They become part of the keys, so the items sort in the order of their
         # puts.
-        last = self._once(requests.incr(f"{self.prefix}tickets", len(values)), results.incr_result).value
-        puts = [
-            {"op": "put", "key": f"{self.prefix}item/{priority:02x}{number:014x}", "value": value}
-            for number, value in enumerate(values, last - len(values) + 1)
-        ]
-        self._once(requests.batch(puts), results.rev)
+        counter = f"{self.prefix}tickets"
+        reserve = requests.incr(counter, len(values))
+        previous = self._last_number
+        if previous is not None and self._puts_alone and len(values) <= GUESSED_MAX:
+            # Put the items in the same transaction, if the counter has not moved. Otherwise only reserve the numbers.
+            puts = self._puts(values, priority, previous)
+            guess = requests.txn({"key": counter, "value": previous}, [*puts, reserve], reserve)
+            done = self._once(guess, results.txn_result)
+            last = int(done.results[-1]["value"])
+            is_put = done.succeeded
+        else:
+            last = self._once(reserve, results.incr_result).value
+            is_put = False
+        self._puts_alone = last - len(values) == previous
+        self._last_number = last
+        if not is_put:
+            self._once(requests.batch(self._puts(values, priority, last - len(values))), results.rev)
         return last
+
+    def _puts(self, values: Sequence[Any], priority: int, previous: int) -> list[dict[str, Any]]:
+        """Return the operations that put `values` as the items after the number `previous`."""
+        return [
+            {"op": "put", "key": f"{self.prefix}item/{priority:02x}{number:014x}", "value": value}
+            for number, value in enumerate(values, previous + 1)
+        ]
 
     def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
@@ -212,18 +243,19 @@ class Queue(ExactlyOnceRecipe):
             return event.kind == ("put" if event.key.startswith(f"{self.prefix}item/") else "delete")
 
         while True:
-            items, rev = self._unclaimed()
+            items, rev, is_alone = self._unclaimed()
             for item in _in_order_to_try(items):
                 if take(item):
+                    self._upcoming = deque(items[1:] if is_alone and item is items[0] else ())
                     return item
             if not items:  # if there were items, other consumers took them, so read again without waiting
                 if not deadline.wait_s:
                     raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
                 self._until(offers, rev, deadline)
 
-    def _unclaimed(self) -> tuple[list[Item], int]:
-        """Return the first items that no consumer has claimed, and the revision from which to watch if there are
-        none."""
+    def _unclaimed(self) -> tuple[list[Item], int, bool]:
+        """Return the first items that no consumer has claimed, the revision from which to watch if there are none, and
+        whether the queue has no claims at all."""
         claims, rev = self._line("claim/")
         claimed = {claim.key[-16:] for claim in claims}
         prefix = f"{self.prefix}item/"
@@ -232,8 +264,15 @@ class Queue(ExactlyOnceRecipe):
         for page in self._db._pages(wanted, self._db.timeout_s):
             free = [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]
             if free:
-                return free, rev
-        return [], rev
+                return free, rev, not claims
+        return [], rev, not claims
+
+    def _guess_first(self) -> Item | None:
+        """Return the item that is probably the first by now, or None. No item is returned twice."""
+        try:
+            return self._upcoming.popleft()
+        except IndexError:
+            return None
 
     def _claim(self, item: Item) -> str:
         """Return the key with which a consumer claims `item`. Other consumers skip the item while that key exists."""
@@ -272,6 +311,7 @@ class Task:
         self._ttl_s = ttl_s
         self._claimed: _Claim | None = None
         self._writes: list[Mapping[str, Any]] = []
+        self._has_missed = False  # whether an attempt to claim an item has failed
 
     @property
     def _claim(self) -> _Claim:
@@ -310,32 +350,38 @@ class Task:
 
     def __enter__(self) -> Task:
         deadline = Deadline(self._wait_s)
+        self._has_missed = False
 
         def claim(lease: Lease) -> bool:
             lease._on_lost = lambda: self._lost(lease)
             lease.keep()
-            self._queue._first(lambda item: self._take(item, lease), deadline, self._wait_s)
+            guess = self._queue._guess_first()
+            if guess is None or not self._take(guess, lease, must_be_first=True):
+                self._queue._upcoming.clear()
+                self._queue._first(lambda item: self._take(item, lease), deadline, self._wait_s)
             return True
 
         self._queue._with_lease(self._ttl_s, deadline, claim)
         return self
 
-    def _take(self, item: Item, lease: Lease) -> bool:
-        """Claim `item`, unless another consumer was faster. Raises LockLost if the lease may have ended."""
+    def _take(self, item: Item, lease: Lease, must_be_first: bool = False) -> bool:
+        """Claim `item`, unless it has changed or another consumer was faster. Raises LockLost if the lease may have
+        ended."""
         key = self._queue._claim(item)
+        free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": key, "exists": False}]
+        if must_be_first:
+            free.append({"start": f"{self._queue.prefix}item/", "end": item.key, "count": 0})
+        claim = requests.txn(free, requests.put(key, lease.id, lease=lease), {"op": "get", "key": key})
         self._check(lease)
-        done = self._queue._put_own(key, lease.id, lease)
-        if not done and done.value != lease.id:
-            return False
-        # Read the item again. It may be gone, or have a new revision because a failed `get` has put it back.
-        claimed = self._db.get(item.key, timeout_s=self._db.timeout_s)
-        if claimed is None:  # another consumer has finished the item meanwhile
-            # The condition keeps a retry of this delete from removing another consumer's claim.
-            unclaim = requests.delete(key, {"value": lease.id})
-            self._db.call(unclaim, repeat=True, timeout_s=self._db.timeout_s)
+        with putting(key):
+            done = self._db._ask(claim, results.txn_result, self._db.timeout_s, repeat=True)
+        (reply,) = done.results
+        # If the reply to an earlier attempt was lost, the retry finds this worker's own claim.
+        if not done and reply.get("value") != lease.id:
+            self._has_missed = True
             return False
         self._check(lease)
-        self._claimed = _Claim(claimed, lease, done.rev)
+        self._claimed = _Claim(item, lease, reply["rev"])
         return True
 
     def _check(self, lease: Lease) -> None:
@@ -356,16 +402,25 @@ class Task:
     @interrupt_safe_exit
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         item, lease, _token = self._claim
+        is_finished = False
         try:
             if kind is None:
                 if lease._owner.is_inherited:
                     raise LockLost("This item was taken by the process from which this one was forked.")
                 self._queue.finish(item, lease.id, self._writes)
+                is_finished = True
         finally:
-            ending = lease._give_back()
+            lease._stop_renewing()
+            # Only a lease with a claim blocks an item. Its revocation must go on even if this thread is interrupted.
+            ending = None if is_finished else lease._give_back()
             self._writes = []
             self._claimed = None
-            ending.wait()
+            if ending is not None:
+                ending.wait()
+            elif self._has_missed:  # a delayed copy of the failed attempt could still claim an item with this lease
+                self._db._end_and_prefetch(lease)
+            else:
+                self._db._reuse_or_end(lease)
 
 
 class Counter(ExactlyOnceRecipe):

@@ -248,6 +248,7 @@ class Queues(Leased):
     """Programs put items into a queue, and get or take them."""
 
     aims = (*Leased.aims, Scenario(kinds=("slow disks",), closes=True, timeouts_s=(1.0,)))
+    work_s: tuple[float, ...] = (0.0, 0.5)
 
     def begin(self) -> None:
         super().begin()
@@ -263,8 +264,9 @@ class Queues(Leased):
             await db.queue(QUEUE).put_all([item.number for item in items])
 
     async def step(self, me: Program) -> None:
-        queue = me.db.queue(QUEUE)
-        kind = me.rng.choice(["put", "put", "get", "get", "take"])
+        await self.use(me, me.db.queue(QUEUE), me.rng.choice(["put", "put", "get", "get", "take"]))
+
+    async def use(self, me: Program, queue: aio.Queue, kind: str) -> None:
         wait_s = me.rng.choice([0, 2.0])
         if kind == "put":
             item = Write(len(self._items))
@@ -284,7 +286,7 @@ class Queues(Leased):
                 claims = self._claims.setdefault(task.value, [])
                 with _within(claims, task._claim[1]):
                     me.require(_live(claims) == 1, ONE_HOLDER, claims)
-                    await asyncio.sleep(me.rng.choice([0.0, 0.5]))
+                    await asyncio.sleep(me.rng.choice(self.work_s))
                 task.put("done", task.value)
 
     async def check(self, db: aio.Client) -> None:
@@ -310,6 +312,19 @@ class Queues(Leased):
             await db.queue(QUEUE).put_all(["last but one", "last"])
             firsts = [await db.queue(QUEUE).get(0) for _ in range(2)]
             self.require(firsts == [*queued, "last but one", "last"][:2], IN_LINE, f"{firsts} came from {queued}")
+
+
+class Series(Queues):
+    """Programs put or take several items in a row through one object, which then guesses and reuses its lease."""
+
+    work_s = (0.0, 0.0, 0.0, 0.0, 0.5)
+
+    async def step(self, me: Program) -> None:
+        queue = me.db.queue(QUEUE)
+        kind = me.rng.choice(["put", "take"])
+        for _ in range(6):
+            await self.use(me, queue, kind)
+        await asyncio.sleep(me.rng.uniform(0, 3))  # so that others are sometimes alone
 
 
 class Waiters(Queues):

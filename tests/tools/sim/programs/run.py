@@ -31,7 +31,7 @@ WORKLOADS = [
     recipes.Waiters,
 ]
 """A seed runs the workload at the index of its last digit."""
-BY_NAME = {"expiry": expiry.Expiry, "views": views.Views, "jobs": jobs.Jobs}
+BY_NAME = {"expiry": expiry.Expiry, "views": views.Views, "jobs": jobs.Jobs, "series": recipes.Series}
 """The workloads that run only if they are named."""
 
 TIMING = Timing(tick_s=0.075, heartbeat_s=0.2)  # the default election timeout, and less processor time
