@@ -51,6 +51,7 @@ from ddb.storage.sqlite_snapshot import Meta
 PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
 PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
+REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
 
 
 class Store:
@@ -71,6 +72,8 @@ class Store:
         self.ending = False  # set at shutdown, so that worker threads stop their work on the file
         # A checkpoint that finds the disk full calls this function to free reserved space (storage/ballast.py).
         self.lend_space: Callable[[bool], object] = lambda grows: None
+        # Whether the event loop is busy with the log that it found at the start. Worker threads call this function.
+        self.is_replaying: Callable[[], bool] = lambda: False
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._prefetched: Rows = {}
@@ -170,7 +173,7 @@ class Store:
         wanted = set(keys).difference(self.recent)
         if self.flushing is not None:
             wanted = wanted.difference(self.flushing.rows)
-        wanted.difference_update([key for key in wanted.intersection(overwritten) if self._headers.get(key)])
+        wanted.difference_update(self._headers.cached(wanted.intersection(overwritten)))
         still_wanted = {key: self._prefetched[key] for key in wanted.intersection(self._prefetched)}
         self._prefetched = self._cache.pick(wanted) | still_wanted
         unknown = sorted(wanted.difference(self._prefetched))
@@ -423,4 +426,6 @@ class Store:
         """
         if self.ending:
             raise ReadOnly(f"The node ends, so its work on the snapshot {self.path} is given up.")
-        pause()
+        # The replay and a worker both give up the global lock for each row that they read from SQLite. Side by side,
+        # they take twice as long as one after the other.
+        pause(REPLAY_PAUSE_FACTOR if self.is_replaying() else 1)

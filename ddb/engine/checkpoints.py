@@ -102,8 +102,15 @@ class Checkpoints:
         self._jobs_using_file = 0  # the number of background jobs that have the file open
         # Whether a new snapshot file waits for those jobs to end. Meanwhile `count` refuses to start another job.
         self._is_replacement_waiting = False
+        self._replay_end = replica.raft.log.last_index
+        store.is_replaying = self._is_replaying
         if not store.verified:
             self.verify()
+
+    def _is_replaying(self) -> bool:
+        """Whether entries from before the start are being applied. That is not so while they wait for a leader to
+        commit them, or for a checkpoint to free memory."""
+        return self._replica.machine.applied < self._replay_end and self._raft.has_more
 
     @property
     def writing(self) -> bool:

@@ -228,9 +228,9 @@ class Disk:
             raise OSError(error.errno, error.strerror, str(path)) from error
 
 
-def pause() -> None:
+def pause(factor: int = 1) -> None:
     """Sleep briefly, so that the event loop gets Python's global lock. Workers call this every few hundred rows."""
-    time.sleep(PAUSE_S)
+    time.sleep(factor * PAUSE_S)
 
 
 def write_all(disk: Disk, handle: int, data: bytes, offset: int) -> None:

@@ -43,6 +43,8 @@ class HeaderCache:
 
     def get(self, key: str) -> Row | None:
         """The header of `key`, as a row with the revision 0 and no end. Returns None if it is not cached."""
+        if not self._buckets:  # the cache is empty from a start until the first checkpoint
+            return None
         name = b"\xff%b\xfe" % key.encode()
         _, found, rest = self._buckets.get(crc32(name) % self._bucket_count, b"").partition(name)
         if not found:
@@ -50,6 +52,10 @@ class HeaderCache:
         created, version, crc, length = rest.partition(b"\xff")[0].split()
         value: Any = range(int(length))  # this has the `len` of the value, but takes no memory
         return value, 0, int(created), int(version), int(crc), 0
+
+    def cached(self, keys: Iterable[str]) -> list[str]:
+        """Those of `keys` whose headers are cached."""
+        return list(filter(self.get, keys)) if self._buckets else []
 
     def update(self, keys: Iterable[str], rows: Rows) -> None:
         """Cache the headers of `keys`, taken from `rows`. A key whose row is None is dropped from the cache. Only one

@@ -20,6 +20,7 @@ from ddb.protocol.codec import encode_batch, encode_config
 from ddb.protocol.messages import Configuration, FreeSpace
 from ddb.service.watchers import Watchers
 from ddb.storage import sqlite_snapshot
+from ddb.store import REPLAY_PAUSE_FACTOR
 from ddb.tools.sim.disk import SimDisk, sqlite_error
 from tests.support.storing_member import HOME, StoringMember, at_once
 from tests.support.watching import FakeResponder
@@ -303,6 +304,30 @@ def test_nothing_is_applied_while_twice_a_checkpoint_waits_for_the_one_under_way
     assert 80_000 <= member.store.changed.bytes < 81_000
     at_once(*waiting.pop())
     assert member.checkpoints.may_apply
+    member.close()
+
+
+def test_workers_give_way_to_the_replay_but_only_while_it_advances(
+    disk: SimDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member = StoringMember(disk, last_index=10)
+
+    def pause_factors() -> set[int]:
+        factors: set[int] = set()
+        monkeypatch.setattr("ddb.store.pause", factors.add)
+        member.store.verify()
+        return factors
+
+    member.put(9)
+    member.checkpoints.checkpoint(None, 0.0)
+    member.replica.raft.has_more = True
+    assert pause_factors() == {REPLAY_PAUSE_FACTOR}
+    member.replica.raft.has_more = False
+    assert pause_factors() == {1}, "the replay waits for a leader, or for a checkpoint"
+    member.replica.raft.has_more = True
+    member.replica.raft.log.last_index = 1000
+    member.put(1)
+    assert pause_factors() == {1}, "new writes must not put the check off"
     member.close()
 
 

@@ -68,6 +68,7 @@ class Receiver:
         self.replica = mock.MagicMock(digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False))
         log = self.replica.raft.log
         self.replica.raft.commit = self.replica.machine.applied = log.base_index = log.evicted_index = 0
+        log.last_index = 0
         self.replica.raft.durable = 1000
         self.history = History(0, None, self.store)
         self.checkpoints = Checkpoints(self.replica, self.store, self.history, at_once, at_once, mock.Mock())
@@ -225,7 +226,7 @@ class Pair:
         self.replica.machine.applied = 50
         raft = self.replica.raft
         raft.id, raft.term, raft.durable = "id1", 3, 1000
-        raft.log.base_index = raft.log.evicted_index = 0
+        raft.log.base_index = raft.log.evicted_index = raft.log.last_index = 0
         raft.log.term_at.return_value = 3
         raft.config_at.return_value = Configuration("c", "bully", MEMBERS)
         raft.progress = {"id2": mock.Mock(snapshot=True, match=0)}

@@ -40,6 +40,7 @@ class StoringMember:
         maintenance: Background = at_once,
         policy: CheckpointPolicy | None = None,
         drop_log_below: Callable[[int], object] = lambda index: None,
+        last_index: int = 0,
     ) -> None:
         self.store = Store.open(HOME / "state.db", disk=disk)
         self.machine = StateMachine(self.store, self.store.meta.applied)
@@ -49,6 +50,7 @@ class StoringMember:
         self.replica.raft.durable = 1 << 62
         self.replica.raft.log.base_index = 1 << 62  # there is no log to compact
         self.replica.raft.log.evicted_index = 0
+        self.replica.raft.log.last_index = last_index
         self.replica.raft.log.term_at = lambda index: 3
         config = Configuration("c", "bully", (Voter("id1", "n1", "10.0.0.1:8050", True),))
         self.replica.raft.config_at = lambda index: config
