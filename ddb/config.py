@@ -19,15 +19,13 @@ from typing import Any, Final, NoReturn
 
 from ddb import wire
 from ddb.errors import BadRequest
+from ddb.util.ranges import seconds, whole
 
 ELECTIONS: Final = ("bully", "raft")
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
 POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes")
 USAGE: Final = 2
 MIB: Final = 1 << 20
-IS_UNIX: Final = hasattr(signal, "SIGQUIT")
-"""Whether the system has the signals, process groups and file locks of POSIX. Windows lacks them."""
-NEEDS_UNIX: Final = "needs Linux, macOS or WSL"
 _SERVICE_LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
 
 
@@ -391,30 +389,3 @@ def _election(text: str) -> str:
     if text not in ELECTIONS:
         raise argparse.ArgumentTypeError(f"{text!r} is not {' or '.join(ELECTIONS)}")
     return text
-
-
-def whole(least: int, most: int) -> Callable[[str], int]:
-    """Make an argparse `type` that accepts whole numbers from `least` to `most`."""
-
-    def parse(text: str) -> int:
-        digits = text.lstrip("0") or "0"
-        if not text.isascii() or not text.isdigit() or not least <= int(digits[:20]) <= most:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from {least} to {most}")
-        return int(digits)
-
-    return parse
-
-
-def seconds(least: float, most: float) -> Callable[[str], float]:
-    """Make an argparse `type` that accepts a number of seconds from `least` to `most`."""
-
-    def parse(text: str) -> float:
-        try:
-            value = float(text)
-        except ValueError:
-            value = float("nan")
-        if not least <= value <= most:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds from {least:.10g} to {most:.10g}")
-        return value
-
-    return parse

@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, Unpack
 
-from ddb.config import IS_UNIX, NEEDS_UNIX
+from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 if not IS_UNIX:  # checked first, because the imports below would fail with a less helpful error
     raise ImportError(f"ddb.testing {NEEDS_UNIX}.")

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol, TypedDict, TypeVar
 
-from ddb.client.results import to_wire
+from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
 
 T = TypeVar("T")

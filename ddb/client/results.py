@@ -4,13 +4,12 @@ reply are ignored.
 
 from __future__ import annotations
 
-import base64
-import binascii
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, Literal, Self, TypeVar
 
-from ddb.errors import BadFrame, BadRequest
+from ddb.client.values import from_wire
+from ddb.errors import BadFrame
 
 T = TypeVar("T")
 Kind = Literal["put", "delete"]
@@ -177,60 +176,6 @@ class MemberInfo:
     alive: bool | None = None
     match: int | None = None
     last_heard_s: float | None = None
-
-
-# ------------------------------------------------------ values on the wire
-
-
-def to_wire(value: Any) -> Any:
-    """Replace all bytes in `value` by the objects that stand for them on the wire, `{"$b64": "…"}`.
-
-    If the program's own dictionary looks like that, its key gets another `$`, so that it is not read back as bytes.
-    Raises BadRequest if a dictionary has a key that is not a string, or if `value` contains itself or is nested too
-    deeply.
-    """
-    if isinstance(value, (str, int, float)) or value is None:
-        return value
-    if isinstance(value, (bytes, bytearray, memoryview)):
-        return {"$b64": base64.b64encode(value).decode()}
-    try:
-        if isinstance(value, Mapping):
-            for name in value:
-                if not isinstance(name, str):
-                    raise BadRequest(
-                        f"The keys of a dictionary must be strings in JSON, not {name!r}; use str({name!r})."
-                    )
-            if len(value) == 1 and _looks_like_bytes(name):
-                return {f"${name}": to_wire(value[name])}
-            return {name: to_wire(inner) for name, inner in value.items()}
-        if isinstance(value, (list, tuple)):
-            return [to_wire(inner) for inner in value]
-    except RecursionError:
-        raise BadRequest("The value contains itself, or is nested too deeply.") from None
-    return value
-
-
-def from_wire(value: Any) -> Any:
-    """The inverse of `to_wire`."""
-    if isinstance(value, dict):
-        if len(value) == 1:
-            ((name, inner),) = value.items()
-            if name == "$b64" and isinstance(inner, str):
-                try:
-                    return base64.b64decode(inner, validate=True)
-                except (binascii.Error, ValueError):
-                    return value
-            if name != "$b64" and _looks_like_bytes(name):
-                return {name[1:]: from_wire(inner)}
-        return {name: from_wire(inner) for name, inner in value.items()}
-    if isinstance(value, list):
-        return [from_wire(inner) for inner in value]
-    return value
-
-
-def _looks_like_bytes(name: str) -> bool:
-    """Whether `name` is "$b64", or that with more `$` before it."""
-    return name.endswith("$b64") and not name[:-4].strip("$")
 
 
 # ------------------------------------------------------- reading replies

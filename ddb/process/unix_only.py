@@ -2,7 +2,7 @@
 
 import sys
 
-from ddb.config import IS_UNIX, NEEDS_UNIX
+from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 if not IS_UNIX:
     sys.exit(f"ddb: A node or a registry {NEEDS_UNIX}.")

@@ -11,12 +11,9 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
-from hashlib import sha256
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from ddb.errors import BadRequest
@@ -38,12 +35,16 @@ milliseconds to choose one. Every TLS implementation supports this one (RFC 8446
 
 def new_token() -> str:
     """Generate a random token for a user."""
+    import secrets  # slow to load, and a client never needs it
+
     return secrets.token_urlsafe(32)
 
 
 def hash_token(token: str) -> str:
     """The SHA-256 hash of `token`, which the cluster stores in place of the token."""
-    return sha256(token.encode("utf-8", "surrogatepass")).hexdigest()
+    import hashlib  # slow to load, and a client never needs it
+
+    return hashlib.sha256(token.encode("utf-8", "surrogatepass")).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +70,7 @@ class Credentials:
         except (ValueError, LookupError, TypeError):
             raise BadRequest(f"{path} has no credentials; `ddb user add` writes such a file.") from None
 
-    def save(self, path: str | Path) -> None:
+    def save(self, path: str | os.PathLike[str]) -> None:
         """Write the credentials to a new file that only its owner may read. Raises OSError, also if `path` exists."""
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(handle, "w", encoding="utf-8") as file:

@@ -11,7 +11,8 @@ import pytest
 
 from ddb import errors
 from ddb.client.generated.client import next_page
-from ddb.client.results import Item, from_wire, to_wire
+from ddb.client.results import Item
+from ddb.client.values import from_wire, to_wire
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
 

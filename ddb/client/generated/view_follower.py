@@ -29,6 +29,7 @@ from ddb.client.results import Event, Item
 from ddb.client.runtime.threads import Background, Closing, Monitor, can_start_background, close_with
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, countdown
+from ddb.client.values import to_wire
 from ddb.errors import Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
 from ddb.state.commands import SCAN_LIMIT_MAX
 from ddb.util.clock import now
@@ -68,7 +69,7 @@ class Snapshot:
                 values.pop(key, None)
             else:
                 values[key] = change.value
-                sizes[key] = len(wire.encode([key, results.to_wire(change.value)]))
+                sizes[key] = len(wire.encode([key, to_wire(change.value)]))
                 size += sizes[key]
         _check_limits(len(values), size)
         return replace(self, values=values, sizes=sizes, size=size)

@@ -21,7 +21,7 @@ from typing import Any, Final
 from ddb.client.replicated.declared_classes import Shape
 from ddb.client.replicated.isolation import raise_if_from_signal
 from ddb.client.replicated.typed_json import Types
-from ddb.client.results import from_wire, to_wire
+from ddb.client.values import from_wire, to_wire
 from ddb.errors import BadRequest
 
 _log = logging.getLogger("ddb.client")

@@ -32,7 +32,7 @@ from uuid import UUID
 from ddb.client.replicated.attributes import attributes_of, set_attributes
 from ddb.client.replicated.declared_classes import has_own_form
 from ddb.client.replicated.sorted_sets import SortedFrozenSet, SortedSet, in_order
-from ddb.client.results import from_wire, to_wire
+from ddb.client.values import from_wire, to_wire
 from ddb.errors import WrongVersion
 
 _TYPED: Final = '["typed", '  # 5.1.0 wrote no space outside of strings, so none of its texts begins like this

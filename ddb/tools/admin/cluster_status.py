@@ -5,30 +5,21 @@ Each member is asked in its own thread with a short timeout, so a dead or frozen
 
 from __future__ import annotations
 
-import os
-import re
-import unicodedata
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, TextIO
+from typing import Any, Final
 
+from ddb.client.bare import BareClient
 from ddb.client.generated.client import Client, connect
 from ddb.client.generated.core import known_ids
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 from ddb.util.plural import plural
+from ddb.util.terminal import aligned, paint
 
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
-# A column is padded to at most this width, so that one very wide cell does not push the other rows off the screen.
-CELL_COLUMNS_MAX: Final = 60
-
 _BOLD_GREEN: Final = "\x1b[1;32m"
 _RED: Final = "\x1b[31m"
-_DIM: Final = "\x1b[2m"
-_PLAIN: Final = "\x1b[0m"
-_ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
-# Matches a cell that is aligned to the right: a number like 1,024.5, or the dash that stands for a missing value.
-_NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +81,10 @@ def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float
     return view
 
 
-def ask_all_of(client: Client, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
+def ask_all_of(client: Client | BareClient, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
     """Run `ask_all` on all addresses that `client` knows: those from the user, and those that it has discovered."""
-    learnt = {address: known_ids(client) for address in client.servers if address not in client.given}
+    ids = client.known_ids if isinstance(client, BareClient) else known_ids(client)
+    learnt = {address: ids for address in client.servers if address not in client.given}
     return ask_all(client.servers, timeout_s, discover, learnt)
 
 
@@ -310,40 +302,3 @@ def _role(view: View, leader: View | None, colour: bool) -> str:
     is_spare = any(m.get("spare") and m["id"] == status.get("id") for m in members)
     role = paint("spare" if is_spare else str(status["role"]), _BOLD_GREEN if view is leader else "", colour)
     return role + (paint(", read-only", _RED, colour) if status.get("read_only") else "")
-
-
-def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool = False) -> list[str]:
-    """Format `rows` as lines with aligned columns. Columns of numbers are aligned to the right. With `heading`, the
-    first row holds the titles."""
-    lines = [""] * len(rows)
-    for column in zip(*rows, strict=True):
-        width = min(max(map(width_of, column)), CELL_COLUMNS_MAX)
-        to_right = all(_NUMBER.fullmatch(_ESCAPES.sub("", cell)) for cell in column[heading:])
-        for n, cell in enumerate(column):
-            blank = " " * (width - width_of(cell))
-            lines[n] += (blank + cell if to_right else cell + blank) + "  "
-    lines = [line.rstrip() for line in lines]
-    return [dimmed(lines[0], colour), *lines[1:]] if heading else lines
-
-
-def paint(text: str, style: str, colour: bool) -> str:
-    """Wrap `text` in the terminal escape sequence `style`, if `colour` is true."""
-    return f"{style}{text}{_PLAIN}" if colour and style else text
-
-
-def dimmed(text: str, colour: bool) -> str:
-    """Make `text` faint, as headings are shown, if `colour` is true."""
-    return paint(text, _DIM, colour)
-
-
-def wants_colour(stream: TextIO) -> bool:
-    """Whether `stream` is a terminal, and NO_COLOR is not set (no-color.org)."""
-    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-
-
-def width_of(cell: str) -> int:
-    """The width on a terminal. East Asian wide characters take two columns, and combining ones none."""
-    text = _ESCAPES.sub("", cell)
-    if text.isascii():
-        return len(text)
-    return sum(0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF") for c in text)

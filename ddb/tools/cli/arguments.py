@@ -19,11 +19,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb.client.transport.servers import VARIABLE
-from ddb.config import IS_UNIX, NEEDS_UNIX, seconds, whole
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
 from ddb.tools.cli.console import UsageError, is_utf8
 from ddb.util.paths import expanded
+from ddb.util.ranges import seconds, whole
+from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 TIMEOUT_S: Final = 5.0
@@ -91,7 +92,8 @@ class Command:
     `online` tells whether it talks to a cluster, and `json` whether it can print JSON. If so, `formats` are what
     `--output` may ask for. `timeout_s` is its `--timeout` unless the user gives one. `exit_codes` describes its own
     exit codes. With `discover`, its client finds the other nodes, unless the user says `--no-discover`. `too_many` is
-    its own advice for a user who gives too many arguments.
+    its own advice for a user who gives too many arguments. A `bare` command sends only raw requests, so it gets a
+    `BareClient`, which is much faster to import than a `Client`.
     """
 
     run: Run
@@ -104,6 +106,7 @@ class Command:
     exit_codes: str = ""
     discover: bool = False
     too_many: str = ""
+    bare: bool = False
 
     @property
     def name(self) -> str:

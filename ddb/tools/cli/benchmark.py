@@ -27,7 +27,6 @@ from ddb import wire
 from ddb.client.generated.client import Client, connect
 from ddb.client.transport.aio_connections import dial
 from ddb.client.transport.servers import new_cluster_view
-from ddb.config import seconds, whole
 from ddb.errors import DdbError, NoLeader, Timeout, Unreachable
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import Argument, command
@@ -35,6 +34,7 @@ from ddb.tools.cli.console import INTERRUPTED, OK, say, say_json, show_table
 from ddb.tools.cli.progress import Progress
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
+from ddb.util.ranges import seconds, whole
 
 # Before it measures, the benchmark writes all its keys, in batches of up to FILL_BYTES and FILL_KEYS.
 FILL_BYTES: Final = 1 << 20

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from ddb.client.generated.client import Client
+from ddb.client.bare import Sender
 from ddb.client.requests import next_page
 from ddb.errors import Compacted, DdbError
 
@@ -42,7 +42,7 @@ def _request_after(request: Request, last: dict[str, Any]) -> Request:
     return {**request, "to": last["rev"] - 1} if request.get("reverse") else {**request, "from": last["rev"] + 1}
 
 
-def first_answer(client: Client, request: Request, timeout_s: float | None) -> tuple[str, Reply]:
+def first_answer(client: Sender, request: Request, timeout_s: float | None) -> tuple[str, Reply]:
     """Send `request` to one node after the other, and return the address and the reply of the first that succeeds.
 
     If all fail, it raises the first node's error. But a Compacted from any node takes precedence, because it tells the

@@ -18,9 +18,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from ddb import wire
+from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
 from ddb.client.requests import given
-from ddb.client.results import Event, to_wire
+from ddb.client.results import Event
+from ddb.client.values import to_wire
 from ddb.errors import Compacted, DdbError
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import PREFIX, Argument, command, positive, revision, utf8
@@ -196,7 +198,7 @@ def _clock(at_ms: int) -> str:
 
 
 def history_pages(
-    client: Client, fields: dict[str, Any], limit: float = math.inf, timeout_s: float | None = None
+    client: Sender, fields: dict[str, Any], limit: float = math.inf, timeout_s: float | None = None
 ) -> Iterator[dict[str, Any]]:
     """Yield the pages of a `history` request with these `fields` (docs/protocol.md). There is always at least one.
 
@@ -207,7 +209,7 @@ def history_pages(
     return calls.pages(lambda one: ask_about_the_past(client, one, timeout_s), request, limit)
 
 
-def ask_about_the_past(client: Client, request: dict[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
+def ask_about_the_past(client: Sender, request: dict[str, Any], timeout_s: float | None = None) -> dict[str, Any]:
     """Send a request that needs old revisions. Each node trims its history by itself, so if one answers `compacted`,
     try all the others. Raises Compacted if none of them can answer either."""
     try:

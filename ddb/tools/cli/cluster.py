@@ -14,13 +14,14 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import OF_REGISTRY
-from ddb.config import seconds, whole
 from ddb.errors import DdbError, Unreachable
 from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
 from ddb.tools.cli.arguments import Argument, command, non_empty, positive
 from ddb.tools.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
+from ddb.util.ranges import seconds, whole
+from ddb.util.terminal import wants_colour
 
 _TABLES: Final = ("table", "json", "csv")
 _NAME: Final = Argument("NAME", "the member's name or id")
@@ -44,7 +45,7 @@ def status(client: Client, args: argparse.Namespace) -> int:
     elif args.output:
         _show_logs(args, views)
     elif answered:
-        say("\n".join(cluster_status.status_lines(views, cluster_status.wants_colour(sys.stdout))))
+        say("\n".join(cluster_status.status_lines(views, wants_colour(sys.stdout))))
     if not answered:
         reasons = [view.error.message.removeprefix("No server answered: ").rstrip(".") for view in views if view.error]
         raise Unreachable(f"No server answered: {'; '.join(dict.fromkeys(reasons))}.")
@@ -294,6 +295,6 @@ def up(_: None, args: argparse.Namespace) -> int:
         if args.json:
             say_now(json.dumps(description(settings, children), separators=(",", ":")))
         else:
-            say_now("\n".join(welcome(settings, children, cluster_status.wants_colour(sys.stdout))))
+            say_now("\n".join(welcome(settings, children, wants_colour(sys.stdout))))
 
     return run(settings, complain if args.json else say_now, announce)

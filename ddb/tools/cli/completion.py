@@ -17,7 +17,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ddb.client.generated.client import Client, connect
-from ddb.config import seconds
 from ddb.errors import DdbError
 from ddb.state.commands import prefix_end
 from ddb.tools.cli.arguments import (
@@ -35,6 +34,7 @@ from ddb.tools.cli.arguments import (
     split,
 )
 from ddb.tools.cli.console import OK, say
+from ddb.util.ranges import seconds
 
 COMPLETION_S: Final = 0.5
 CANDIDATES_MAX: Final = 60

@@ -21,16 +21,18 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from pathlib import Path
-from typing import IO, Any, Final, TextIO
+from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 import ddb.util.text
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
-from ddb.tools.admin.cluster_status import aligned, wants_colour
 from ddb.util.paths import expanded
+from ddb.util.terminal import aligned, wants_colour
 
-OK, ERROR, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE = 0, 1, 3, 4, 5, 130, 141
+if TYPE_CHECKING:
+    from pathlib import Path
+
+OK, ERROR, USAGE, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE = 0, 1, 2, 3, 4, 5, 130, 141
 
 INPUT_BYTES_MAX: Final = 256 << 20
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
@@ -152,6 +154,8 @@ def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: s
 def new_file(args: argparse.Namespace) -> Path:
     """The path that the FILE argument names, for a command that writes it. Raises UsageError if it is a directory, or
     if it exists and --force was not given."""
+    from pathlib import Path  # slow to load, and most commands write no file
+
     target = Path(args.file)
     if target.is_dir():
         raise UsageError(f"{target} is a directory; name a file.")

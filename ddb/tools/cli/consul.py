@@ -13,11 +13,12 @@ from typing import Final
 
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import VARIABLE, is_local
-from ddb.config import host_names, seconds, whole
+from ddb.config import host_names
 from ddb.security.credentials import new_token
 from ddb.tools.cli.arguments import Argument, command, non_empty
 from ddb.tools.cli.console import OK, UsageError, complain, say
 from ddb.util import text
+from ddb.util.ranges import seconds, whole
 
 PORT: Final = 8500
 TIMEOUT_S: Final = 7.0  # the default --timeout, which is as long as Consul itself waits for a leader

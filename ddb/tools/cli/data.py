@@ -7,12 +7,11 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ddb.client.generated.client import Client
+from ddb.client.bare import Sender
 from ddb.client.requests import given
-from ddb.client.results import from_wire
-from ddb.config import seconds
+from ddb.client.values import from_wire
 from ddb.errors import BadRequest, TooLarge
-from ddb.tools.cli import calls, console, txn_fields
+from ddb.tools.cli import calls, console
 from ddb.tools.cli.arguments import (
     END,
     PREFIX,
@@ -30,6 +29,7 @@ from ddb.tools.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, 
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
 from ddb.tools.cli.progress import Progress
 from ddb.util.plural import plural
+from ddb.util.ranges import seconds
 
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
 _KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
@@ -65,9 +65,10 @@ _READING: Final = (
         "ddb put user/7 '{\"age\":41}' -t json --if-absent",
     ),
     formats=ALL_FORMATS,
+    bare=True,
     exit_codes="4 if a condition does not hold",
 )
-def put(client: Client, args: argparse.Namespace) -> int:
+def put(client: Sender, args: argparse.Namespace) -> int:
     """Set a key to a value."""
     _expect_one_input(args.key, args.value, args.if_value)
     key = console.key(args.key)
@@ -127,9 +128,10 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
     *_READING,
     examples=("ddb get city", "ddb get logo > logo.png", "ddb get city --rev 12", "ddb get city motto -o table"),
     formats=ALL_FORMATS,
+    bare=True,
     exit_codes="3 if a key does not exist",
 )
-def get(client: Client, args: argparse.Namespace) -> int:
+def get(client: Sender, args: argparse.Namespace) -> int:
     """Show the value of one or more keys.
 
     If the key expires, ddb says at a terminal how many seconds are left. With --json, that is the field `ttl`.
@@ -181,9 +183,10 @@ def _say_value(value: Any) -> None:
     *_CONDITIONS,
     examples=("ddb del city --if-rev 12", "ddb del --prefix tmp/", "ddb scan tmp/ --keys-only | ddb del -"),
     formats=ALL_FORMATS,
+    bare=True,
     exit_codes="3 if a key does not exist, 4 if a condition does not hold",
 )
-def del_(client: Client, args: argparse.Namespace) -> int:
+def del_(client: Sender, args: argparse.Namespace) -> int:
     """Delete keys.
 
     After deleting a prefix, ddb tells a person at a terminal the `ddb undo` command that brings the keys back.
@@ -216,11 +219,11 @@ def del_(client: Client, args: argparse.Namespace) -> int:
     return code
 
 
-def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
+def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
     prefix = args.prefix or ""
     is_for_person = sys.stdout.isatty() and sys.stderr.isatty() and not args.json
     # The hint below must know after which revision the deletion began.
-    after = client.scan(prefix, limit=1, keys_only=True).rev if is_for_person else 0
+    after = client.call({"op": "scan", "prefix": prefix, "limit": 1, "keys_only": True})["rev"] if is_for_person else 0
     replies = []
     deleted, more, repeated = 0, True, False
     with Progress(sys.stderr) as progress:
@@ -250,8 +253,9 @@ def _delete_prefix(client: Client, args: argparse.Namespace) -> int:
     *_READING,
     examples=("ddb scan user/ --limit 10", "ddb scan --start b --end d --reverse", "ddb scan -o csv > all.csv"),
     formats=ALL_FORMATS,
+    bare=True,
 )
-def scan(client: Client, args: argparse.Namespace) -> int:
+def scan(client: Sender, args: argparse.Namespace) -> int:
     """List keys and values, sorted by key.
 
     Text is printed as is, and other values as JSON. Text is quoted if it contains a control character such as a line
@@ -276,7 +280,7 @@ def scan(client: Client, args: argparse.Namespace) -> int:
     return OK
 
 
-def _pages(client: Client, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
+def _pages(client: Sender, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Yield the pages of the scan that `args` describes, until the range ends or --limit is reached."""
     request = {"op": "scan", **key_range(args), **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
     if args.limit is None:
@@ -291,8 +295,8 @@ def _reading(args: argparse.Namespace) -> dict[str, Any]:
     return {"read": "stale"} if args.max_lag is None else {"read": "stale", "max_lag": args.max_lag}
 
 
-@command(PREFIX, START, END, *_READING, examples=("ddb count user/",), formats=ALL_FORMATS)
-def count(client: Client, args: argparse.Namespace) -> int:
+@command(PREFIX, START, END, *_READING, examples=("ddb count user/",), formats=ALL_FORMATS, bare=True)
+def count(client: Sender, args: argparse.Namespace) -> int:
     """Count keys."""
     reply = client.call({"op": "count", **key_range(args), **_reading(args)})
     return show_row(args, reply, reply["count"], "count", count=reply["count"], rev=reply.get("rev"))
@@ -304,8 +308,9 @@ def count(client: Client, args: argparse.Namespace) -> int:
     Argument("--ttl TIME", "if this creates the key, delete it after this time: seconds, or 5m, 2h, 7d", duration),
     examples=("ddb incr visits", "ddb incr visits 5", "ddb incr calls/ada --ttl 60"),
     formats=ALL_FORMATS,
+    bare=True,
 )
-def incr(client: Client, args: argparse.Namespace) -> int:
+def incr(client: Sender, args: argparse.Namespace) -> int:
     """Add to an integer and show the result."""
     key = console.key(args.key)
     try:
@@ -328,13 +333,16 @@ def incr(client: Client, args: argparse.Namespace) -> int:
         "ddb txn move.json",
     ),
     formats=ALL_FORMATS,
+    bare=True,
     exit_codes="4 if the conditions do not hold",
 )
-def txn(client: Client, args: argparse.Namespace) -> int:
+def txn(client: Sender, args: argparse.Namespace) -> int:
     """Run several operations atomically if conditions hold.
 
     Unknown fields are rejected, so a mistyped condition can't turn into an unconditional write.
     """
+    from ddb.tools.cli import txn_fields  # imported here to keep the start of all other commands fast
+
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, then press Ctrl-D. `ddb txn --help` has an example.")
     is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")

@@ -15,9 +15,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ddb import wire
-from ddb.client.results import from_wire
-from ddb.tools.admin.cluster_status import CELL_COLUMNS_MAX, dimmed, wants_colour, width_of
+from ddb.client.values import from_wire
 from ddb.tools.cli.console import OK, printable_json, say, show, write
+from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, wants_colour, width_of
 
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
 

@@ -7,10 +7,11 @@ import time
 from pathlib import Path
 
 from ddb.client.generated.client import connect
-from ddb.config import REGISTRY_DATA_DIR, whole
+from ddb.config import REGISTRY_DATA_DIR
 from ddb.security.credentials import USES_MAX
 from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import UsageError, show
+from ddb.util.ranges import whole
 
 
 @command(

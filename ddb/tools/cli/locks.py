@@ -19,8 +19,7 @@ from typing import Any, Final, TypeVar
 
 from ddb.client.generated.client import Client
 from ddb.client.generated.locks import Election, Lock
-from ddb.client.results import to_wire
-from ddb.config import seconds
+from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import TTL_MS_MAX
 from ddb.tools.cli import calls
@@ -40,6 +39,7 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.formats import ALL_FORMATS, sheet_for, show_row
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
+from ddb.util.ranges import seconds
 
 L = TypeVar("L", bound=Lock)
 

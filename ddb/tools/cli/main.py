@@ -2,6 +2,9 @@
 
 Each command is a function that gets a client and the arguments, and returns an exit code (arguments.py). The command
 line is parsed before anything is sent.
+
+A short command spends most of its time on imports. So this file imports only what `ddb put` needs, and
+a test lists those modules.
 """
 
 from __future__ import annotations
@@ -12,13 +15,11 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from ddb.client.generated.client import Client, connect
+from ddb.client.bare import BareClient
 from ddb.client.transport.servers import using
-from ddb.config import USAGE
 from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable
-from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
@@ -41,6 +42,7 @@ from ddb.tools.cli.console import (
     INTERRUPTED,
     OK,
     UNREACHABLE,
+    USAGE,
     NotFound,
     UsageError,
     complain,
@@ -50,6 +52,9 @@ from ddb.tools.cli.console import (
     use_utf8,
 )
 from ddb.util.version import __version__
+
+if TYPE_CHECKING:
+    from ddb.client.generated.client import Client
 
 UNREACHABLE_S: Final = 1.0
 DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
@@ -173,35 +178,40 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -
         if is_like_the_shell and not one.discover:
             return _ask(one, client, args)
     args.server = args.server or servers_in(args.credentials) or default_server()
-    with connected(args.server, args.timeout - _diagnosis_s(args), one.discover and args.discover) as client:
-        return _ask(one, client, args)
+    with contextlib.closing(_connect(one, args)) as own:
+        if args.server.startswith("registry="):
+            own.call({"op": "status"})  # so that `own.servers` has the nodes
+        return _ask(one, own, args)
 
 
-def connected(servers: str, timeout_s: float, discover: bool) -> Client:
+def _connect(one: Command, args: argparse.Namespace) -> Client | BareClient:
     """A client of the nodes in `--server`, or of the cluster whose registry is named there. Raises a DdbError if an
-    address is invalid, or if no node can be reached through that registry."""
-    if not servers.startswith("registry="):
-        return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=UNREACHABLE_S)
-    client = connect(servers, timeout_s=timeout_s, discover=discover)
-    try:
-        client.status()  # so that `client.servers` has the nodes
-    except BaseException:
-        client.close()
-        raise
-    return client
+    address is invalid."""
+    timeout_s = args.timeout - _diagnosis_s(args)
+    unreachable_s = timeout_s if args.server.startswith("registry=") else UNREACHABLE_S
+    discover = one.discover and args.discover
+    if one.bare:
+        return BareClient(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
+    # Such a command may run for days. Load the code for `_ask` now, because an upgrade may replace the files.
+    import ddb.tools.admin.cluster_status  # noqa: F401
+    from ddb.client.generated.client import connect
+
+    return connect(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
 
 
 def _diagnosis_s(args: argparse.Namespace) -> float:
     return float(min(DIAGNOSIS_S, args.timeout / 4))
 
 
-def _ask(one: Command, client: Client, args: argparse.Namespace) -> int:
+def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) -> int:
     """Run a command. If it times out or finds no leader, ask all members for their status, and put the cause into the
     error."""
     try:
         return one.run(client, args)
     except DdbError as error:
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
+            from ddb.tools.admin import cluster_status
+
             reason = cluster_status.trouble(cluster_status.ask_all_of(client, _diagnosis_s(args) / 2, args.discover))
             if reason and isinstance(error, Timeout):
                 raise type(error)(f"The outcome is unknown. {reason}") from None

@@ -20,12 +20,12 @@ from ddb.client import periods
 from ddb.client.generated.client import Client
 from ddb.client.generated.once import Once, read_state, read_time
 from ddb.client.recipe_keys import prefix_of
-from ddb.config import seconds
 from ddb.errors import LockLost
 from ddb.tools.cli.arguments import Argument, command, duration, utf8
 from ddb.tools.cli.console import CONDITION_NOT_MET, OK, NotFound, UsageError, complain, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet
 from ddb.tools.local.interrupts import Interrupts
+from ddb.util.ranges import seconds
 
 TTL_S: Final = 10.0
 COLUMNS: Final = ("host", "started", "seconds", "result", "error")

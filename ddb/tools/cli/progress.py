@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TextIO
 
-from ddb.client.generated.client import Client
+from ddb.client.bare import Sender
 from ddb.errors import DdbError
 
 LINES_S: Final = 10.0  # the least time between two progress lines in a file or a pipe
@@ -67,7 +67,7 @@ class Progress:
 
 
 def insist(
-    client: Client, request: dict[str, Any], patience_s: float, show: Show, at: str | None = None
+    client: Sender, request: dict[str, Any], patience_s: float, show: Show, at: str | None = None
 ) -> dict[str, Any]:
     """Send `request`, and retry after temporary errors for up to `patience_s` in all. Then raise the last DdbError.
 

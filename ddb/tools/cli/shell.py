@@ -20,16 +20,16 @@ from typing import Final, NoReturn, TextIO
 
 import ddb.util.text
 from ddb.client.generated.client import Client
-from ddb.config import USAGE, seconds
 from ddb.errors import DdbError
-from ddb.tools.admin.cluster_status import dimmed, wants_colour
 from ddb.tools.cli import main
 from ddb.tools.cli.arguments import COMMANDS, command, find, split
 from ddb.tools.cli.completion import last_word, offers
-from ddb.tools.cli.console import INTERRUPTED, OK, UsageError, complain, say
+from ddb.tools.cli.console import INTERRUPTED, OK, USAGE, UsageError, complain, say
 from ddb.tools.cli.formats import ALL_FORMATS
 from ddb.tools.cli.shell_words import Unfinished, words_of
 from ddb.util.plural import plural
+from ddb.util.ranges import seconds
+from ddb.util.terminal import dimmed, wants_colour
 
 try:
     import readline

@@ -9,12 +9,13 @@ import sys
 from pathlib import Path
 
 from ddb.client.generated.client import Client
-from ddb.config import seconds, whole
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import Argument, command, revision, switched_on
 from ddb.tools.cli.console import ERROR, OK, UsageError, complain, say, say_json
 from ddb.tools.cli.progress import Progress
 from ddb.tools.verify.workload import MIX, Fault, mix_shown, parse_faults, parse_mix
+from ddb.util.ranges import seconds, whole
+from ddb.util.terminal import wants_colour
 
 _ELECTION = Argument("--election bully|raft", "with --faults: the election algorithm (default: bully)")
 
@@ -68,7 +69,7 @@ def verify(client: Client, args: argparse.Namespace) -> int:
     if args.json:
         say_json(findings.to_json())
     else:
-        say("\n".join(findings.lines(cluster_status.wants_colour(sys.stdout))))
+        say("\n".join(findings.lines(wants_colour(sys.stdout))))
     if findings.refuted and args.html is not None:
         args.html.write_text(findings.to_html(), encoding="utf-8")
         complain(f"The diagram is in {args.html}.")

@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from ddb import wire
+from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
 from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
@@ -318,7 +319,7 @@ def _find_changed(client: Client, step: Sequence[Reversal]) -> None:
 # ---------------------------------------------------- after `ddb del --prefix`
 
 
-def hint(client: Client, args: argparse.Namespace, after: int, replies: Sequence[dict[str, Any]]) -> str:
+def hint(client: Sender, args: argparse.Namespace, after: int, replies: Sequence[dict[str, Any]]) -> str:
     """Tell a person how to undo the deletion of a prefix, which began after the revision `after` and got `replies`.
 
     A large deletion takes several revisions, and other clients may write between them. A reply names only its last

@@ -21,12 +21,12 @@ from typing import Final, Self, TypeVar, Unpack
 
 from ddb import wire
 from ddb.client.keywords import explains_keywords
-from ddb.config import IS_UNIX, NEEDS_UNIX
 from ddb.errors import BadRequest, StartupError
 from ddb.net.addresses import addresses_at
 from ddb.process import parent
 from ddb.tools.local.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
 from ddb.tools.local.node_options import Tuning, flags_of
+from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 LOG: Final = "ddb.log"
 LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last listened

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator
 from types import FrameType
 
-from ddb.config import IS_UNIX
+from ddb.util.system import IS_UNIX
 
 
 class Interrupts:

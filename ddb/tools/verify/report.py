@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from ddb.tools.admin.cluster_status import paint
 from ddb.tools.verify import timeline
 from ddb.tools.verify.checker import Counterexample, Verdict
 from ddb.tools.verify.history import Operation, Outcome
 from ddb.util.plural import plural
+from ddb.util.terminal import paint
 
 _GOOD: Final = "\x1b[1;32m"
 _BAD: Final = "\x1b[1;31m"

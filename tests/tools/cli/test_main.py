@@ -22,9 +22,9 @@ import pytest
 
 from ddb import errors
 from ddb.tools.admin import cluster_status
-from ddb.tools.admin.cluster_status import wants_colour
 from ddb.tools.cli import main
 from ddb.tools.cli.arguments import COMMANDS, find, parse
+from ddb.util.terminal import wants_colour
 from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import ddb
 from ddb.client.generated.client import Client
 from ddb.tools.cli import main
 from ddb.tools.cli.arguments import COMMANDS, find, parse, split
@@ -32,13 +33,13 @@ def test_the_variable_does_what_the_flag_does(monkeypatch: pytest.MonkeyPatch, t
 
 
 def test_the_flag_reaches_the_client(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, connect = [], main.connect
+    asked, connect = [], ddb.connect
 
     def noting(*servers: Any, **options: Any) -> Client:
         asked.append(options["discover"])
         return connect(*servers, **options)
 
-    monkeypatch.setattr(main, "connect", noting)
+    monkeypatch.setattr("ddb.client.generated.client.connect", noting)
     for flags in (["--no-discover"], []):
         assert main.run(["--server", client.servers[0], *flags, "lease", "list"]) == 0
     assert asked == [False, True] and "DDB_NO_DISCOVER" not in os.environ

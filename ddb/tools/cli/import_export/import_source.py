@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from ddb import wire
-from ddb.config import IS_UNIX, NEEDS_UNIX
 from ddb.errors import BadRequest, TooLarge
 from ddb.state.commands import ENTRY_BYTES_MAX
 from ddb.tools.cli.console import UsageError
@@ -29,6 +28,7 @@ from ddb.tools.cli.import_export.import_formats import recognition
 from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, shown
 from ddb.tools.cli.import_export.import_formats.records import ENCODED, Records
 from ddb.util import text
+from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 if TYPE_CHECKING:
     from ddb.tools.cli.import_export.import_formats.backup_files import Backup

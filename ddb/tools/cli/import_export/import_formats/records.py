@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from ddb.client.results import to_wire
+from ddb.client.values import to_wire
 from ddb.state.commands import TTL_MS_MAX
 from ddb.tools.cli.import_export.export_data import is_about_export
 from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, shown
