@@ -179,7 +179,8 @@ def has_only_ttl(put: Command) -> bool:
 def has_ttl(write: Command) -> bool:
     """Whether `write`, which is none of the WRAPPERS, may give a key a time to live."""
     if write[OP] in COMPOUND:
-        return any(map(has_ttl, write[BATCH_PARTS] if write[OP] == "batch" else write[TXN_THEN] + write[TXN_ELSE]))
+        parts = write[BATCH_PARTS] if write[OP] == "batch" else write[TXN_THEN] + write[TXN_ELSE]
+        return any(has_ttl(part) for part in parts if len(part) > PLAIN_PUT_LENGTH)
     return len(write) > PLAIN_PUT_LENGTH and write[OP] in ("put", "incr") and "ttl" in write[OPTIONS]
 
 
@@ -262,9 +263,10 @@ def written_keys(commands: Sequence[Command]) -> set[str]:
 
 
 def overwritten_keys(commands: Sequence[Command]) -> set[str]:
-    """The keys that `commands` write with puts that have no options. Puts inside a batch, a txn or a session are not
+    """The keys that `commands` write with puts that have no options. Puts inside a batch or a txn are not
     included."""
     writes = [command[INNER] if command[OP] == "as" else command for command in commands]
+    writes = [write[INNER] if write[OP] == "once" else write for write in writes]
     return {write[KEY] for write in writes if write[OP] == "put" and len(write) == PLAIN_PUT_LENGTH}
 
 
@@ -298,14 +300,16 @@ def _refuse_unknown(part: dict[str, Any], known: frozenset[str], suggested: Sequ
 
 def _once(request: dict[str, Any], prepared: Prepared, level: int) -> Prepared:
     """Wrap the write `prepared` in a `once` command if the request names a session. Otherwise return it unchanged."""
-    if request.get("client") is None and request.get("seq") is None:
-        return prepared
-    client, seq = whole(request, "client"), whole(request, "seq")
+    client, seq = request.get("client"), request.get("seq")
+    if not (type(client) is int and type(seq) is int and 0 < client <= WHOLE_MAX and 0 < seq <= WHOLE_MAX):
+        if client is None and seq is None:
+            return prepared
+        client, seq = whole(request, "client"), whole(request, "seq")  # raises the error that fits
     entry, command = prepared
     match request.get("after") if level >= ORDER_LEVEL else None:
         case None:
             return b'["once",%d,%d,%b]' % (client, seq, entry), ["once", client, seq, command]
-        case [other, its_seq] as after if type(other) is type(its_seq) is int and min(after) > 0:
+        case [other, its_seq] as after if type(other) is type(its_seq) is int and other > 0 and its_seq > 0:
             entry = b'["once",%d,%d,[%d,%d],%b]' % (client, seq, other, its_seq, entry)
             return entry, ["once", client, seq, after, command]
     raise BadRequest("`after` is a list of the `client` and the `seq` of the write that must come before this one.")
@@ -461,19 +465,25 @@ def _operations(
                 f"not {_shown(operation if op is None else op)}.{suggestion(op, known) if type(op) is str else ''}"
             )
         try:
-            if not _RESTRICTED_FIELDS.isdisjoint(operation):
-                if any(operation.get(name) is not None for name in ("if", "client", "seq")):
-                    raise BadRequest("`if`, `client` and `seq` belong to the whole request; use the `if` of a txn.")
-                _refuse_useless(operation)
-            if not _NESTED_SETS[operation["op"]].issuperset(operation):
-                check_unknown(operation, OPERATIONS[operation["op"]])
-                _refuse_unknown(operation, OPERATION_FIELDS, NESTED_FIELDS[operation["op"]])
+            if not (op == "put" and len(operation) == 3 and "key" in operation and "value" in operation):
+                _check_nested_fields(operation)
             entry, command = prepare_op(operation)
         except BadRequest as error:
             raise BadRequest(f"`{field}`[{number}]: {error.message}") from None
         entries.append(entry)
         commands.append(command)
     return b"[%b]" % b",".join(entries), commands
+
+
+def _check_nested_fields(operation: dict[str, Any]) -> None:
+    """Raise BadRequest if an operation within a batch or txn has a field that it must not have there."""
+    if not _RESTRICTED_FIELDS.isdisjoint(operation):
+        if any(operation.get(name) is not None for name in ("if", "client", "seq")):
+            raise BadRequest("`if`, `client` and `seq` belong to the whole request; use the `if` of a txn.")
+        _refuse_useless(operation)
+    if not _NESTED_SETS[operation["op"]].issuperset(operation):
+        check_unknown(operation, OPERATIONS[operation["op"]])
+        _refuse_unknown(operation, OPERATION_FIELDS, NESTED_FIELDS[operation["op"]])
 
 
 # -------------------------------------------------------------- conditions

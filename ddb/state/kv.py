@@ -208,6 +208,7 @@ class StateMachine:
     def _digest_records(self) -> None:
         """Update the table's digest (its checksum) for the changes to sessions, leases and users since the last
         call."""
+        self.sessions.save()
         table = self.table
         table.digest = (table.digest + table.system_records.growth) & DIGEST_MASK
         table.system_records.growth = 0
@@ -228,8 +229,7 @@ class StateMachine:
         put = table.put
         quote = encode_string
         changes = self._changes
-        client = self._client
-        user = self._user_name
+        no_wrapper = (self._user_name, self._client, 0)
         leased = self.leases.of
         # The changes are needed for `on_changes`, or to undo the first parts of an entry if a later part fails.
         recording = self.on_changes is not None or not step
@@ -240,10 +240,9 @@ class StateMachine:
         try:
             for command in commands:
                 op = command[OP]
-                writer = user
-                if op == "as" and self._is_allowed_plain_put(command):
-                    writer = self.users.by_id[command[USER]].name
-                    command = command[INNER]  # once it is allowed, a plain put does not depend on its user
+                writer, client, seq = no_wrapper
+                if op in ("as", "once") and (unwrapped := self._unwrap_plain_put(command)):
+                    command, writer, client, seq = unwrapped
                     op = "put"
                 if op == "put" and ((is_plain := len(command) == PLAIN_PUT_LENGTH) or has_only_ttl(command)):
                     # This branch does the work of `_put` and `_change` inline, because most writes are such puts. It
@@ -282,6 +281,8 @@ class StateMachine:
                             self._attach(key, 0)  # otherwise the end of the old lease would delete the new value
                     if step:
                         replies.append(b'{"ok":true,"rev":%d,"version":%d}' % (rev, version))
+                        if seq:
+                            self.sessions.keep(client, seq, rev, replies[-1])
                 elif step:
                     replies.append(self._apply(rev, command))
                     needs_bookkeeping = recording or bool(leased)
@@ -292,6 +293,29 @@ class StateMachine:
             table.digest = (table.digest + digest_growth) & DIGEST_MASK
             table.grown(grown_bytes)
         return replies
+
+    def _unwrap_plain_put(self, command: Command) -> tuple[Command, str, int, int] | None:
+        """Look into an `as` or `once` command. If it wraps a put without options that `_as` and `_once` would certainly
+        apply, return that put, its user's name, its session and its seq. The last three may be empty or 0."""
+        user = None
+        if command[OP] == "as":
+            user = self.users.by_id.get(command[USER])
+            if user is None:
+                return None
+            command = command[INNER]
+        put = command[INNER] if command[OP] == "once" else command
+        if put[OP] != "put" or len(put) != PLAIN_PUT_LENGTH:
+            return None
+        if user is not None and not put[KEY].startswith(user.rights.writable):
+            return None
+        name, owner = ("", 0) if user is None else (user.name, user.id)
+        if put is command:
+            return put, name, 0, 0
+        _, client, seq, *after, _ = command
+        for earlier_client, earlier_seq in after:  # at most one
+            if not self.sessions.has_applied(earlier_client, earlier_seq, owner):
+                return None
+        return (put, name, client, seq) if self.sessions.is_new(client, seq, owner) else None
 
     def _apply(self, rev: int, command: Command) -> bytes:
         """Apply one command, and return its reply. If the command is refused, the reply is the error."""
@@ -390,7 +414,7 @@ class StateMachine:
         old = self.table.row(key)
         if not self._all_hold(options.get("if", ())):
             return _not_applied(b"", old)
-        data = value if type(value) is bytes else encode(value)
+        data = value if type(value) is bytes else encode_string(value) if type(value) is str else encode(value)
         row = self._write(rev, key, old, data, self._end_for(options))
         self._attach(key, lease)
         applied = b',"applied":true' if "if" in options else b""
@@ -541,17 +565,6 @@ class StateMachine:
         """Whose leases `user` may see, renew and revoke: its own (the result is `user`), or everybody's (None) if it
         has all rights. Raises Unauthorized if the user was removed."""
         return None if not user or self.users.require(user).rights.is_admin else user
-
-    def _is_allowed_plain_put(self, command: Command) -> bool:
-        """Whether the `as` command wraps a put without options, and its user may write that key."""
-        _, id, inner = command
-        user = self.users.by_id.get(id)
-        return (
-            inner[OP] == "put"
-            and len(inner) == PLAIN_PUT_LENGTH
-            and user is not None
-            and inner[KEY].startswith(user.rights.writable)
-        )
 
     def _as(self, rev: int, command: Command) -> bytes:
         """Apply a write on behalf of a user.

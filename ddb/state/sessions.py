@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from typing import Final
 
 from ddb.errors import Overloaded, SessionExpired, TooLarge, invariant
@@ -43,22 +44,26 @@ _KIND: Final = "session/"
 @dataclass(slots=True)
 class Session:
     """One session. `rev` is the last revision that used it, `forgotten` the highest seq whose reply was dropped, and
-    `owner` the id of its user, or 0. `replies` maps each seq to its reply, and `bytes` is their total size."""
+    `owner` the id of its user, or 0. `replies` maps each seq to its reply, `bytes` is their total size, and `seqs` is
+    a heap of their seqs."""
 
     rev: int
     forgotten: int = 0
     owner: int = 0
     replies: dict[int, bytes] = field(default_factory=dict)
     bytes: int = 0
+    seqs: list[int] = field(default_factory=list)
 
 
 class Sessions:
-    """All sessions. Each change is also written to `records`, so that it reaches the snapshot. Otherwise a node that
-    restarts from its snapshot would lose the sessions that the other nodes still have."""
+    """All sessions. Each change is also written to `records`, at the latest by `save`, so that it reaches the
+    snapshot. Otherwise a node that restarts from its snapshot would lose the sessions that the other nodes still have.
+    """
 
     def __init__(self, records: SystemRecords) -> None:
         self._records = records
         self._sessions: dict[int, Session] = {}
+        self._unsaved: dict[int, Session] = {}  # the sessions whose own records are out of date
         replies: list[tuple[int, int, bytes]] = []
         for name, value in records.by_name.items():
             if name.startswith(_KIND):
@@ -70,6 +75,7 @@ class Sessions:
         for client, number, reply in replies:
             session = self._sessions[client]
             session.replies[number] = reply
+            heappush(session.seqs, number)
             session.bytes += len(reply)
         self._counts = Counter(session.owner for session in self._sessions.values())
         self._long: dict[int, int] = {}  # the sizes of the long replies by session, the least recently used first
@@ -108,7 +114,7 @@ class Sessions:
             )
         self._sessions[rev] = session = Session(rev, owner=owner)
         self._counts[owner] += 1
-        self._save(rev, session)
+        self._note_change(rev, session)
 
     def close(self, client: int, owner: int | None = None) -> bool:
         """Forget a session, if it belongs to `owner` (None: to anybody). Returns whether there was one."""
@@ -116,6 +122,7 @@ class Sessions:
         if session is None or owner not in (session.owner, None):
             return False
         del self._sessions[client]
+        self._unsaved.pop(client, None)
         self._counts[session.owner] -= 1
         self._count_long(client, 0)
         for seq in session.replies:
@@ -157,13 +164,18 @@ class Sessions:
         reply = session.replies.get(seq)
         if reply is not None:
             session.rev = rev
-            self._save(client, session)
+            self._note_change(client, session)
         elif seq <= session.forgotten:
             # A delayed copy of write 3 may arrive after its reply was dropped. It must not pass for a new write.
             raise SessionExpired(
                 f"Session {client} has forgotten its replies up to write {session.forgotten}, so nothing was done now."
             )
         return reply
+
+    def is_new(self, client: int, seq: int, owner: int = 0) -> bool:
+        """Whether `owner` has the session `client`, and its write `seq` is certainly no retry."""
+        session = self._sessions.get(client)
+        return session is not None and session.owner == owner and seq > session.forgotten and seq not in session.replies
 
     def has_applied(self, client: int, seq: int, owner: int = 0) -> bool:
         """Whether write `seq` of the session `client` of `owner` was applied, or is so old that it would be refused."""
@@ -182,19 +194,29 @@ class Sessions:
         ):
             self._forget_lowest(client, session)
         session.replies[seq] = reply
+        heappush(session.seqs, seq)
         session.bytes += len(reply)
         session.rev = rev
         self._records.set(f"{_KIND}{client}/{seq}", reply)
-        self._save(client, session)
+        self._note_change(client, session)
         while self._long_bytes > LONG_REPLIES_BYTES_MAX:
             oldest = next(iter(self._long))
             self._forget_lowest(oldest, self._sessions[oldest])  # a session with a long reply stores no other
-            self._save(oldest, self._sessions[oldest])
+            self._note_change(oldest, self._sessions[oldest])
+
+    def save(self) -> None:
+        """Write the records of the sessions that have changed. Call it at the end of each batch, which may have changed
+        one session many times."""
+        for client, session in self._unsaved.items():
+            owner = b",%d" % session.owner if session.owner else b""
+            self._records.set(f"{_KIND}{client}", b"[%d,%d%b]" % (session.rev, session.forgotten, owner))
+        self._unsaved.clear()
 
     def _forget_lowest(self, client: int, session: Session) -> None:
-        lowest = min(session.replies)
+        lowest = heappop(session.seqs)
         session.bytes -= len(session.replies.pop(lowest))
-        session.forgotten = max(session.forgotten, lowest)
+        if lowest > session.forgotten:
+            session.forgotten = lowest
         self._records.set(f"{_KIND}{client}/{lowest}", None)
 
     def _count_long(self, client: int, size: int) -> None:
@@ -205,10 +227,10 @@ class Sessions:
             self._long[client] = size
             self._long_bytes += size
 
-    def _save(self, client: int, session: Session) -> None:
-        self._count_long(client, session.bytes)
-        owner = b",%d" % session.owner if session.owner else b""
-        self._records.set(f"{_KIND}{client}", b"[%d,%d%b]" % (session.rev, session.forgotten, owner))
+    def _note_change(self, client: int, session: Session) -> None:
+        self._unsaved[client] = session
+        if self._long or session.bytes > REPLIES_BYTES_MAX:
+            self._count_long(client, session.bytes)
 
 
 def check_reply(reply: bytes) -> None:

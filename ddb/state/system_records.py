@@ -38,6 +38,7 @@ class SystemRecords:
         self.by_name: dict[str, bytes] = by_name or {}
         self.growth = 0
         self._changed: Records = {}
+        self._unwritten: set[str] = set()  # the names in `_changed` that the snapshot file certainly lacks
 
     def set(self, name: str, value: bytes | None) -> None:
         """Make `value`, which is compact JSON, the record under `name`. None removes the record."""
@@ -45,19 +46,28 @@ class SystemRecords:
         if old is not None:
             crc = record_checksum(name, old)
             self.growth -= crc * crc
+        elif name not in self._changed:
+            self._unwritten.add(name)
         if value is not None:
             crc = record_checksum(name, value)
             self.growth += crc * crc
             self.by_name[name] = value
         elif old is not None:
             del self.by_name[name]
+            # Most replies of a busy session come and go between two checkpoints, which need not hear of them.
+            if name in self._unwritten:
+                self._unwritten.remove(name)
+                del self._changed[name]
+                return
         self._changed[name] = value
 
     def take_changes(self) -> Records:
         """Return the records that changed since the last call, for a checkpoint to write. None marks a removed one."""
         changes, self._changed = self._changed, {}
+        self._unwritten = set()
         return changes
 
     def give_back(self, changes: Records) -> None:
         """Take back the `changes` that a checkpoint failed to write, so that the next checkpoint writes them."""
         self._changed = {**changes, **self._changed}
+        self._unwritten = set()  # the file still has the records that the checkpoint should have removed

@@ -161,7 +161,7 @@ def test_the_plain_puts_of_users_have_the_same_effect_on_the_fast_path(later: li
         return replies, changes, table.recent, table.digest, machine.leases.of
 
     fast = outcome()
-    with mock.patch.object(StateMachine, "_is_allowed_plain_put", return_value=False):
+    with mock.patch.object(StateMachine, "_unwrap_plain_put", return_value=None):
         assert outcome() == fast
 
 
