@@ -362,9 +362,9 @@ class Operations(Dictionary):
         >>> await db.count()
         2
         """
-        ops = [{"op": "put", "key": key, "value": value} for key, value in dict(mapping).items()]
+        ops = [{"op": "put", "key": key, "value": results.to_wire(value)} for key, value in dict(mapping).items()]
         if ops:
-            await self.batch(ops, timeout_s=timeout_s)
+            await self._ask({"op": "batch", "ops": ops}, results.rev, timeout_s)
 
     async def setdefault(self, key: str, value: Any, *, timeout_s: float | None = None) -> Any:
         """Return the value under `key`. If there is no such key, set it to `value` first.

@@ -24,13 +24,14 @@ from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Overloaded, Unreachable
-from ddb.protocol.operations import Retry, properties
+from ddb.protocol.operations import OPERATIONS, Retry
 from ddb.util.clock import now
 
 # The cluster keeps this many of a session's latest replies. So a write waits if its sequence number would be this far
 # above that of the oldest unanswered write.
 WINDOW: Final = 64
 OF_LEASES: Final = ("lease_grant", "lease_revoke")
+_WRITES: Final = frozenset(op for op, one in OPERATIONS.items() if one.retry is Retry.IN_SESSION).union(OF_LEASES)
 
 Request = Mapping[str, Any]
 
@@ -53,18 +54,36 @@ class Window:
         self.used_at = now()
         self.expired = False
         # The writes without an outcome, by sequence number, lowest first.
-        self.under_way: weakref.WeakValueDictionary[int, Numbered] = weakref.WeakValueDictionary()
+        self._writes: dict[int, weakref.ref[Numbered]] = {}
         self._next = 1
         self._alone = False  # True if the write under way may get a large reply, so that no other may be sent
+
+    @property
+    def under_way(self) -> int:
+        """How many numbers were given out from the oldest unanswered write on. It is 0 if all writes are answered. The
+        caller must hold the monitor's lock."""
+        while self._writes:
+            oldest, write = next(iter(self._writes.items()))
+            if write() is not None:
+                return self._next - oldest
+            self._writes.pop(oldest, None)  # it was garbage collected
+        return 0
 
     def admits(self, write: Request) -> bool:
         """Whether `write` may be sent now: its number must be less than WINDOW above the oldest unanswered one. A write
         whose reply may be large must be the only one under way."""
-        if not self.under_way:
-            return True
-        if self._alone or _may_reply_much(write):
-            return False
-        return self._next - next(iter(self.under_way), self._next) < WINDOW
+        under_way = self.under_way
+        return not under_way or (under_way < WINDOW and not self._alone and not _may_reply_much(write))
+
+    def fill(self, requests: Sequence[Request], begun: list[Request]) -> None:
+        """Append the next of `requests` to `begun`, as long as they are writes that this session `admits`. Each
+        gets its `number`."""
+        under_way = self.under_way
+        for write in requests[len(begun) : len(begun) + max(WINDOW - under_way, 0)]:
+            if not is_write(write) or (under_way and (self._alone or _may_reply_much(write))):
+                return
+            begun.append(self.number(write))
+            under_way += 1
 
     def number(self, write: Request) -> Numbered:
         """Return a copy of `write` with the session's next sequence number, and count it as under way."""
@@ -72,8 +91,14 @@ class Window:
         numbered.window = self
         self._next += 1
         self._alone = _may_reply_much(write)
-        self.under_way[numbered["seq"]] = numbered
+        self._writes[numbered["seq"]] = weakref.ref(numbered)
         return numbered
+
+    def end(self, write: Numbered) -> None:
+        """Stop counting `write` as under way, and wake a thread that waits for room."""
+        with self.monitor.lock:
+            self._writes.pop(write["seq"], None)
+            self.monitor.notify(1)
 
 
 class Numbering(ABC):
@@ -148,8 +173,8 @@ def take(requests: Sequence[Request], windows: Iterable[Window], begun: list[Req
     sequence number, and then the reads that follow them. Returns whether `begun` has any. It stops at a write that
     follows a read, because a retry of that read would see the later write."""
     for window in windows:
-        while (write := next_write(requests, begun)) is not None and window.admits(write):
-            begun.append(window.number(write))
+        if len(begun) < len(requests):
+            window.fill(requests, begun)
     while begun and len(begun) < len(requests) and not is_write(requests[len(begun)]):
         begun.append(requests[len(begun)])
     return bool(begun)
@@ -167,15 +192,13 @@ def end(begun: Iterable[Request]) -> None:
     when they have an outcome, or were given up."""
     for request in begun:
         if isinstance(request, Numbered):
-            with request.window.monitor.lock:
-                request.window.under_way.pop(request["seq"], None)
-                request.window.monitor.notify(1)
+            request.window.end(request)
 
 
 def is_write(request: Request) -> bool:
     """Whether `request` is a write that can take a sequence number, and does not have one yet."""
     op = request.get("op")
-    return (properties(op).retry is Retry.IN_SESSION or op in OF_LEASES) and "client" not in request
+    return isinstance(op, str) and op in _WRITES and "client" not in request
 
 
 def _may_reply_much(write: Request) -> bool:

@@ -365,9 +365,9 @@ class Operations(Dictionary):
         >>> db.count()
         2
         """
-        ops = [{"op": "put", "key": key, "value": value} for key, value in dict(mapping).items()]
+        ops = [{"op": "put", "key": key, "value": results.to_wire(value)} for key, value in dict(mapping).items()]
         if ops:
-            self.batch(ops, timeout_s=timeout_s)
+            self._ask({"op": "batch", "ops": ops}, results.rev, timeout_s)
 
     def setdefault(self, key: str, value: Any, *, timeout_s: float | None = None) -> Any:
         """Return the value under `key`. If there is no such key, set it to `value` first.

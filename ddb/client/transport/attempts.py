@@ -91,11 +91,12 @@ def _encoded(calls: Sequence[CallState], timeout_s: float, left_s: float) -> lis
     `left_s` for the calls that `may_linger`."""
     payloads = []
     before = None  # the previous write that has a sequence number
+    timeout_max_s = 0.0
     for call in calls:
         request = call.request
         request["timeout"] = timeout_s
         if call.may_linger:
-            request["timeout_max"] = _server_timeout_s(left_s)
+            request["timeout_max"] = timeout_max_s = timeout_max_s or _server_timeout_s(left_s)
         if call.is_in_session:
             # The cluster applies this write only after the one that it names. Otherwise, if only the first write of a
             # pipeline had to be retried, the second would overtake it.

@@ -88,5 +88,6 @@ def _settle(address: str, answers: Mapping[Call, Answer], outcomes: dict[Call, O
                 continue
         # This call took effect, or may have. So an earlier call that was refused must not be retried, because it would
         # take effect out of order. An earlier call whose outcome is unknown is still retried, to find that out.
-        to_resend = [early for early in to_resend if early.first_unknown_outcome is not None]
+        if to_resend:
+            to_resend = [early for early in to_resend if early.first_unknown_outcome is not None]
     return to_resend

@@ -187,7 +187,10 @@ class ClusterView:
         """Send future requests to the leader that a reply has `named`. If that address is not usable, send them to the
         server `otherwise`, which forwards them. Without `discover`, only known addresses are usable, because others may
         not be reachable from the client's network."""
-        if self.leader is not None and named == self.leader:  # the usual case
+        if named is None:  # the usual case, because the leader does not name itself
+            self.leader = otherwise
+            return
+        if named == self.leader:
             return
         leaders = [address for address in _addresses([named]) if self.discover or address in self.servers]
         self.leader = leaders[0] if leaders and not self.should_back_off(leaders[0], now) else otherwise
