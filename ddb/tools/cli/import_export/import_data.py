@@ -207,7 +207,9 @@ class Importer:
             except UsageError:
                 self._write(ops, first, before)
                 raise
-            more = weight(line, BATCH_BYTES) if _fits_a_batch(line) else BATCH_BYTES
+            more = len(line)
+            if record is not None and isinstance(record.get("value"), (list, dict)):
+                more = weight(line, BATCH_BYTES) if _fits_a_batch(line) else BATCH_BYTES
             old_log = None if record is None else replaced_log(record["key"], record.get("value"))
             if record is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
                 self._write(ops, first, before)
