@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from bench import databases, load
+from bench import databases, interpreter, load
 from bench.load import Workload
 from bench.servers import Cluster, Server, run_command
 
@@ -100,6 +100,7 @@ def main() -> None:
     if not set(ops) <= set(databases.OPS):
         parser.error(f"--ops takes {', '.join(databases.OPS)}")
     workload = load.workload_of(options)
+    interpreter.warn()
     rows = []
     with databases.cluster("ddb")(options.nodes, options.dir) as cluster:
         load.fill(replace(workload, servers=(cluster.await_leader().address,)))

@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from bench import databases, machine
+from bench import databases, interpreter, machine
 from bench.cluster import progress, table
 from bench.servers import READY_TIMEOUT_S, Cluster, Server, free_ports, run_command
 from ddb.net.limits import raise_descriptor_limit
@@ -112,14 +112,6 @@ def _listens(front: Server) -> bool:
     return False
 
 
-def peak_mib(front: Server) -> int:
-    """The most resident memory that it has had, mapped files included. 0 without /proc."""
-    with contextlib.suppress(OSError):
-        found = re.search(r"^VmHWM:\s+(\d+) kB", Path(f"/proc/{front.pid}/status").read_text(), re.MULTILINE)
-        return int(found[1]) >> 10 if found else 0
-    return 0
-
-
 def load_during(front: Server, seconds: float) -> float:
     """Sleep, and return the share of one core that the front used meanwhile."""
     before_s, began_s = front.cpu_s(), time.monotonic()
@@ -190,11 +182,23 @@ def measure(front: Server, count: int, is_shared: bool, changes: int, idle_s: fl
             time.sleep(random.uniform(0, PAUSE_S_MAX))
     latencies_s.sort()
     shown_s = [latencies_s[int(share * len(latencies_s))] for share in (0.5, 0.99)] + latencies_s[-1:]
-    return [str(changes), str(peak_mib(front)), f"{100 * idle:.1f} %", *(f"{1000 * one:.1f}" for one in shown_s)]
+    return [str(changes), str(front.peak_mib()), f"{100 * idle:.1f} %", *(f"{1000 * one:.1f}" for one in shown_s)]
+
+
+def rows_of(cluster: Cluster, queries: int, changes: int, idle_s: float) -> list[list[str]]:
+    """The rows for `COLUMNS`, each with a new front. If all queries wait for one key, a tenth of `changes` is made."""
+    raise_descriptor_limit()
+    rows = []
+    for title, is_shared in {"keys and prefixes": False, "the same key": True}.items():
+        progress(title)
+        count = max(1, changes // 10) if is_shared else changes
+        with running_front(cluster) as front:
+            rows.append([title, *measure(front, queries, is_shared, count, idle_s)])
+    return rows
 
 
 def main() -> None:
-    """Start a cluster, measure a new front for each row, and print a table."""
+    """Start a cluster, measure it, and print a table."""
     parser = argparse.ArgumentParser(prog="python -m bench.consul", description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--queries", type=int, default=1000, help="that wait at a time (default %(default)s)")
@@ -206,15 +210,10 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.queries, options.changes) < 1:
         parser.error("--queries and --changes must be at least 1")
-    raise_descriptor_limit()
+    interpreter.warn()
     print(f"{options.queries:,} blocking queries; {machine.describe(options.dir)}\n")
-    rows = []
     with databases.cluster("ddb")(options.nodes, options.dir) as cluster:
-        for title, is_shared in {"keys and prefixes": False, "the same key": True}.items():
-            progress(title)
-            changes = max(1, options.changes // 10) if is_shared else options.changes
-            with running_front(cluster) as front:
-                rows.append([title, *measure(front, options.queries, is_shared, changes, options.seconds)])
+        rows = rows_of(cluster, options.queries, options.changes, options.seconds)
     print(table(COLUMNS, [*rows, GOALS]))
 
 

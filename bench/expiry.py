@@ -14,11 +14,12 @@ from pathlib import Path
 from statistics import median
 
 import ddb
-from bench import databases, load
+from bench import databases, interpreter, load
 from bench.cluster import measure, progress, table
 from bench.load import Workload
 from bench.servers import Cluster, run_command
 
+COLUMNS = ("", "measured", "note", "goal")
 BATCH_KEYS = 1000
 WRITTEN_PER_S = 10_000  # the keys that end together get enough time to be written at this rate
 Row = list[str]
@@ -77,6 +78,15 @@ def delay(db: ddb.Client, count: int, value_bytes: int) -> Iterator[Row]:
     yield [f"longest put while {count:,} keys end, s", f"{longest_s:.3f}", took, "0.25"]
 
 
+def rows_of(cluster: Cluster, workload: Workload, rounds: int, many_keys: int) -> list[Row]:
+    """The rows for `COLUMNS`."""
+    rows = [*speed(cluster, workload, rounds)]
+    with ddb.connect(cluster.await_leader().address, credentials="", timeout_s=60) as db:
+        rows += memory(cluster, db, many_keys, workload.value_bytes)
+        rows += delay(db, many_keys // 10, workload.value_bytes)
+    return rows
+
+
 def main() -> None:
     """Start a cluster of three nodes, measure it, and print a table."""
     parser = argparse.ArgumentParser(prog="python -m bench.expiry", description=(__doc__ or "").split("\n")[0])
@@ -88,12 +98,10 @@ def main() -> None:
     workload = load.workload_of(options)
     if min(options.rounds, options.many_keys) < 1:
         parser.error("all numbers must be positive")
+    interpreter.warn()
     with databases.cluster("ddb")(3, options.dir) as cluster:
-        rows = [*speed(cluster, workload, options.rounds)]
-        with ddb.connect(cluster.await_leader().address, credentials="", timeout_s=60) as db:
-            rows += memory(cluster, db, options.many_keys, workload.value_bytes)
-            rows += delay(db, options.many_keys // 10, workload.value_bytes)
-    print(table(("", "measured", "note", "goal"), rows))
+        rows = rows_of(cluster, workload, options.rounds, options.many_keys)
+    print(table(COLUMNS, rows))
 
 
 if __name__ == "__main__":

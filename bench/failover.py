@@ -12,9 +12,14 @@ from __future__ import annotations
 import signal
 import threading
 import time
+from collections.abc import Iterator
+from statistics import median
 
 from bench import databases
+from bench.cluster import progress, table
+from bench.comparison import Comparison
 from bench.load import Client, Result
+from bench.rounds import in_turn
 from bench.servers import Cluster
 
 FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
@@ -83,3 +88,24 @@ def _first_write(addresses: list[str], database: str) -> float:
     if not written_at:
         raise RuntimeError(f"no write has succeeded for {GIVE_UP_S:.0f} s")
     return min(written_at)
+
+
+def part(comparison: Comparison) -> Iterator[str]:
+    """The leader is killed or frozen."""
+    options = comparison.options
+    gaps_s: dict[str, dict[str, list[float]]] = {}
+    comparison.stop()  # a node that restarts would replay the log of an earlier part
+    clusters = comparison.clusters(comparison.makers(), comparison.workload)
+    for number in range(options.failovers):
+        for fault in FAULTS:
+            for cluster in in_turn(clusters, number):
+                gap_s = failover_s(cluster, fault)
+                gaps_s.setdefault(fault, {}).setdefault(cluster.title, []).append(gap_s)
+                progress(f"leader {fault}: {cluster.title} writes again after {gap_s:.3f} s")
+    comparison.stop()  # the nodes that restarted are no longer warm
+    rows = [
+        [f"leader {fault}", *(f"{median(gaps):.3f} ({min(gaps):.3f} to {max(gaps):.3f})" for gaps in by.values())]
+        for fault, by in gaps_s.items()
+    ]
+    yield "Failover"
+    yield table(["seconds without a write", *(cluster.title for cluster in clusters)], rows)

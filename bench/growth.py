@@ -11,7 +11,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from bench import databases, load
+from bench import databases, interpreter, load
 from bench.cluster import COLUMNS, cells, measure, numbers, progress, table
 from bench.load import Workload
 from bench.servers import run_command
@@ -41,6 +41,7 @@ def main() -> None:
     only = options.only.split(",")
     if not set(only) <= set(SIZES) or options.seconds <= 0:
         parser.error(f"--only takes {', '.join(SIZES)}, and --seconds a positive number")
+    interpreter.warn()
     rows = []
     for name in only:
         for size in getattr(options, name):

@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from statistics import median
 
 import ddb
 from bench import load
-from bench.cluster import aimed
+from bench.cluster import aimed, progress, table
+from bench.comparison import Comparison, clients
 from bench.databases.ddb import Cluster as DdbCluster
 from bench.load import Workload
+from bench.rounds import in_turn
 from bench.servers import Cluster, Server
 from ddb.tools.admin import cluster_status
 
@@ -100,3 +102,20 @@ def cells(joins: Sequence[Join], restarts: Sequence[float]) -> list[str]:
         f"{100 * median(join.share for join in joins):.0f} %",
         f"{min(restarts):.1f} to {max(restarts):.1f}",
     ]
+
+
+def part(comparison: Comparison) -> Iterator[str]:
+    """A node joins a cluster of ddb that has many keys, under load. Then the followers restart."""
+    options = comparison.options
+    workload = replace(comparison.workload, keys=options.many_keys, clients=max(options.clients))
+    joins: dict[str, list[Join]] = {}
+    restarts: dict[str, list[float]] = {}
+    clusters = comparison.clusters(comparison.makers(["ddb"]), workload)
+    for number in range(options.joins):
+        for cluster in in_turn(clusters, number):
+            joins.setdefault(cluster.title, []).append(one := measure(cluster, workload))
+            progress(f"round {number + 1}: a node joins: {cluster.title} {one}")
+    for cluster in in_turn(clusters, 0):
+        restarts[cluster.title] = restarts_s(cluster)
+    yield f"A node joins, with {workload.keys:,} keys and puts from {clients(workload.clients)}"
+    yield table(["", *COLUMNS], [[title, *cells(found, restarts[title])] for title, found in joins.items()])

@@ -28,7 +28,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from bench import databases
+from bench import databases, interpreter
 from bench.databases import Codec
 from bench.servers import run_command
 from ddb import wire
@@ -319,6 +319,7 @@ def main() -> None:
         workload_of(options), servers=tuple(options.server.split(",")), database=options.database, op=options.op,
         clients=options.clients,
     )  # fmt: skip
+    interpreter.warn()
     fill(workload)
     for name, figure in run(workload).figures().items():
         print(f"{name:<18}{figure}")

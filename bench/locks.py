@@ -13,12 +13,18 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
+from functools import partial
+from statistics import median
 from typing import Any
 
 import ddb
 from bench import databases
+from bench.cluster import progress, table
+from bench.comparison import Comparison, clients
+from bench.rounds import in_turn
 from bench.servers import Cluster
 
+CONTENDERS = (1, 8, 32)
 KAZOO = "tests.bench.kazoo_client"
 VALUE = databases.value(256)
 
@@ -76,3 +82,33 @@ def puts_per_s(cluster: Cluster, seconds: float) -> float:
             put()
             count += 1
         return count / (time.perf_counter() - began)
+
+
+def names() -> list[str]:
+    """The databases whose lock can be measured."""
+    return ["ddb", "zookeeper"] if has_kazoo() else ["ddb"]
+
+
+def part(comparison: Comparison) -> Iterator[str]:
+    """Locks from Python, and plain puts with the same client."""
+    options = comparison.options
+    rates: dict[str, dict[str, list[float]]] = {}
+    clusters = comparison.clusters(comparison.makers(names()), comparison.workload, options.rehearsal)
+    for cluster in clusters:
+        locks_per_s(cluster, max(CONTENDERS), options.rehearsal / 3)
+    works = {f"lock and release, {clients(n)}": partial(locks_per_s, contenders=n) for n in CONTENDERS}
+    works["put, 1 client"] = puts_per_s
+    for number in range(options.rounds):
+        for title, work in works.items():
+            for cluster in in_turn(clusters, number):
+                rate = work(cluster, seconds=options.seconds)
+                rates.setdefault(title, {}).setdefault(cluster.title, []).append(rate)
+                progress(f"round {number + 1}: {title}: {cluster.title} {rate:,.0f}/s")
+    titles = [cluster.title for cluster in clusters]
+    rows = []
+    for title, by_cluster in rates.items():
+        first, *others = (median(by_cluster[name]) for name in titles)
+        ratios = ", ".join(f"{first / other:.2f}×" for other in others)
+        rows.append([title, *(f"{rate:,.0f}" for rate in (first, *others)), ratios])
+    yield f"The Python client{', and kazoo' if has_kazoo() else '. kazoo is not installed.'}"
+    yield table(["a second", *titles, "ratio"], rows)

@@ -15,7 +15,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from bench import databases, load
+from bench import databases, interpreter, load
 from bench.cluster import progress, table
 from bench.databases import ddb
 from bench.profiled_node import SAMPLES_FILE
@@ -57,6 +57,7 @@ def main() -> None:
     )
     load.add_options(parser)
     options = parser.parse_args()
+    interpreter.warn()
     with ProfiledCluster(3, options.dir) as cluster:
         leader = cluster.await_leader()
         nodes = [leader, next(node for node in cluster.nodes if node is not leader)]

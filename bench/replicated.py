@@ -6,20 +6,23 @@ python -m bench.replicated --writers 1,8 --entries 10,10000
 from __future__ import annotations
 
 import argparse
+import itertools
 import multiprocessing
 import random
 import statistics
 import sys
 import time
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import ddb
-from bench import databases
+from bench import databases, interpreter
 from bench.cluster import numbers, progress, table
-from bench.servers import run_command
+from bench.servers import Cluster, run_command
 
+COLUMNS = ("writers", "entries", "calls/s", "puts/s", "ratio")
 START_S = 0.5  # for the writers to connect and to load the state
 TIMEOUT_S = 60.0
 
@@ -72,6 +75,18 @@ def measure(servers: str, writers: int, entries: int, seconds: float, rounds: in
     return [str(writers), f"{entries:,}", f"{calls:,.0f}", f"{puts:,.0f}", f"{calls / puts:.2f}"]
 
 
+def rows_of(
+    cluster: Cluster, writers: Sequence[int], entries: Sequence[int], seconds: float, rounds: int
+) -> list[list[str]]:
+    """The rows for `COLUMNS`: one for each number of writers and of entries."""
+    servers = cluster.await_leader().address
+    rows = []
+    for writer_count, entry_count in itertools.product(writers, entries):
+        progress(f"{writer_count} writers, {entry_count} entries")
+        rows.append(measure(servers, writer_count, entry_count, seconds, rounds))
+    return rows
+
+
 def main() -> None:
     """Start a cluster, measure it, and print a table."""
     parser = argparse.ArgumentParser(prog="python -m bench.replicated", description=(__doc__ or "").split("\n")[0])
@@ -84,14 +99,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="(default %(default)s)")
     parser.add_argument("--dir", type=Path, help="put the data on this disk (default: a temporary directory)")
     options = parser.parse_args()
-    rows = []
+    interpreter.warn()
     with databases.cluster("ddb")(options.nodes, options.dir) as cluster:
-        servers = cluster.await_leader().address
-        for writers in options.writers:
-            for entries in options.entries:
-                progress(f"{writers} writers, {entries} entries")
-                rows.append(measure(servers, writers, entries, options.seconds, options.rounds))
-    print(table(("writers", "entries", "calls/s", "puts/s", "ratio"), rows))
+        rows = rows_of(cluster, options.writers, options.entries, options.seconds, options.rounds)
+    print(table(COLUMNS, rows))
 
 
 if __name__ == "__main__":

@@ -7,10 +7,9 @@ have finished their work in the background.
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import mean, median
 from typing import Any
@@ -34,13 +33,6 @@ class Work:
     at_follower: bool = False
 
 
-@contextlib.contextmanager
-def running(makers: Sequence[Callable[[], Cluster]]) -> Iterator[list[Cluster]]:
-    """The clusters that `makers` make. They end with the `with` block."""
-    with contextlib.ExitStack() as stack:
-        yield [stack.enter_context(make()) for make in makers]
-
-
 def warm_up(clusters: Sequence[Cluster], workload: Workload, seconds: float) -> None:
     """Put every key of `workload`, and then give each cluster puts and gets for `seconds`."""
     for cluster in clusters:
@@ -54,11 +46,12 @@ def in_turn(clusters: Sequence[Cluster], round_number: int) -> Iterator[Cluster]
     """Each of `clusters` once, as soon as all of them are quiet."""
     first = round_number % len(clusters)
     for cluster in (*clusters[first:], *clusters[:first]):
-        _await_quiet(clusters)
+        await_quiet(clusters)
         yield cluster
 
 
-def _await_quiet(clusters: Sequence[Cluster]) -> None:
+def await_quiet(clusters: Sequence[Cluster]) -> None:
+    """Wait until no node works in the background, but at most for QUIET_TIMEOUT_S."""
     nodes = [node for cluster in clusters for node in cluster.nodes]
     deadline = time.monotonic() + QUIET_TIMEOUT_S
     while time.monotonic() < deadline:
@@ -100,6 +93,15 @@ class Rounds:
     def add(self, work: str, cluster: str, figures: dict[str, Any]) -> None:
         """Record one turn."""
         self._figures[work][cluster].append(figures)
+
+    def ratios(self, cluster: str, others: Sequence[str]) -> dict[str, dict[str, float]]:
+        """For each work, the throughput of `cluster` as a multiple of each of the `others` that has served any."""
+        found = {}
+        for work, by_cluster in self._figures.items():
+            rates = {title: _median(turns, "ops_per_s") for title, turns in by_cluster.items()}
+            if rates.get(cluster):
+                found[work] = {other: rates[cluster] / rates[other] for other in others if rates.get(other)}
+        return found
 
     def table(self, clusters: Sequence[str], with_costs: bool = False) -> str:
         """The medians of `clusters`, and the throughput of the first as a multiple of each other's. Failed requests get

@@ -93,10 +93,23 @@ class Server:
             return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         return 0.0
 
+    def precise_cpu_s(self) -> float:
+        """Like `cpu_s`, but to the nanosecond and not to the clock tick. Threads that have ended count, too."""
+        if sys.platform != "linux":
+            return 0.0
+        return time.clock_gettime(~self.pid << 3 | 2)  # the clock that clock_getcpuclockid(3) returns
+
+    def peak_mib(self) -> int:
+        """The most resident memory that it has had, mapped files included."""
+        return self._status_mib("VmHWM")
+
     def memory_mib(self) -> int:
         """Its memory, without the pages of mapped files."""
+        return self._status_mib("RssAnon")
+
+    def _status_mib(self, field: str) -> int:
         with contextlib.suppress(OSError):
-            found = re.search(r"^RssAnon:\s+(\d+) kB", Path(f"/proc/{self.pid}/status").read_text(), re.MULTILINE)
+            found = re.search(rf"^{field}:\s+(\d+) kB", Path(f"/proc/{self.pid}/status").read_text(), re.MULTILINE)
             return int(found[1]) >> 10 if found else 0
         return 0
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import platform
 import shutil
 import socket
 import sqlite3
@@ -17,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import ddb
-from bench import servers
+from bench import interpreter, servers
 from bench.servers import READY_TIMEOUT_S, REPOSITORY, Server, free_ports
 from ddb import wire
 from ddb.net.server import SOCKET
@@ -95,7 +94,7 @@ class Cluster(servers.Cluster):
 
     @classmethod
     def version(cls) -> str:
-        return f"ddb {ddb.__version__} on Python {platform.python_version()} with SQLite {sqlite3.sqlite_version}"
+        return f"ddb {ddb.__version__} on {interpreter.describe()} with SQLite {sqlite3.sqlite_version}"
 
     def configure(self, count: int) -> None:
         self._numbers = itertools.count(1)

@@ -84,7 +84,7 @@ def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> 
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="processes are found in /proc")
 def test_an_interrupted_benchmark_ends_its_servers_and_removes_their_data(tmp_path: Path) -> None:
     process = start("cluster", tmp_path, *BRIEF, "--seconds", "60", stderr=subprocess.PIPE)
-    assert process.stderr.readline() == "put, 1 clients\n"
+    assert next(line for line in process.stderr if not line.startswith("Warning")) == "put, 1 clients\n"
     servers = servers_of(process.pid)
     assert len(servers) == 4
     os.kill(process.pid, signal.SIGTERM)
