@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import itertools
@@ -11,23 +12,25 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 from unittest import mock
 
 import pytest
 
 import ddb
-from ddb import errors
+from ddb import aio, errors
 from ddb.client import undo
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.client.runtime.threads import interrupt_safe_exit
+from ddb.client.transport import aio_connections
 from ddb.client.transport.connections import Stream
 from ddb.client.transport.servers import ClusterView
-from tests.support.either_client import client_of
+from tests.support.either_client import aio_of, client_of
 from tests.support.fake_server import FakeServer, frames, put_event, watch_stream
 from tests.support.harness import Cluster, wait
-from tests.support.interrupts import interrupted_at, interrupting
+from tests.support.interrupts import interrupted_at, interrupted_at_line, interrupting
 from tests.support.proving import few
 from tests.support.timeouts import HANG_S, HOUR_S
 
@@ -136,6 +139,93 @@ def test_ctrl_c_ends_a_call_at_once_and_leaves_the_client_usable(server: FakeSer
         server.silent = False
         server.answer = lambda request: {"ok": True, "rev": 5}
         assert db.put("k", 2).rev == 5
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # an interrupt may come just before a socket is closed
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError], ids=["ctrl-c", "a time limit"])
+@pytest.mark.parametrize("kind", ["secured", "alone"])
+def test_after_an_interrupt_at_any_line_the_next_call_gets_its_own_reply(
+    request: pytest.FixtureRequest, patient: None, kind: str, error: type[BaseException]
+) -> None:
+    names = ("Link.exchange", "Link.usable", "Link._", "Encryption.", "FrameBuffer.", "Connections._")
+    with request.getfixturevalue(kind).client(timeout_s=HANG_S) as db:
+        db.update({"first": 1, KEY: 2})
+        for moment in itertools.count():
+            is_interrupted = interrupted_at_line(moment, lambda: db.get("first"), names, error)
+            assert db[KEY] == 2
+            if not is_interrupted:
+                break
+    gc.collect()
+    assert moment > 40
+
+
+@pytest.mark.parametrize("cancels", [True, False], ids=["cancelled", "still waiting"])
+@pytest.mark.parametrize("kind", ["secured", "alone"])
+def test_after_ctrl_c_at_any_line_of_an_event_loop_no_task_gets_the_reply_of_another(
+    request: pytest.FixtureRequest, patient: None, monkeypatch: pytest.MonkeyPatch, kind: str, cancels: bool
+) -> None:
+    monkeypatch.setattr(aio_connections, "LINKS_MAX", 1)
+    cluster = request.getfixturevalue(kind)
+    # A link can't see that bytes were lost before `data_received` began its work. Then only a cancellation protects it.
+    names = ("Link.request", "Link._settle", "Link._send", "Link.data_received" if cancels else "FrameBuffer.")
+    with cluster.client(timeout_s=HANG_S) as blocking, contextlib.closing(asyncio.new_event_loop()) as loop:
+        blocking.update({"first": 1, KEY: 2})
+        db = aio.connect(cluster.addresses, credentials=blocking._cluster.credentials, timeout_s=HANG_S)
+        run = loop.run_until_complete
+        run(db.get(KEY))
+        for moment in itertools.count():
+            first = loop.create_task(db.get("first"))
+            is_interrupted = interrupted_at_line(moment, partial(run, asyncio.wait([first])), names)
+            if cancels:
+                first.cancel()
+            assert run(db.get(KEY)).value == 2
+            run(asyncio.wait([first]))
+            assert first.cancelled() or isinstance(first.exception(), KeyboardInterrupt) or first.result().value == 1
+            if not is_interrupted:
+                break
+        run(db.close())
+    assert moment > 15
+
+
+@pytest.mark.parametrize("links_max", [1, 8])
+def test_no_call_follows_a_cancelled_one_whose_reply_is_missing(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, links_max: int
+) -> None:
+    monkeypatch.setattr(aio_connections, "LINKS_MAX", links_max)
+    server.answer = lambda request: b"" if request["key"] == "lost" else {"ok": True, "rev": 5}
+
+    async def work() -> None:
+        async with aio_of(server) as db:
+            for count in range(1, 21):
+                lost = asyncio.create_task(db.call({"op": "get", "key": "lost"}))
+                while len(server.requests) < 2 * count - 1:
+                    await asyncio.sleep(0.001)
+                lost.cancel()
+                await asyncio.wait([lost])
+                assert (await db.call({"op": "get", "key": KEY}))["rev"] == 5
+                assert len(db._connections.links[server.address]) <= links_max
+
+    asyncio.run(work())
+
+
+def test_a_connection_serves_again_once_the_reply_to_a_cancelled_call_has_come(server: FakeServer) -> None:
+    cancelled = threading.Event()
+    server.answer = lambda request: {"ok": cancelled.wait(HANG_S), "key": request["key"]}
+
+    async def work() -> None:
+        async with aio_of(server) as db:
+            first = asyncio.create_task(db.call({"op": "get", "key": "first"}))
+            while not server.requests:
+                await asyncio.sleep(0.001)
+            first.cancel()
+            await asyncio.wait([first])
+            cancelled.set()
+            while db._connections.links[server.address][0].waiting:
+                await asyncio.sleep(0.001)
+            assert (await db.call({"op": "get", "key": KEY}))["key"] == KEY
+
+    asyncio.run(work())
+    assert len(server._connections) == 1
 
 
 def test_ctrl_c_ends_a_wait_for_a_change_and_the_watch_goes_on_afterwards(server: FakeServer) -> None:

@@ -1,4 +1,4 @@
-"""Ctrl-C for the blocking client: as real signals, or at each call and return of its functions."""
+"""Ctrl-C for the blocking client: as real signals, or at each call, return or line of its functions."""
 
 from __future__ import annotations
 
@@ -87,3 +87,30 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
     finally:
         sys.setprofile(None)
     return moment < 0  # also if Python has dropped the exception, as it does in a finalizer
+
+
+def interrupted_at_line(
+    moment: int, work: Callable[[], object], names: tuple[str, ...], error: type[BaseException] = KeyboardInterrupt
+) -> bool:
+    """Do `work`, and raise `error` before the `moment`th line that runs in a function whose qualified name begins with
+    one of `names`. Returns whether there was such a line. Fails if `work` swallows the error."""
+
+    def look(frame: Any, event: str, _argument: object) -> Any:
+        nonlocal moment
+        if event == "line":
+            moment -= 1
+            if moment == -1:
+                raise error
+        return look if frame.f_code.co_qualname.startswith(names) else None
+
+    before = sys.gettrace()
+    sys.settrace(look)
+    try:
+        work()
+    except error:
+        assert moment < 0
+        return True
+    finally:
+        sys.settrace(before)
+    assert moment >= 0, "the interrupt was swallowed"
+    return False

@@ -5,6 +5,9 @@ a new one. If a server already has LINKS_MAX connections, the call queues on the
 
 Invariants:
 - The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
+- A connection takes no new call while the reply to a cancelled call is missing.
+- Ctrl-C may come between any two statements, and the event loop may run again afterwards. A connection that was
+  sending or receiving at that moment is closed before it does either again.
 - A request counts as sent, unless the server certainly did not receive the whole of it.
 - A connection on which a reply did not come in time takes no new requests.
 - At most UNDER_WAY_MAX calls are under way, and the others wait for a free slot. Urgent calls, such as keep-alives,
@@ -148,6 +151,9 @@ class Link(asyncio.Protocol):
         self._owner = Owner()
         self._chosen: ChosenServer | None = None  # set when the connection is open
         self._offered = 0  # bytes given to the transport so far
+        self._abandoned_end = 0  # the value of `_offered` when a call was last cancelled or interrupted
+        # True while `waiting` may disagree with the bytes sent and received. Only an interrupt leaves it true.
+        self._is_midway = False
         self._received_at = 0.0
         self._reason = "it closed the connection"
 
@@ -180,12 +186,22 @@ class Link(asyncio.Protocol):
             raise
         return [await answer for answer in answers[len(questions) :]]
 
+    def abandon(self) -> None:
+        """Note that a call has ended without waiting for its replies."""
+        self._abandoned_end = self._offered
+
+    @property
+    def owes_abandoned(self) -> bool:
+        """Whether the reply to a cancelled or interrupted call is missing. The connection stays open meanwhile, because
+        the reply to a write spares later writes their wait (abandoned_writes.py)."""
+        return bool(self.waiting) and self.waiting[0].end <= self._abandoned_end
+
     @property
     def usable(self) -> bool:
         """Whether the connection can take another request. An idle one is checked at the socket, because the event loop
         may not have noticed yet that the server has closed it."""
         idle = self._transport is not None and not self.waiting and not self.retired
-        if idle and ready(self._transport.get_extra_info("socket"), False, 0)[0]:
+        if self._is_midway or (idle and ready(self._transport.get_extra_info("socket"), False, 0)[0]):
             self.close()
         elif self._chosen is not None and self._chosen.has_failed:
             self.retire()
@@ -202,15 +218,19 @@ class Link(asyncio.Protocol):
         """Send a request, and return a future for the answer. Give up if no byte comes or goes for `timeout_s`.
         `Exchange` explains the other arguments."""
         answer: asyncio.Future[Answer] = self._loop.create_future()
+        if self._is_midway:
+            self.close()
         if self.retired:
             answer.set_result(Failed("it closed the connection", sent=False))
             return answer
+        self._is_midway = True
         self._send(payload)
         now = time.monotonic()
         unsent = self._transport.get_write_buffer_size()
         request = Request(answer, self._offered, timeout_s, end_at, silence_s, unsent, now, expiry)
         self._poll_later(request, now, FIRST_POLL_SHARE * self._patience_s(request), False)
         self.waiting.append(request)
+        self._is_midway = False
         return answer
 
     def _send(self, payload: bytes) -> None:
@@ -275,14 +295,20 @@ class Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Give each complete reply to its request."""
+        if self._is_midway:
+            self.close()
+            return
+        self._is_midway = True
         self._received_at = time.monotonic()
         for payload in self._parser.feed(data):
             if payload == HEARTBEAT:
                 continue
             if self.waiting:
-                self._settle(self.waiting.popleft(), payload)
+                self._settle(self.waiting[0], payload)
+                self.waiting.popleft()  # only now, so that an interrupt leaves no request without an answer
             else:
                 self.on_unrequested(payload)
+        self._is_midway = False
         if self._parser.error is not None:
             self._reason = "it does not speak ddb's protocol"
             self.close()
@@ -303,13 +329,13 @@ class Link(asyncio.Protocol):
             self._settle(self.waiting.popleft(), Failed(self._reason, sent=True))
 
     def _settle(self, request: Request, answer: Answer) -> None:
-        if request.alarm is not None:
-            request.alarm.cancel()
         if not request.answer.done():
             request.answer.set_result(answer)
         elif request.expiry is not None and is_success(answer):
             # The caller was cancelled, but the write has now succeeded. So later writes need not wait for its deadline.
             request.expiry.at = -math.inf
+        if request.alarm is not None:
+            request.alarm.cancel()
 
 
 class Stream(Link):
@@ -512,6 +538,9 @@ class Connections:
             return [await answer for answer in answers]
         except (Failed, DdbError) as error:
             return [error] * len(step.payloads)
+        except BaseException:
+            link.abandon()
+            raise
         finally:
             link.calls -= 1
 
@@ -521,8 +550,12 @@ class Connections:
         links = self.links.setdefault(address, [])
         while links:
             best = min(links, key=lambda link: link.calls)
-            if best.calls and len(links) < LINKS_MAX:
+            if best.owes_abandoned:
+                best = min(links, key=lambda link: (link.owes_abandoned, link.calls))
+            if (best.calls or best.owes_abandoned) and len(links) < LINKS_MAX:
                 break
+            if best.owes_abandoned:  # all of them do, so make room for a new one
+                best.retire()
             if best.usable:
                 return best
             links.remove(best)

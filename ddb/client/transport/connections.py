@@ -5,7 +5,8 @@ borrows a connection of its own, so any number of threads may call at the same t
 
 Invariants:
 - A request counts as sent, unless the server can't have received the whole of it.
-- A connection on which a reply is missing is never used again, for example after Ctrl-C.
+- A connection whose exchange did not complete is never used again. Ctrl-C may come between any two statements, so an
+  exchange marks the connection before it touches anything, and clears the mark last.
 - A step that makes no progress times out. While bytes come or go it continues, but never beyond its `end_at`.
 - A forked process shares no connection with its parent, because each would read the other's replies. That also holds
   for the green threads of gevent and eventlet, which keep running in the child.
@@ -14,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import itertools
 import math
@@ -34,7 +36,7 @@ from ddb.client.transport.failover import Call
 from ddb.client.transport.handshake import Handshake
 from ddb.client.transport.pipelines import run_together
 from ddb.client.transport.servers import ClusterView, is_local
-from ddb.client.transport.steps import Answer, Exchange, Failed, Outcome, Steps, unconnected
+from ddb.client.transport.steps import LATE, Answer, Exchange, Failed, Outcome, Steps, unconnected
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import DdbError
 from ddb.net.unix_socket import short_name
@@ -105,7 +107,7 @@ class Link:
             readable, writable = ready(self._socket, True, wait_s) if writing else (self._readable(wait_s), False)
             if readable or writable:
                 return readable, writable
-        raise TimeoutError
+        raise TimeoutError(errno.ETIMEDOUT, LATE)
 
     def exchange(
         self, payloads: Sequence[bytes], timeout_s: float, end_at: float, silence_s: float | None = None
@@ -115,10 +117,11 @@ class Link:
 
         It reads while it writes, because the server stops reading if nobody takes its replies.
         """
+        # This comes first, because TLS keeps a request whose encryption was interrupted, and sends it with the next.
+        self.idle = False
         frames = [self._framed(payload) for payload in payloads]
         unsent = memoryview(b"".join(frames))
         missing = len(frames)
-        self.idle = False
         try:
             unsent = unsent[self._send(unsent) :]  # usually this sends everything
             while missing > 0:
@@ -132,6 +135,8 @@ class Link:
                     yield from received[:missing]
                     missing -= len(received)
         except OSError as error:
+            if isinstance(error, TimeoutError) and error.errno is None:
+                raise  # a signal's handler raised it, perhaps after a `send` that `unsent` does not show yet
             sent_bytes = sum(map(len, frames)) - len(unsent)
             ends = list(itertools.accumulate(map(len, frames)))
             yield from [Failed(reason_of(error), sent=end <= sent_bytes) for end in ends[-missing:]]
