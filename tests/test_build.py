@@ -39,7 +39,31 @@ def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
     one, other = build(tmp_path / "one"), build(tmp_path / "other", tmp_path / "copy")
     assert one.read_bytes() == other.read_bytes()
     files = {path.relative_to(REPOSITORY).as_posix() for path in (REPOSITORY / "ddb").rglob("*.*")}
-    assert {name for name in files if "__pycache__" not in name} == {*ZipFile(one).namelist()} - {"__main__.py"}
+    sources = {name for name in files if "__pycache__" not in name}
+    bytecode = {f"{name}c" for name in sources if name.endswith(".py")}
+    assert {*ZipFile(one).namelist()} == {*sources, *bytecode, "__main__.py"}
+
+
+@pytest.mark.parametrize("is_same_python", [True, False])
+def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, is_same_python: bool) -> None:
+    """Either way, a traceback shows the lines of the source."""
+    with ZipFile(build(tmp_path)) as built, ZipFile(tmp_path / "renamed", "w") as copy:
+        for name in built.namelist():
+            content = built.read(name)
+            is_foreign = name.endswith(".pyc") and not is_same_python
+            copy.writestr(name, b"\0\0" + content[2:] if is_foreign else content)  # the first bytes name the version
+    code = (
+        "import ddb, inspect, traceback\n"
+        "print(ddb.__file__, inspect.getsource(ddb.Client.lock).split()[0], inspect.getsource(ddb.Lock).split()[0])\n"
+        "try: ddb.connect('')\n"
+        "except ddb.BadRequest: traceback.print_exc()"
+    )
+    environment = {"PYTHONPATH": str(tmp_path / "renamed")}
+    done = subprocess.run([sys.executable, "-Sc", code], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.stdout == f"{tmp_path}/renamed/ddb/__init__.{'pyc' if is_same_python else 'py'} def class\n", (
+        done.stderr
+    )
+    assert 'raise BadRequest("No server is named' in done.stderr
 
 
 def test_a_program_imports_the_client_from_the_file_by_either_path(tmp_path: Path) -> None:
@@ -59,7 +83,7 @@ def test_a_program_starts_a_node_from_the_file(tmp_path: Path) -> None:
     )
     plant_modules(build(tmp_path).parent)
     done = subprocess.run([sys.executable, "-ISc", code], cwd=tmp_path, env={}, capture_output=True, text=True)
-    assert done.stdout == "True ddb.pyz/ddb/__init__.py\n", done.stderr
+    assert done.stdout == "True ddb.pyz/ddb/__init__.pyc\n", done.stderr
 
 
 def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
