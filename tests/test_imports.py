@@ -1,0 +1,66 @@
+"""A short command imports little, because imports take most of its time. A program's client imports all at once."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+import ddb
+from tests.support.processes import REPOSITORY, environment
+
+SLOW_TO_IMPORT = {
+    "asyncio", "concurrent", "datetime", "decimal", "difflib", "hashlib", "pathlib", "secrets", "shutil", "sqlite3", "ssl",
+    "subprocess", "tempfile", "urllib", "uuid",
+    "ddb.client.aio", "ddb.client.generated", "ddb.client.replicated", "ddb.client.results", "ddb.config",
+    "ddb.protocol.messages", "ddb.storage", "ddb.tools.admin", "ddb.tools.cli.undo",
+}  # fmt: skip
+OWN_MODULES_MAX = 60
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with ddb.start_node(tmp_path_factory.mktemp("node"), ballast_mib=1, timeout_s=60) as node:
+        yield node.address
+
+
+def output_of(code: str, *argv: str) -> list[str]:
+    """Run `code` in a new Python that has imported nothing, and return the words of its last line."""
+    command = [sys.executable, "-S", "-c", code, *argv]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.splitlines()[-1].split()
+
+
+@pytest.mark.parametrize(
+    "line", ["put a 1", "incr n", "scan", "count", "del --prefix b", 'txn {"then":[{"op":"get","key":"a"}]}']
+)
+def test_a_data_command_imports_only_what_sends_a_request(address: str, line: str) -> None:
+    code = "import sys; from ddb.__main__ import main; assert main() == 0; print(*sys.modules)"
+    loaded = set(output_of(code, *line.split(), "--server", address, "--timeout", "60"))
+    assert not loaded & SLOW_TO_IMPORT
+    assert len([name for name in loaded if name.startswith("ddb")]) <= OWN_MODULES_MAX
+
+
+@pytest.mark.parametrize(
+    ("statement", "folder"),
+    [
+        ("import ddb; ddb.connect", "generated"),
+        ("from ddb.client import connect", "generated"),
+        ("from ddb.client.client import Client", "generated"),
+        ("import ddb.aio", "aio"),
+    ],
+)
+def test_a_program_imports_all_recipes_with_the_client(statement: str, folder: str) -> None:
+    """It may first use one in a signal handler, after a fork or at exit, where an import can hang or fail."""
+    loaded = output_of(f"import sys; {statement}; print(*sys.modules)")
+    parts = {path.stem for path in (REPOSITORY / "ddb" / "client" / folder).glob("[a-z]*.py")} - {"api"}
+    assert {f"ddb.client.{folder}.{part}" for part in parts} <= set(loaded)
+
+
+@pytest.mark.parametrize("server", ["ddb.node", "ddb.registry"])
+def test_a_server_imports_at_its_start_what_tokens_need(server: str) -> None:
+    """Later it may have no file descriptor left for an import."""
+    assert {"hashlib", "secrets"} <= set(output_of(f"import sys, {server}; print(*sys.modules)"))
