@@ -18,7 +18,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import sched
+import heapq
 import selectors
 import socket
 import threading
@@ -26,6 +26,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from queue import Empty, SimpleQueue
 from selectors import EVENT_READ
 from typing import Any, Final
 
@@ -69,6 +70,9 @@ class Timer:
         self.interval_s = interval_s
         self.posted = False  # the call is waiting in the loop's queue
 
+    def __lt__(self, other: Timer) -> bool:
+        return self.due_at < other.due_at
+
     def cancel(self) -> None:
         """Cancel the call. May be called at any time, more than once."""
         self.fn = None
@@ -89,41 +93,45 @@ class TimerThread:
 
     def __init__(self, post: Callable[..., None]) -> None:
         self._post = post
-        # The scheduler gets a no-op in place of `sleep`, because `_run` does the waiting.
-        self._due = sched.scheduler(now, lambda delay_s: None)
-        self._changed = threading.Event()
+        self._added: SimpleQueue[Timer | None] = SimpleQueue()  # new timers for the thread; None ends it
+        self._heap: list[Timer] = []  # belongs to the thread; the earliest timer is first
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="timers", daemon=True)
 
     def add(self, timer: Timer) -> Timer:
-        self._due.enterabs(timer.due_at, 0, self._fire, (timer,))
-        self._changed.set()
+        self._added.put(timer)
         if self._thread.ident is None and not self._closed:
             self._thread.start()
         return timer
 
     def close(self) -> None:
         self._closed = True
-        self._changed.set()
+        self._added.put(None)
         if self._thread.ident is not None:
             self._thread.join()
 
     def _run(self) -> None:
+        heap = self._heap
         while True:
-            self._changed.clear()  # clear before checking, so that a change made in between still ends the wait
-            if self._closed:
+            try:
+                timer = self._added.get(timeout=max(0.0, heap[0].due_at - now()) if heap else None)
+            except Empty:
+                if heap[0].due_at <= now():
+                    self._fire(heapq.heappop(heap))
+                continue
+            if timer is None:
                 return
-            self._changed.wait(self._due.run(blocking=False))
+            heapq.heappush(heap, timer)
 
     def _fire(self, timer: Timer) -> None:
         if timer.fn is None:
             return
+        if timer.interval_s is not None:
+            timer.due_at = max(timer.due_at + timer.interval_s, now())
+            heapq.heappush(self._heap, timer)
         if not timer.posted:  # if the loop is stalled, one waiting call is enough
             timer.posted = True
             self._post(timer.run)
-        if timer.interval_s is not None:
-            timer.due_at = max(timer.due_at + timer.interval_s, now())
-            self._due.enterabs(timer.due_at, 0, self._fire, (timer,))
 
 
 class Loop:
