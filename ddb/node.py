@@ -35,6 +35,7 @@ from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.server import SOCKET, Server
+from ddb.net.ticker import Ticker
 from ddb.process import parent, standard_error
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
@@ -110,7 +111,10 @@ class Node:
             is_known=authentication.knows,
         )
         self.server.serve(self.service, access)
-        self.loop.every(settings.timing.tick_s, self._tick)
+        timing = settings.timing
+        self._ticker = Ticker(
+            self.loop, timing.tick_s, timing.heartbeat_s, self._tick, self._is_idle, self.engine.rest_s
+        )
         self.loop.on_turn.append(self._flush)
         self.cluster.start()
         for warning in self.service.status.warnings():
@@ -139,6 +143,7 @@ class Node:
 
     def _deliver(self, message: Any) -> None:
         if type(message) is Call:
+            self._ticker.wake()
             self.service.on_call(message)
         elif type(message) is CallReply:
             self.service.on_call_reply(message)
@@ -178,6 +183,16 @@ class Node:
         if replica.has_more:
             self.loop.post(lambda: None)  # makes the event loop run again at once, instead of sleeping
         self.service.watchers.turn()
+        if self._ticker.is_resting:
+            self._ticker.turn()
+
+    def _is_idle(self) -> bool:
+        """Whether the tick may rest. It may not while nodes join or leave, or while watchers need progress events."""
+        cluster = self.cluster
+        if not self.engine.check_idle() or self.is_leaving or cluster.autopilot.leaving:
+            return False
+        others = len(self.engine.replica.raft.config.members) - 1
+        return cluster.peers.introduced_count == others and not self.service.watchers.count
 
     def _tick(self) -> None:
         """Let each part do its work that depends on time, such as heartbeats and timeouts."""

@@ -117,6 +117,11 @@ class Checkpoints:
         """Whether a checkpoint is being written to the file."""
         return self._store.checkpointing and self._begun is None
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no checkpoint is under way or asked for."""
+        return not (self._store.checkpointing or self._waiters)
+
     def applied(self, batch: Batch) -> None:
         """Count `batch`, which the state machine has just applied, towards the next checkpoint."""
         self._schedule.applied(batch)

@@ -15,6 +15,7 @@ from ddb.election import STRATEGIES, Election
 from ddb.engine.backup_copy import BackupCopy
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.engine.disk_space import DiskSpace
+from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.snapshot_transfer import SnapshotTransfer
@@ -159,6 +160,7 @@ class Engine:
         self.backup = BackupCopy(replica, store, self.checkpoints, data.path, verification, wall_ms)
         opened.callback(self.backup.close)
         self.lease_expiry = LeaseExpiry(replica, self._now, wall_ms, settings.session_unused_s)
+        self._idleness = Idleness(self.replica)
         self.key_expiry = KeyExpiry(replica, store, wall_ms)
         self._disk_space = DiskSpace(
             replica, self.checkpoints, data.ballast, self.log, maintenance, self._transfer_leadership
@@ -190,13 +192,22 @@ class Engine:
 
     def tick(self, now: float) -> None:
         """Let each part do its timed work, such as heartbeats, lease expiry and checkpoints. The node calls this every
-        `Timing.tick_s`."""
+        `Timing.tick_s`, and less often while it is idle."""
         self.replica.tick(now)
         self.lease_expiry.tick(now)
         self.key_expiry.tick(now)
         self.checkpoints.tick(now)
         self.snapshots.tick(now)
         self.backup.tick(now)
+
+    def check_idle(self) -> bool:
+        """Return whether the member has had nothing to do since the previous call, so that its tick may rest."""
+        times_keys = self.key_expiry.has_keys and self.replica.state.is_leader
+        return self._idleness.check(self._now()) and self.checkpoints.is_idle and not times_keys
+
+    def rest_s(self) -> float:
+        """How long the idle member can wait for its next `tick`."""
+        return self._idleness.rest_s(self._now())
 
     def expire_requests(self, now: float) -> None:
         """Fail the requests that have timed out. The node calls this instead of `tick` while the member may not take

@@ -30,6 +30,7 @@ class KeyExpiry:
         self._replica = replica
         self._store = store
         self._wall_ms = wall_ms
+        self.has_keys = False  # whether the latest look found keys with a `ttl`
         self._look_at = 0.0
         self._proposed = (0, 0)  # the term and the index of the latest `expire` entry
 
@@ -44,6 +45,7 @@ class KeyExpiry:
         except CorruptStore as error:
             replica.mark_corrupt(error.message)
             return
+        self.has_keys = bool(keys) or next_ms is not None
         has_more = next_ms is not None and next_ms < clock_ms
         self._look_at = now if has_more else now + LOOK_EVERY_S
         unlogged_ms = clock_ms - replica.machine.clock.read_ms()

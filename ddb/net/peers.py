@@ -136,6 +136,11 @@ class Peers:
         """The nodes that have a connection to us now, by id. Some may not be members."""
         return {id: inbound.contact for id, inbound in self._inbound.items()}
 
+    @property
+    def introduced_count(self) -> int:
+        """How many nodes have a connection to us now."""
+        return len(self._inbound)
+
     def introductions(self) -> dict[str, dict[str, Any]]:
         """The first frame (the introduction) from each node that has a connection to us now, by id."""
         return {id: inbound.introduction for id, inbound in self._inbound.items()}
