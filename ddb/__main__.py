@@ -1,5 +1,6 @@
 """`python -m ddb` is the command line, and `python -m ddb node` and `python -m ddb registry` are the servers."""
 
+import gc
 import signal
 import sys
 
@@ -20,8 +21,12 @@ def main() -> int:
             import ddb.registry
 
             return ddb.registry.main(sys.argv[2:])
+        # Modules live until the process ends. Keep the garbage collector from searching them, now and at the exit.
+        gc.disable()
         import ddb.tools.cli.main
 
+        gc.freeze()
+        gc.enable()
         return ddb.tools.cli.main.main()
     except KeyboardInterrupt:
         return 130

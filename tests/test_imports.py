@@ -44,6 +44,11 @@ def test_a_data_command_imports_only_what_sends_a_request(address: str, line: st
     assert len([name for name in loaded if name.startswith("ddb")]) <= OWN_MODULES_MAX
 
 
+def test_the_garbage_collector_is_on_again_after_the_imports() -> None:
+    code = "import gc; from ddb.__main__ import main; main(); print(gc.isenabled())"
+    assert output_of(code, "--version") == ["True"]
+
+
 @pytest.mark.parametrize(
     ("statement", "folder"),
     [
