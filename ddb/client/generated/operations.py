@@ -27,6 +27,7 @@ from ddb.client.results import (
 from ddb.client.runtime.threads import Dictionary
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.timeouts import countdown
+from ddb.client.values import to_wire
 from ddb.errors import BadRequest
 from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
 
@@ -365,7 +366,7 @@ class Operations(Dictionary):
         >>> db.count()
         2
         """
-        ops = [{"op": "put", "key": key, "value": results.to_wire(value)} for key, value in dict(mapping).items()]
+        ops = [{"op": "put", "key": key, "value": to_wire(value)} for key, value in dict(mapping).items()]
         if ops:
             self._ask({"op": "batch", "ops": ops}, results.rev, timeout_s)
 
