@@ -96,7 +96,9 @@ class NodeService:
         self.authentication = Authentication(identity, replica, cluster.removals, self._order)
         check_rights = self.authentication.check
         self.watchers = Watchers(replica, engine.history, loop.now, check_rights)
-        self.health = Health(replica, engine.log_writer, engine.store, self._calls, loop, system.wall_ms)
+        self.health = Health(
+            replica, engine.log_writer, engine.store, self._calls, self._answered, loop, system.wall_ms
+        )
         self.status = Status(identity, engine, cluster, self.watchers, self.health, server.address[0], loop)
         self._administration = Administration(identity, replica, cluster.peers, cluster.autopilot, loop.now)
         new_recorder = partial(Recorder, replica, engine.log_writer, cluster.peers, loop.now, system.wall_ms)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ddb.net.calls import Calls
 from ddb.net.loop import Loop
+from ddb.protocol.operations import TOPICS
 from ddb.protocol.waiter import Continuation
 from ddb.replica.replica import Replica
 from ddb.storage.group_commit import LogWriter
@@ -17,10 +18,15 @@ from ddb.util.histogram import Histogram
 
 EVERY_S: Final = 10.0
 KEPT: Final = 360
+# Only these operations count as requests. Pages, monitors and members send the others even to an idle cluster.
+_COUNTED: Final = [op for topic in ("Keys", "Many keys", "Sessions", "Leases") for op in TOPICS[topic]]
 
 
 class Health:
-    """Takes health samples of this node, once `begin` is called. It pings the other members through `calls`."""
+    """Takes health samples of this node, once `begin` is called. It pings the other members through `calls`.
+
+    `answered` counts the replies to this node's own clients, by operation and error.
+    """
 
     def __init__(
         self,
@@ -28,6 +34,7 @@ class Health:
         log_writer: LogWriter,
         store: Store,
         calls: Calls,
+        answered: Mapping[str, Mapping[str, int]],
         loop: Loop,
         wall_ms: Callable[[], int],
     ) -> None:
@@ -37,6 +44,8 @@ class Health:
         self._fsync_times = log_writer.sync_times
         self._store = store
         self._calls = calls
+        self._answered = answered
+        self._requests_before: tuple[int, float] | None = None  # the count and the time at the previous sample
         self._loop = loop
         self._wall_ms = wall_ms
         self._before: dict[str, tuple[int, float]] = {}  # each histogram's count and sum at the previous sample
@@ -49,6 +58,7 @@ class Health:
     def _sample(self) -> None:
         sample = {
             "at": self._wall_ms(),
+            "requests_per_s": self._requests_per_s(),
             "commit_ms": self._mean_ms("commit", self._commit_times),
             "fsync_ms": self._mean_ms("fsync", self._fsync_times),
             "leader_changes": self._state.leader_changes,
@@ -57,6 +67,14 @@ class Health:
             "latency_ms": self._ping_members(),
         }
         self.samples.append(sample)
+
+    def _requests_per_s(self) -> float | None:
+        """The mean rate of clients' requests since the previous sample, or None for the first sample."""
+        count = sum(sum(self._answered[op].values()) for op in _COUNTED)
+        now = self._loop.now()
+        old_count, old_at = self._requests_before or (count, now)
+        self._requests_before = count, now
+        return round((count - old_count) / (now - old_at), 3) if now > old_at else None
 
     def _ping_members(self) -> dict[str, float]:
         """Ping all reachable members. Returns an empty dict at once, which fills with each member's round-trip time as

@@ -11,11 +11,13 @@ let timer = 0;
 // The units of a quantity with their sizes, the largest first.
 const TIME = [["s", 1000], ["ms", 1]];
 const BYTES = [["TiB", 2 ** 40], ["GiB", 2 ** 30], ["MiB", 2 ** 20]];
+const RATE = [["k/s", 1000], ["req/s", 1]];
 const CHANGES = [["changes", 1]];
 
 const amount = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
 const mean = (numbers) => (numbers.length ? numbers.reduce((a, b) => a + b) / numbers.length : null);
 const plots = [
+  ["Requests", "per second, from clients", (sample) => sample.requests_per_s, RATE],
   ["Writes", "time to commit, at the leader", (sample) => sample.commit_ms, TIME],
   ["Disk", "time per fsync of the log", (sample) => sample.fsync_ms, TIME],
   ["Network", "round trip to the other members", (sample) => mean(Object.values(sample.latency_ms)), TIME],
@@ -44,14 +46,16 @@ function period(members) {
 
 function draw(members, title, about, read, units) {
   const { first, last } = period(members);
-  const measured = members.map(({ samples }) => samples.filter((one) => one.at >= first && read(one) !== null));
+  const measured = members.map(({ samples }) => samples.filter((one) => one.at >= first && read(one) != null));
   const peak = Math.max(0, ...measured.flat().map(read));
   const [unit, size] = units.find(([, size]) => peak >= size) ?? units.at(-1);
   const isCount = units === CHANGES;
   const text = (value) => (isCount ? String(value) : `${amount(value / size)} ${unit}`);
   const legend = members.map(({ name, samples }, index) => {
     const latest = measured[index].at(-1);
-    const value = latest ? `: ${text(read(latest))}` : !samples.length && " is silent";
+    const isTooOld = samples.length && read(samples.at(-1)) === undefined;
+    const absence = isTooOld ? ": missing, its ddb is too old" : !samples.length && " is silent";
+    const value = latest ? `: ${text(read(latest))}` : absence;
     return value ? element("li", {}, swatch(index), element("b", {}, name), value) : null;
   });
   const summary = `${about}; ${measured.flat().length ? `peak ${text(peak)}` : "no samples yet"}`;

@@ -62,7 +62,8 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "user_list"},
         {"op": "user_remove", "name": "ada"},
         *({"op": op} for op in ("auth", "authority", "secure", "fault", "backup")),  # refused here, but known
-        {"op": "health", "name": "nobody"},  # its samples come only after a while
+        {"op": "health", "name": "nobody"},
+        {"op": "health"},
         {"op": "transfer", "to": "n1"},
         {"op": "member_promote", "name": "n1"},
         {"op": "member_remove", "name": "n2"},

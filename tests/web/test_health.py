@@ -19,6 +19,7 @@ window.fetch = async (address, options) => {
   if (!top.made || !options?.body?.includes('"health"')) return load(address, options);
   const samples = Array.from({ length: 360 }, (_, n) => ({
     at: Date.UTC(2030, 0, 1, 12, 2) - 10000 * (359 - n),
+    requests_per_s: options.body.includes('"n5"') ? undefined : 120, // n5 runs an older release
     commit_ms: n === 100 ? 2500 : null,
     fsync_ms: n < 100 || n >= 200 ? 0.27 : null,
     latency_ms: { other: 30 },
@@ -56,19 +57,22 @@ def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster
     _, page = five
     page.run("window.made = true, location.hash = 'health'")
     page.wait_text("#health", "peak 700 GiB")
-    assert each(page, ".unit") == [["s"], ["ms"], ["ms"], ["changes"], ["MiB"], ["GiB"]]
+    assert each(page, ".unit") == [["req/s"], ["s"], ["ms"], ["ms"], ["changes"], ["MiB"], ["GiB"]]
     ticks = [" ".join(labels) for labels in each(page, ".value")]
-    assert ticks == ["0 1 2 3", "0 0.1 0.2 0.3", "0 10 20 30", "0 1", "0 50 100", "0 200 400 600 800"]
-    assert each(page, ".time") == [["16:45", "17:00", "17:15", "17:30"]] * 6
-    assert each(page, "li")[4] == [f"n{n}: 90 MiB" for n in range(1, 6)]
+    assert ticks[0] == "0 50 100 150"
+    assert each(page, "li")[0] == [*(f"n{n}: 120 req/s" for n in range(1, 5)), "n5: missing, its ddb is too old"]
+    assert "NaN" not in page.run("document.querySelector('#health').outerHTML")
+    assert ticks[1:] == ["0 1 2 3", "0 0.1 0.2 0.3", "0 10 20 30", "0 1", "0 50 100", "0 200 400 600 800"]
+    assert each(page, ".time") == [["16:45", "17:00", "17:15", "17:30"]] * 7
+    assert each(page, "li")[5] == [f"n{n}: 90 MiB" for n in range(1, 6)]
     for looks in ("stroke", "strokeDasharray"):
-        legend = each(page, ".swatch path", f"getComputedStyle(one).{looks}")[4]
+        legend = each(page, ".swatch path", f"getComputedStyle(one).{looks}")[5]
         assert len(set(legend)) == 5
-        assert legend == each(page, ".plot .series:not(.dots)", f"getComputedStyle(one).{looks}")[4]
+        assert legend == each(page, ".plot .series:not(.dots)", f"getComputedStyle(one).{looks}")[5]
 
     pieces = "one.getAttribute('d').split('M').length - 1"
-    assert each(page, ".dots", pieces)[0] == [1] * 5  # a single sample is a dot
-    assert each(page, ".plot .series:not(.dots)", pieces)[1] == [2] * 5  # no line crosses a time without samples
+    assert each(page, ".dots", pieces)[1] == [1] * 5  # a single sample is a dot
+    assert each(page, ".plot .series:not(.dots)", pieces)[2] == [2] * 5  # no line crosses a time without samples
     boxes = [box for plot in each(page, "text, li", "one.getBoundingClientRect().toJSON()") for box in plot]
     assert all(box["left"] >= 0 and box["right"] <= 390 for box in boxes)
 
@@ -80,5 +84,5 @@ def test_the_samples_of_all_members_are_plotted_and_a_silent_one_is_named(five: 
     page.run("window.made = false, location.hash = 'live', location.hash = 'health'")
     for said in [f"{dead.name} is silent", *(f"{node.name}: " for node in cluster.running)]:
         page.wait(f"[...document.querySelectorAll('#health section')].at(-1)?.innerText.includes('{said}')", 60)
-    assert len(each(page, "h2")) == 6
+    assert len(each(page, "h2")) == 7
     assert "NaN" not in page.run("document.querySelector('#health').outerHTML")
