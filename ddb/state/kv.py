@@ -229,7 +229,7 @@ class StateMachine:
         put = table.put
         quote = encode_string
         changes = self._changes
-        no_wrapper = (self._user_name, self._client, 0)
+        no_wrapper = (self._user_name, self._client, 0)  # the writer, session and seq of a bare command
         leased = self.leases.of
         # The changes are needed for `on_changes`, or to undo the first parts of an entry if a later part fails.
         recording = self.on_changes is not None or not step
@@ -240,11 +240,12 @@ class StateMachine:
         try:
             for command in commands:
                 op = command[OP]
+                is_put = op == "put"
                 writer, client, seq = no_wrapper
-                if op in ("as", "once") and (unwrapped := self._unwrap_plain_put(command)):
+                if not is_put and op in WRAPPERS and (unwrapped := self._unwrap_plain_put(command)):
                     command, writer, client, seq = unwrapped
-                    op = "put"
-                if op == "put" and ((is_plain := len(command) == PLAIN_PUT_LENGTH) or has_only_ttl(command)):
+                    is_put = True
+                if is_put and ((is_plain := len(command) == PLAIN_PUT_LENGTH) or has_only_ttl(command)):
                     # This branch does the work of `_put` and `_change` inline, because most writes are such puts. It
                     # replaces a recently changed row directly in `recent`, which saves a third of the time.
                     key = command[KEY]
@@ -295,23 +296,22 @@ class StateMachine:
         return replies
 
     def _unwrap_plain_put(self, command: Command) -> tuple[Command, str, int, int] | None:
-        """Look into an `as` or `once` command. If it wraps a put without options that `_as` and `_once` would certainly
+        """Look into one of the WRAPPERS. If it holds a put without options that `_as` and `_once` would certainly
         apply, return that put, its user's name, its session and its seq. The last three may be empty or 0."""
-        user = None
-        if command[OP] == "as":
-            user = self.users.by_id.get(command[USER])
-            if user is None:
-                return None
-            command = command[INNER]
-        put = command[INNER] if command[OP] == "once" else command
+        has_user = command[OP] == "as"
+        write = command[INNER] if has_user else command
+        put = write[INNER] if write[OP] == "once" else write
         if put[OP] != "put" or len(put) != PLAIN_PUT_LENGTH:
             return None
-        if user is not None and not put[KEY].startswith(user.rights.writable):
-            return None
-        name, owner = ("", 0) if user is None else (user.name, user.id)
-        if put is command:
-            return put, name, 0, 0
-        _, client, seq, *after, _ = command
+        name, owner = "", 0
+        if has_user:
+            user = self.users.by_id.get(command[USER])
+            if user is None or not put[KEY].startswith(user.rights.writable):
+                return None
+            if put is write:
+                return put, user.name, 0, 0
+            name, owner = user.name, user.id
+        _, client, seq, *after, _ = write
         for earlier_client, earlier_seq in after:  # at most one
             if not self.sessions.has_applied(earlier_client, earlier_seq, owner):
                 return None
