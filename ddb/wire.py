@@ -30,6 +30,8 @@ WRAPPING_LEVELS: Final = 8  # how many more levels of nesting a log entry may ad
 # sets explicitly when it starts.
 DIGITS_MAX: Final = 4300
 SHORT_STRING: Final = 64  # for strings of up to this many characters, the standard encoder is the fastest
+# In a longer string, a search for each character that needs an escape is faster than one pass that looks at every byte.
+LONG_STRING_BYTES: Final = 4096
 
 VALUES_MAX: Final = 250_000
 """A request with more JSON values than this is refused as too large. Their number is estimated by counting `,`, `:`,
@@ -53,7 +55,7 @@ _UNPAIRED_SURROGATE = re.compile(
 _STRING = re.compile(rb'"[^"]*"')  # matches a JSON string, once its escaped quotes have been removed
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _SQUARE: Final = bytes.maketrans(b"{}", b"[]")
-_ESCAPED: Final = bytes(range(32)) + b'"\\'
+_ESCAPED: Final = b'"\\\n' + bytes(range(32)).replace(b"\n", b"")  # the most frequent ones first
 _ESCAPED_AS_SPACES: Final = bytes.maketrans(_ESCAPED, b" " * len(_ESCAPED))
 
 _TOO_DEEP = f"The JSON is nested more than {DEPTH_MAX} levels deep; make it flatter."
@@ -241,7 +243,10 @@ def encode_string(text: str) -> bytes:
     try:
         if len(text) > SHORT_STRING:  # fast path: a long string with nothing to escape only needs quotes
             data = text.encode()
-            if data.translate(_ESCAPED_AS_SPACES) == data:
+            if len(data) > LONG_STRING_BYTES:
+                if not any(map(data.__contains__, _ESCAPED)):
+                    return b"".join((b'"', data, b'"'))
+            elif data.translate(_ESCAPED_AS_SPACES) == data:
                 return b'"%b"' % data
         return _quote(text).encode()
     except UnicodeEncodeError:
@@ -279,36 +284,66 @@ class FrameBuffer:
     more payloads. `len()` is the number of buffered bytes of an incomplete frame.
     """
 
-    __slots__ = ("_bytes_needed", "_rest", "error", "payload_bytes_max")
+    __slots__ = ("_length", "_parts", "_rest", "error", "missing_bytes", "payload_bytes_max")
 
     def __init__(self, payload_bytes_max: int) -> None:
         self.payload_bytes_max = payload_bytes_max
         self.error: DdbError | None = None
-        self._rest = bytearray()
-        self._bytes_needed = 0  # the buffered frame is incomplete until `_rest` has this many bytes
+        self._rest = b""  # the start of the next frame, up to the end of its length field; all of it if it is refused
+        # The incomplete payload is kept in parts, and copied only once, when its end arrives.
+        self._parts: list[bytearray | memoryview] = []
+        self._length = 0  # the length of that payload
+        self.missing_bytes = 0  # how much of its frame has yet to arrive; 0 unless a payload is incomplete
 
     def __len__(self) -> int:
-        return len(self._rest)
+        return len(self._rest) + (self._length + 1 - self.missing_bytes if self.missing_bytes else 0)
 
     def feed(self, data: bytes) -> list[bytes]:
         """Add `data` from the stream. Returns the payload of each frame whose closing line feed has now arrived."""
         if self.error is not None:
             return []
-        rest = self._rest
-        if rest:
-            rest += data
-            if len(rest) < self._bytes_needed:
-                return []
-            data = bytes(rest)
-            rest.clear()
+        if self.missing_bytes:
+            return self._continue_payload(data)
+        if self._rest:
+            data = self._rest + data
+            self._rest = b""
         elif len(data) <= SHORT_INPUT_BYTES:
             head, _, tail = data.partition(b"\n")
             length = len(tail) - 1
             if head == b"%d" % length and 0 < length <= self.payload_bytes_max and tail[length] == LF:
                 return [tail[:length]]  # the common case: `data` is exactly one frame
-        payloads: list[bytes] = []
-        start, end = 0, len(data)
-        self._bytes_needed = 0
+        return self._split(data, 0, [])
+
+    def _continue_payload(self, data: bytes) -> list[bytes]:
+        """`feed`, while a payload is incomplete."""
+        missing = self.missing_bytes
+        if len(data) < missing:
+            self._keep(data, 0)
+            return []
+        if data[missing - 1] != LF:
+            self.error = _no_line_feed(self._length)
+            return []
+        payload = b"".join([*self._parts, memoryview(data)[: missing - 1]])
+        self._parts.clear()
+        self._rest = b""
+        self.missing_bytes = 0
+        return self._split(data, missing, [payload])
+
+    def _keep(self, data: bytes, start: int) -> None:
+        """Add `data[start:]` to the incomplete payload."""
+        part = memoryview(data)[start:]
+        self.missing_bytes -= len(part)
+        # A view costs some memory of its own, and holds on to all of `data`. So copy the part if either would matter.
+        if len(part) > SHORT_INPUT_BYTES and start <= LENGTH_DIGITS_MAX + 1:
+            self._parts.append(part)
+        elif self._parts and type(self._parts[-1]) is bytearray:
+            self._parts[-1] += part
+        else:
+            self._parts.append(bytearray(part))
+
+    def _split(self, data: bytes, start: int, payloads: list[bytes]) -> list[bytes]:
+        """Add the payloads of the frames in `data[start:]` to `payloads`, and keep an incomplete frame for later."""
+        end = len(data)
         while start < end:
             lf = data.find(b"\n", start, start + LENGTH_DIGITS_MAX + 1)
             head = data[start:lf] if lf >= 0 else data[start : start + LENGTH_DIGITS_MAX + 1]
@@ -316,23 +351,25 @@ class FrameBuffer:
                 self.error = _bad_length(head)
                 return payloads
             if lf < 0:
+                self._rest = head
                 break
             length = int(head)
             stop = lf + 1 + length
             if length > self.payload_bytes_max:
-                rest += data[start:]  # keep the frame, because `raise_limit` may still allow it
+                self._rest = data[start:]  # keep the frame, because `raise_limit` may still allow it
                 self.error = too_large(length, self.payload_bytes_max)
                 return payloads
             if stop >= end:
-                self._bytes_needed = stop + 1 - start
+                self._rest = data[start : lf + 1]
+                self._length = length
+                self.missing_bytes = length + 1
+                self._keep(data, lf + 1)
                 break
             if data[stop] != LF:
                 self.error = _no_line_feed(length)
                 return payloads
             payloads.append(data[lf + 1 : stop])
             start = stop + 1
-        if start < end:
-            rest += memoryview(data)[start:]
         return payloads
 
     def finish(self) -> list[bytes]:
@@ -348,7 +385,6 @@ class FrameBuffer:
         self.payload_bytes_max = payload_bytes_max
         if isinstance(self.error, TooLarge):
             self.error = None
-            self._bytes_needed = 0
 
 
 def _no_line_feed(length: int) -> BadFrame:

@@ -309,6 +309,31 @@ def test_each_bad_frame_is_refused_after_the_good_ones(stream: bytes, error: typ
         assert parser.feed(b"2\n{}\n") == []
 
 
+@pytest.mark.parametrize("sizes", [[1], [3, 5000], [4097], [8192, 1, 2], [65536], [70_007, 9], [300_000]])
+def test_long_frames_survive_pieces_of_any_size(sizes: list[int]) -> None:
+    payloads = [(b'%d\n"\\' % size * size)[:size] for size in (70_000, 1, 4096, 20_000, 70_000)]
+    stream = b"".join(map(wire.frame, payloads))
+    buffer = wire.FrameBuffer(1 << 20)
+    taken: list[bytes] = []
+    start = taken_bytes = 0
+    while start < len(stream):
+        for size in sizes:
+            for payload in buffer.feed(stream[start : start + size]):
+                taken.append(payload)
+                taken_bytes += len(wire.frame(payload))
+            start += size
+            assert len(buffer) == min(start, len(stream)) - taken_bytes
+    assert taken == payloads
+    assert {type(payload) for payload in taken} == {bytes}
+
+
+@pytest.mark.parametrize("character", [*map(chr, range(33)), '"', "\\", "\x7f", "é", "😀"])
+def test_a_long_string_is_quoted_as_json_quotes_it(character: str) -> None:
+    plain = "x" * wire.LONG_STRING_BYTES
+    for text in (character + plain, plain + character):
+        assert wire.encode_string(text) == json.dumps(text, ensure_ascii=False).encode()
+
+
 def test_a_frame_at_the_limit_passes() -> None:
     assert wire.FrameBuffer(100).feed(wire.frame(b"x" * 100)) == [b"x" * 100]
 

@@ -632,10 +632,17 @@ def _piecewise(parser: Parser, data: bytes, size: int) -> Iterator[Any]:
     """The messages that the long input `data` completes.
 
     It is parsed lazily, `size` bytes at a time, so that the connection can pause between pieces. A piece that completes
-    no message yields None.
+    no message yields None. The rest of a long frame is one piece, because it completes only one message.
     """
-    pieces = (data[start : start + size] for start in range(0, len(data), size))
-    return chain.from_iterable(parser.feed(piece) or [None] for piece in pieces)
+
+    def pieces() -> Iterator[bytes]:
+        start = 0
+        while start < len(data):
+            stop = start + (max(size, parser.missing_bytes) if type(parser) is FrameBuffer else size)
+            yield data[start:stop]
+            start = stop
+
+    return chain.from_iterable(parser.feed(piece) or [None] for piece in pieces())
 
 
 # --- responders ---------------------------------------------------------------------------------------------------

@@ -81,8 +81,19 @@ def encode_batch(
     """Make a batch of the already encoded `entries`, beginning at the index `first`. `commands` are the same entries,
     decoded."""
     last = first + len(entries) - 1
-    data = b'{"first":%d,"last":%d,"term":%d,"at":%d,"entries":[%b]}' % (first, last, term, at_ms, b",".join(entries))
+    data = _end_with_list(b'{"first":%d,"last":%d,"term":%d,"at":%d,"entries":[' % (first, last, term, at_ms), entries)
     return Batch(first, last, term, data, at_ms, commands)
+
+
+def _end_with_list(head: bytes, texts: list[bytes]) -> bytes:
+    """Complete the JSON object that begins with `head`. Its last field is the list of the already encoded `texts`."""
+    if not texts or len(texts[0]) <= LONG_ENTRY_BYTES:
+        return b"".join((head, b",".join(texts), b"]}"))
+    parts = [head]  # long texts are copied only once
+    for text in texts:
+        parts += (text, b",")
+    parts[-1] = b"]}"
+    return b"".join(parts)
 
 
 def encode_config(index: int, term: int, at_ms: int, config: Configuration, last: int = 0) -> Batch:
@@ -232,7 +243,7 @@ def _encode_append(m: Append) -> bytes:
         texts.append(batch.data)
         sizes.append(b"%d" % len(batch.data))
     # `_encode_sized_list` would copy the batches once more, and they may be large.
-    return b'{"m":"append","term":%d,"prev":[%d,%d],"commit":%d,"round":%d,%b"sizes":[%b],"batches":[%b]}' % (
+    head = b'{"m":"append","term":%d,"prev":[%d,%d],"commit":%d,"round":%d,%b"sizes":[%b],"batches":[' % (
         m.term,
         m.prev_index,
         m.prev_term,
@@ -240,8 +251,8 @@ def _encode_append(m: Append) -> bytes:
         m.round,
         extra,
         b",".join(sizes),
-        b",".join(texts),
     )
+    return _end_with_list(head, texts)
 
 
 def _decode_append(payload: bytes, src: str, dst: str) -> Append:
