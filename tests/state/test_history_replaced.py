@@ -71,10 +71,12 @@ def test_every_key_can_be_read_at_every_revision_that_the_history_covers(db, see
     keys = [*KEYS, *map(str, range(12))]
     states = {0: {}}
     begun, is_written, headers = None, False, 0
+    client = db.write({"op": "session_open"})["client"]
     for step in range(150):
         key, value = rng.choice(keys), rng.choice([step, f'"\\🦉{step}', ["x" * 1500, step]])
         expiring = {**put(key, value), "ttl": 60 if step > 50 else None}
-        db.write(rng.choice([put(key, value), put(key, value), expiring, delete(key), both(delete(key), put(key))]))
+        in_session = {**put(key, value), "client": client, "seq": step + 1}
+        db.write(rng.choice([put(key, value), in_session, expiring, delete(key), both(delete(key), put(key))]))
         states[db.machine.applied] = {item["key"]: item for item in db.read(op="scan", rev=db.machine.applied)["items"]}
         if rng.random() < 0.3:
             if begun is None:
