@@ -13,7 +13,7 @@ import pytest
 
 from bench.databases import zookeeper
 from bench.rounds import Rounds
-from tests.bench.running import output_of, start
+from tests.bench.running import output_of, rows_of, start
 from tests.support.parallel import in_parallel
 from tests.support.processes import REPOSITORY, gone, servers_of
 from tests.support.proving import few
@@ -79,6 +79,15 @@ def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> 
         pytest.skip(f"{name} is not installed")
     output = compare(tmp_path, "--databases", name, "--only", "small,large,locks", "--clients", "4")
     assert "stale get" in output and "put, 16 clients" in output and "failed requests" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
+def test_the_chart_shows_the_ratios_of_the_table(tmp_path: Path) -> None:
+    chart = tmp_path / "chart.svg"
+    output = compare(tmp_path / "data", "--databases", "ddb,etcd", "--only", "many", "--chart", str(chart))
+    ratios = [row[-1] for row in rows_of(output) if row[-1].endswith("×")]
+    assert len(ratios) == 2 and all(f">{ratio}<" in chart.read_text(encoding="utf-8") for ratio in ratios)
 
 
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="processes are found in /proc")
