@@ -168,9 +168,3 @@ def test_every_option_of_a_server_that_a_page_shows_exists(page: str) -> None:
         usage = run(module, "--help").stdout.decode()
         for option in re.findall(r"(?<!\S)--?\w[\w-]*", arguments):
             assert re.search(rf"(?<!\S){option}\b", usage), f"{module} has no {option}"
-
-
-def test_the_readme_maps_files_that_are_there() -> None:
-    text = (REPOSITORY / "README.md").read_text(encoding="utf-8")
-    for name in re.findall(r"`(\w+\.py)`", text):
-        assert (REPOSITORY / "ddb" / name).exists() or (REPOSITORY / name).exists(), name

@@ -25,12 +25,14 @@ from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.client.runtime.threads import interrupt_safe_exit
 from ddb.client.transport import aio_connections
-from ddb.client.transport.connections import Stream
+from ddb.client.transport.connections import Connections, Link, Stream
 from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.tls import Encryption
+from ddb.wire import FrameBuffer
 from tests.support.either_client import aio_of, client_of
 from tests.support.fake_server import FakeServer, frames, put_event, watch_stream
 from tests.support.harness import Cluster, wait
-from tests.support.interrupts import interrupted_at, interrupted_at_line, interrupting
+from tests.support.interrupts import interrupted_at, interrupted_at_line, interrupting, methods
 from tests.support.proving import few
 from tests.support.timeouts import HANG_S, HOUR_S
 
@@ -147,7 +149,8 @@ def test_ctrl_c_ends_a_call_at_once_and_leaves_the_client_usable(server: FakeSer
 def test_after_an_interrupt_at_any_line_the_next_call_gets_its_own_reply(
     request: pytest.FixtureRequest, patient: None, kind: str, error: type[BaseException]
 ) -> None:
-    names = ("Link.exchange", "Link.usable", "Link._", "Encryption.", "FrameBuffer.", "Connections._")
+    names = methods(Link, "exchange", "usable", "_") + methods(Connections, "_")
+    names += methods(Encryption) + methods(FrameBuffer)
     with request.getfixturevalue(kind).client(timeout_s=HANG_S) as db:
         db.update({"first": 1, KEY: 2})
         for moment in itertools.count():
@@ -167,7 +170,8 @@ def test_after_ctrl_c_at_any_line_of_an_event_loop_no_task_gets_the_reply_of_ano
     monkeypatch.setattr(aio_connections, "LINKS_MAX", 1)
     cluster = request.getfixturevalue(kind)
     # A link can't see that bytes were lost before `data_received` began its work. Then only a cancellation protects it.
-    names = ("Link.request", "Link._settle", "Link._send", "Link.data_received" if cancels else "FrameBuffer.")
+    names = methods(aio_connections.Link, "request", "_settle", "_send")
+    names += methods(aio_connections.Link, "data_received") if cancels else methods(FrameBuffer)
     with cluster.client(timeout_s=HANG_S) as blocking, contextlib.closing(asyncio.new_event_loop()) as loop:
         blocking.update({"first": 1, KEY: 2})
         db = aio.connect(cluster.addresses, credentials=blocking._cluster.credentials, timeout_s=HANG_S)

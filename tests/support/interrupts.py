@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+
+from ddb.client import prefetched_leases
+from ddb.client.generated import barriers, leases, locks, queues
+from ddb.client.runtime import threads
 
 
 @contextlib.contextmanager
@@ -57,14 +62,8 @@ def interrupting(
     assert interrupts
 
 
-OWN = (
-    "generated/recipes.py",
-    "generated/leases.py",
-    "generated/barriers.py",
-    "generated/queues.py",
-    "client/runtime/threads.py",
-    "client/prefetched_leases.py",
-)
+# The bases of `Lock` count wherever they are defined.
+OWN = {inspect.getfile(one) for one in (*locks.Lock.__mro__[:-1], leases, barriers, queues, threads, prefetched_leases)}
 
 
 def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
@@ -73,7 +72,7 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
 
     def look(frame: Any, event: str, _argument: object) -> None:
         nonlocal moment
-        if event in ("call", "return") and frame.f_code.co_filename.endswith(OWN):
+        if event in ("call", "return") and frame.f_code.co_filename in OWN:
             moment -= 1
             if moment < 0:
                 sys.setprofile(None)
@@ -87,6 +86,13 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
     finally:
         sys.setprofile(None)
     return moment < 0  # also if Python has dropped the exception, as it does in a finalizer
+
+
+def methods(cls: type, *prefixes: str) -> tuple[str, ...]:
+    """The `names` for `interrupted_at_line` that select all methods of `cls`, or those with one of the `prefixes`."""
+    for prefix in prefixes:
+        assert any(name.startswith(prefix) for name in vars(cls)), f"{cls} has no method that begins with {prefix}"
+    return tuple(f"{cls.__qualname__}.{prefix}" for prefix in prefixes or [""])
 
 
 def interrupted_at_line(
