@@ -52,7 +52,10 @@ class Undo:
 
     def answered(self, request: Request, reply: Mapping[str, Any]) -> None:
         """Record the `reply` to a request. The undo ends after its last request, or after one that did not succeed."""
-        if request is self._requests[-1] or not reply["succeeded"]:
+        is_last = request is self._requests[-1]
+        if is_last and reply.get("succeeded") is False:
+            self.give_up("Its key was written again meanwhile.")
+        elif is_last or not reply["succeeded"]:
             _undos.pop(self._key, None)
 
     def failed(self, error: DdbError) -> None:

@@ -34,7 +34,7 @@ class Barrier(Holdable):
 
     async def _hold_for(self, holder: object, is_block: bool = False) -> None:
         lost = None if is_block else self._taken(holder)
-        if lost is not None and not lost.lost:
+        if lost is not None and not lost.lost and await self._db.get(lost.key):  # somebody may have cleared it
             return
         if self.ttl_s is None:
             await self._hold_for_ever(holder, lost)
@@ -130,6 +130,7 @@ class DoubleBarrier(Semaphore):
         """
         line, rev = await self._line()
         token = (await self._put_own(key, None, lease)).rev
+        lease._stands_for = {key: token}  # without its key, this participant and all others would wait for ever
         met: set[str] = set()
         while not met and deadline.wait_s and not lease.lost:
             here = {item.key for item in line}

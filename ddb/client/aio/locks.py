@@ -13,6 +13,7 @@ Invariants:
 - Each task that acquires a lock has its own key, even if tasks share the object.
 - `release` ends the caller's own hold. If the caller has none, it ends another task's, unless that task is still inside
   its `async with` block.
+- A holder whose key is deleted learns of it with the next renewal of its lease (leases.py).
 - An interrupt leaves nothing held: a background task gives back what was taken.
 - A waiter whose lease is lost starts again behind all others, with a new lease. `acquire` never succeeds with a lease
   that is known to be lost.
@@ -290,6 +291,8 @@ class Holdable(Recipe):
         with self._state.lock:
             if lost is not None and lost not in self._holds:
                 return False
+            if hold.lease is not None:
+                hold.lease._stands_for = {hold.key: hold.token}
             self._holds = (*(other for other in self._holds if other is not lost), hold)
         return True
 
@@ -541,7 +544,7 @@ class Semaphore(Holdable):
 
     @property
     def held(self) -> bool:
-        """Whether the lock was acquired through this object, and its lease is certainly still alive."""
+        """Whether the lock was acquired through this object, and is not `lost`."""
         hold = self._own()
         return hold is not None and not hold.lost
 
@@ -569,7 +572,7 @@ class Semaphore(Holdable):
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:
-        """Raise LockLost if the lock's lease may have expired, so that another client may hold the lock."""
+        """Raise LockLost if the lock is `lost`, so that another client may hold the lock."""
         if self.lost:
             raise LockLost(f"The {self.kind} {self.name!r} may be held by somebody else by now.")
 

@@ -37,7 +37,7 @@ class Barrier(Holdable):
 
     def _hold_for(self, holder: object, is_block: bool = False) -> None:
         lost = None if is_block else self._taken(holder)
-        if lost is not None and not lost.lost:
+        if lost is not None and not lost.lost and self._db.get(lost.key):  # somebody may have cleared it
             return
         if self.ttl_s is None:
             self._hold_for_ever(holder, lost)
@@ -133,6 +133,7 @@ class DoubleBarrier(Semaphore):
         """
         line, rev = self._line()
         token = self._put_own(key, None, lease).rev
+        lease._stands_for = {key: token}  # without its key, this participant and all others would wait for ever
         met: set[str] = set()
         while not met and deadline.wait_s and not lease.lost:
             here = {item.key for item in line}

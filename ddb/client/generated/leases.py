@@ -7,6 +7,9 @@ A background thread keeps each lease alive, even if the program has dropped the 
 
 The client regards a lease as lost before the cluster can end it. The client counts the time to live from just before it
 sent the last keep-alive, and the cluster from some time after that arrived.
+
+The lease of a lock or a claim stands for its keys, which somebody may delete while the lease lives on. So each
+keep-alive also looks for those keys, in the same round trip, and the lease is lost if one of them is gone.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from ddb.client.generated.cleanup import send_last
 from ddb.client.generated.operations import Operations
 from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
+from ddb.client.requests import explain, ranged
 from ddb.client.runtime.threads import (
     INTERRUPTS,
     Background,
@@ -180,6 +184,7 @@ class Lease:
         self._due_at = asked_at + ttl_s / KEEPALIVES_PER_TTL
         self._on_lost = on_lost
         self._background: Background | None = None
+        self._stands_for: dict[str, int] = {}  # keys that must stay, each with the revision that has created it
         self._is_brief = is_brief
         self._has_stopped_renewing = False
         self._state = Monitor()
@@ -201,7 +206,7 @@ class Lease:
         """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
         sent_at = now()
         try:
-            self._db.lease_keepalive(self.id, timeout_s=timeout_s)
+            self._send_keepalive(timeout_s)
         except DdbError as error:
             if "lease" in error.fields:  # there is no such lease any more
                 self.until_s = 0.0
@@ -211,6 +216,22 @@ class Lease:
             self.until_s = sent_at + self.ttl_s
             self._due_at = sent_at + self.ttl_s / KEEPALIVES_PER_TTL
         return self.remaining_s
+
+    def _send_keepalive(self, timeout_s: float | None) -> None:
+        """Send a keep-alive, and mark the lease as lost if a key that it stands for is gone."""
+        keys = self._stands_for
+        looks = [ranged("scan", start=key, end=key + "\0", keys_only=True) for key in keys]
+        outcomes = self._db._connections.call_many(
+            [{"op": "lease_keepalive", "lease": self.id}, *looks], timeout_s
+        )
+        found: dict[str, int] = {}
+        for outcome in outcomes:
+            if isinstance(outcome, DdbError):
+                explain(outcome)
+                raise outcome
+            found |= {item["key"]: item["created"] for item in outcome.get("items", ())}
+        if found != keys and keys is self._stands_for:
+            self.until_s = 0.0
 
     def keys(self) -> list[str]:
         """Return the keys that will be deleted with the lease. Raises BadRequest if it has ended.

@@ -10,6 +10,7 @@ A producer or a worker that is alone saves round trips by guessing the next numb
 each guess in the transaction that relies on it, so a wrong guess only costs time.
 
 Invariants:
+- No put replaces an item, even if somebody has deleted the counter or set it back.
 - If `get` fails after it may have deleted an item, the item is put back once (undo.py), or a warning is logged.
 - The block of `take` never begins with a claim that is known to be lost.
 """
@@ -84,6 +85,16 @@ class _Removal:
     put: Numbered | None = None
 
 
+class _Reserved(NamedTuple):
+    """A producer has reserved the numbers up to `last` at the revision `rev`, for items with `priority`. `is_alone`
+    says that no other producer has come since its previous put."""
+
+    last: int
+    rev: int
+    priority: int
+    is_alone: bool
+
+
 @explains_keywords
 class Queue(ExactlyOnceRecipe):
     """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
@@ -93,8 +104,7 @@ class Queue(ExactlyOnceRecipe):
 
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
-        self._last_number: int | None = None  # of the last item that was put through this object
-        self._puts_alone = False  # whether no other producer came between its last two puts
+        self._reserved = _Reserved(0, 0, PRIORITY, False)  # by the last put through this object
         self._upcoming: deque[Item] = deque()  # the items that followed the last one taken, if no other was claimed
 
     def put(self, value: Any, *, priority: int = PRIORITY) -> int:
@@ -117,33 +127,47 @@ class Queue(ExactlyOnceRecipe):
         values = requests.listed(values, "`values` must be a list")
         if not values:
             raise BadRequest("`values` must contain at least one item.")
-        # Reserve numbers from a counter first. They become part of the keys, so the items sort in the order of their
-        # puts.
-        counter = f"{self.prefix}tickets"
-        reserve = requests.incr(counter, len(values))
-        previous = self._last_number
-        if previous is not None and self._puts_alone and len(values) <= GUESSED_MAX:
-            # Put the items in the same transaction, if the counter has not moved. Otherwise only reserve the numbers.
-            puts = self._puts(values, priority, previous)
-            guess = requests.txn({"key": counter, "value": previous}, [*puts, reserve], reserve)
-            done = self._once(guess, results.txn_result)
-            last = int(done.results[-1]["value"])
-            is_put = done.succeeded
-        else:
-            last = self._once(reserve, results.incr_result).value
-            is_put = False
-        self._puts_alone = last - len(values) == previous
-        self._last_number = last
-        if not is_put:
-            self._once(requests.batch(self._puts(values, priority, last - len(values))), results.rev)
-        return last
+        before = self._reserved
+        if before.is_alone and before.priority == priority and len(values) <= GUESSED_MAX:
+            # Reserve the numbers and put the items in one transaction, if nobody has touched the counter.
+            last = before.last + len(values)
+            untouched: Condition = {"key": self._counter, "rev": before.rev}
+            reserve = requests.incr(self._counter, len(values))
+            guess = _create(self._items(values, priority, last), [untouched], [reserve])
+            if done := self._once(guess, results.txn_result):
+                self._reserved = _Reserved(last, done.rev, priority, True)
+                return last
+        while True:
+            last = self._reserve(len(values), priority)
+            # This fails only if the counter has started over meanwhile, and another producer got the same numbers.
+            if self._once(_create(self._items(values, priority, last)), results.txn_result):
+                return last
 
-    def _puts(self, values: Sequence[Any], priority: int, previous: int) -> list[dict[str, Any]]:
-        """Return the operations that put `values` as the items after the number `previous`."""
-        return [
-            {"op": "put", "key": f"{self.prefix}item/{priority:02x}{number:014x}", "value": value}
-            for number, value in enumerate(values, previous + 1)
-        ]
+    @property
+    def _counter(self) -> str:
+        return f"{self.prefix}tickets"
+
+    def _reserve(self, count: int, priority: int) -> int:
+        """Take `count` numbers from the counter, and return the last. They become part of the keys, so they must be
+        higher than those of all queued items with this `priority`."""
+        items = f"{self.prefix}item/"
+        newest = requests.ranged("scan", f"{items}{priority:02x}", limit=1, reverse=True, keys_only=True)
+        behind = 0  # how far the counter is behind the newest item, because somebody has deleted it or set it back
+        while True:
+            reserve = requests.incr(self._counter, behind + count)
+            done = self._once(requests.txn((), [reserve, newest], ()), results.txn_result)
+            counted, found = done.results
+            last = int(counted["value"])
+            used = [int(item["key"][-14:], 16) for item in found["items"] if is_numbered(item["key"], items)]
+            if last - count >= max(used, default=0):
+                self._reserved = _Reserved(last, done.rev, priority, last - count == self._reserved.last > 0)
+                return last
+            behind = max(max(used, default=0) - last, 0)
+
+    def _items(self, values: Sequence[Any], priority: int, last: int) -> dict[str, Any]:
+        """Return `values` by their keys, as the items with the numbers up to `last`."""
+        numbered = enumerate(values, last - len(values) + 1)
+        return {f"{self.prefix}item/{priority:02x}{number:014x}": value for number, value in numbered}
 
     def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
@@ -198,7 +222,7 @@ class Queue(ExactlyOnceRecipe):
             _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
             return None
         with delete.window.monitor.lock:
-            put = removal.put = removal.put or delete.window.number(requests.put(item.key, item.value))
+            put = removal.put = removal.put or delete.window.number(_create({item.key: item.value}))
         if removal.reply:
             end([delete])
             return self._db._undo([put], risk)
@@ -229,7 +253,9 @@ class Queue(ExactlyOnceRecipe):
         mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
         remove = [requests.delete(item.key), requests.delete(claim)]
         if not self._once(requests.txn(mine, [*remove, *writes], ()), results.txn_result):
-            raise LockLost(f"The claim on an item of the queue {self.name!r} ran out before it was done.")
+            raise LockLost(
+                f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done."
+            )
 
     def size(self) -> int:
         """Count the items, including those that a consumer has claimed."""
@@ -277,6 +303,13 @@ class Queue(ExactlyOnceRecipe):
     def _claim(self, item: Item) -> str:
         """Return the key with which a consumer claims `item`. Other consumers skip the item while that key exists."""
         return f"{self.prefix}claim/{item.key[-16:]}"
+
+
+def _create(items: Mapping[str, Any], if_: Sequence[Condition] = (), then: Sequence[Request] = ()) -> dict[str, Any]:
+    """Build the transaction that puts `items` unless one of their keys exists. `if_` and `then` are added to it."""
+    absent: list[Condition] = [{"key": key, "exists": False} for key in items]
+    puts = [{"op": "put", "key": key, "value": value} for key, value in items.items()]
+    return requests.txn([*if_, *absent], [*puts, *then], ())
 
 
 def _in_order_to_try(items: Sequence[Item]) -> Iterator[Item]:
@@ -331,7 +364,7 @@ class Task:
 
     @property
     def lost(self) -> bool:
-        """Whether another consumer may have claimed the item by now."""
+        """Whether the claim may be gone, so that the block can't complete the item."""
         return self._claim.lease.lost
 
     @property
@@ -381,6 +414,7 @@ class Task:
             self._has_missed = True
             return False
         self._check(lease)
+        lease._stands_for = {key: reply["rev"], item.key: item.created}
         self._claimed = _Claim(item, lease, reply["rev"])
         return True
 
@@ -392,7 +426,9 @@ class Task:
         """Log the loss of a claim. A consumer that loses its lease while it waits for an item just gets a new one."""
         claimed = self._claimed
         if claimed is not None and claimed.lease is lease:
-            _log.warning("lease %d may have ended, and the claim on %s with it", lease.id, claimed.item.key)
+            _log.warning(
+                "the claim on %s is lost: it was deleted, or lease %d may have ended", claimed.item.key, lease.id
+            )
 
     def _taken(self) -> object:
         """Return the claim that the block holds, or None. `interrupt_safe_exit` uses this to tell whether the block's
@@ -404,6 +440,7 @@ class Task:
         item, lease, _token = self._claim
         is_finished = False
         try:
+            lease._stands_for = {}  # deleting the claim and the item is no loss from here on
             if kind is None:
                 if lease._owner.is_inherited:
                     raise LockLost("This item was taken by the process from which this one was forked.")

@@ -478,7 +478,7 @@ class Connections:
             self._loop = loop
             self._close_all()
         left_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        are_urgent = all(properties(request.get("op")).urgent for request in requests)
+        are_urgent = not requests or any(properties(request.get("op")).urgent for request in requests)
         slots = asyncio.Semaphore() if are_urgent else self._slots
         if not slots.locked():
             await slots.acquire()

@@ -1,0 +1,146 @@
+"""Somebody deletes or changes the keys of a recipe while programs use it."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from ddb import errors
+from tests.support.harness import wait
+from tests.support.simulated_tests import simulated
+
+NAME = 'a/"b"\\🌊'
+TTL_S = 3
+RENEWAL_S = TTL_S / 3 + 0.1
+
+
+async def drained(queue):
+    return [await queue.get(wait_s=0) for _ in range(await queue.size())]
+
+
+@pytest.mark.parametrize("counter", [None, -7, 0, 2, 3])
+@pytest.mark.parametrize("is_same_producer", [True, False])
+@simulated()
+async def test_a_counter_that_went_back_costs_neither_items_nor_their_order(sim, counter, is_same_producer):
+    db = sim.connect()
+    queue = db.queue(NAME)
+    for value in ("done", "a", "b", "c"):
+        await queue.put(value)
+    await queue.get()
+    key = f"{queue.prefix}tickets"
+    await (db.delete(key) if counter is None else db.put(key, counter))
+    producer = queue if is_same_producer else db.queue(NAME)
+    assert 4 < await producer.put("d") < await producer.put_all([b"e", 10**30])
+    assert await drained(queue) == ["a", "b", "c", "d", b"e", 10**30]
+
+
+@simulated()
+async def test_two_producers_that_got_the_same_number_both_keep_their_items(sim):
+    db = sim.connect()
+    queue = db.queue(NAME)
+    sim.on_request = lambda request: request.get("if") and sim.delays_s.update(txn=0.5)
+    slow = asyncio.create_task(sim.connect().queue(NAME).put("slow"))
+    await sim.until(lambda: sim.delays_s)
+    sim.on_request = lambda request: sim.delays_s.clear()
+    await db.delete_prefix(queue.prefix)
+    await queue.put("quick")
+    await slow
+    assert await drained(queue) == ["quick", "slow"]
+
+
+@simulated()
+async def test_the_item_of_a_failed_get_replaces_no_newer_one(sim, caplog):
+    db = sim.connect()
+    queue = db.queue(NAME)
+    await queue.put("old")
+    (item,) = await db.scan(f"{queue.prefix}item/")
+    sim.on_request = lambda request: request["op"] == "txn" and request.lose_reply()
+    with pytest.raises(errors.OutcomeUnknown):
+        await queue.get()
+    await db.put(item.key, "new")
+    sim.on_request = lambda request: None
+    await sim.until(lambda: "may be lost" in caplog.text)
+    assert await drained(queue) == ["new"]
+
+
+def test_the_most_items_still_fit_into_one_put(client):
+    assert client.queue(NAME).put_all(range(10_000)) == client.queue(NAME).size() == 10_000
+
+
+@pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "election", "party", "semaphore"])
+@pytest.mark.parametrize("comes_back", [False, True])
+@simulated()
+async def test_a_holder_learns_of_its_deleted_key_with_the_next_renewal(sim, kind, comes_back):
+    db, told = sim.connect(), []
+    limit = [2] if kind == "semaphore" else []
+    with pytest.raises(errors.LockLost):
+        async with getattr(db, kind)(NAME, *limit, ttl_s=TTL_S, on_lost=lambda: told.append(1)) as lock:
+            await db.put(lock.key, "another value is no loss", lease=lock.lease)
+            await asyncio.sleep(2 * TTL_S)
+            assert lock.held
+            await db.delete(lock.key)
+            if comes_back:
+                await db.put(lock.key, "now last in line", lease=lock.lease)
+            await asyncio.sleep(RENEWAL_S)
+            assert (lock.held, lock.lost, told) == (False, True, [1])
+    assert not await db.count() and not sim.leases
+
+
+def test_a_holder_with_threads_learns_of_it_too(client):
+    with pytest.raises(errors.LockLost), client.lock(NAME, ttl_s=TTL_S) as lock:
+        client.delete_prefix("ddb/")
+        wait(lambda: lock.lost)
+
+
+@pytest.mark.parametrize("deleted", ["", "claim/", "item/"])
+@simulated()
+async def test_a_worker_learns_that_its_claim_or_item_is_gone_though_a_rival_has_the_same_key(sim, deleted):
+    db = sim.connect()
+    queue = db.queue(NAME)
+    await queue.put("letter")
+    async with contextlib.AsyncExitStack() as rival:
+        with pytest.raises(errors.LockLost):
+            async with queue.take(ttl_s=TTL_S) as task:
+                task.put("result", 1)
+                await asyncio.sleep(2 * TTL_S)
+                assert not task.lost
+                await db.delete_prefix(queue.prefix + deleted)
+                await queue.put("next")
+                await rival.enter_async_context(queue.take())
+                await asyncio.sleep(RENEWAL_S)
+                assert task.lost
+    assert await db.get("result") is None
+
+
+@simulated()
+async def test_a_job_whose_lock_is_deleted_ends_as_lost(sim):
+    db = sim.connect()
+
+    async def job():
+        await db.delete_prefix("ddb/once/backup/0")
+        await asyncio.sleep(RENEWAL_S)
+
+    with pytest.raises(errors.LockLost):
+        await db.once("backup", job, every_s=3600, ttl_s=TTL_S)
+    assert (await db.get("ddb/once/backup/record")).value["runs"][-1]["result"] == "lost"
+
+
+@pytest.mark.parametrize("ttl_s", [None, TTL_S])
+@simulated()
+async def test_a_cleared_barrier_can_be_held_again(sim, ttl_s):
+    barrier = sim.connect().barrier(NAME, ttl_s=ttl_s)
+    await barrier.hold()
+    await barrier.clear()
+    await barrier.hold()
+    assert not await barrier.wait(2 * TTL_S)
+    await barrier.release()
+    assert await barrier.wait(0)
+
+
+@simulated()
+async def test_a_waiting_participant_whose_key_is_deleted_arrives_again(sim):
+    db = sim.connect()
+    first = asyncio.create_task(db.double_barrier(NAME, 2, ttl_s=TTL_S).enter())
+    await asyncio.sleep(0.5)
+    await db.delete_prefix("ddb/")
+    assert await db.double_barrier(NAME, 2).enter(2 * TTL_S) and await first
