@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, Self, TypeVar
 
 from ddb.client.values import from_wire
 from ddb.errors import BadFrame
+from ddb.protocol.operations import Action, properties
 
 T = TypeVar("T")
 Kind = Literal["put", "delete"]
@@ -186,10 +187,12 @@ def read(request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], rep
     try:
         return reading(reply)
     except (KeyError, TypeError, ValueError) as error:
-        raise BadFrame(
+        failure = BadFrame(
             f"The server's answer to {request['op']!r} is not one of ddb's ({type(error).__name__}: {error}); which "
             "program is it?"
-        ) from error
+        )
+        failure.definite = properties(request["op"]).action is Action.QUERY  # the server says that a write succeeded
+        raise failure from error
 
 
 def rev(reply: Mapping[str, Any]) -> int:

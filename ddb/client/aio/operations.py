@@ -25,7 +25,7 @@ from ddb.client.runtime.aio import Dictionary
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.timeouts import countdown
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest
+from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
 
 T = TypeVar("T")
@@ -268,7 +268,12 @@ class Operations(Dictionary):
         removed = 0
         more = True
         while more:
-            deleted, more = await self._ask(request, lambda reply: (reply["deleted"], reply["more"]), timeout_s)
+            try:
+                deleted, more = await self._ask(request, lambda reply: (reply["deleted"], reply["more"]), timeout_s)
+            except DdbError as error:
+                if removed:  # an earlier step has taken effect
+                    error.definite = False
+                raise
             removed += deleted
         return removed
 

@@ -20,7 +20,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
-from ddb.client import requests, results
+from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.operations import Operations
 from ddb.client.keywords import explains_keywords
@@ -29,7 +29,7 @@ from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanRe
 from ddb.client.runtime.aio import Subscripts, sleep
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
-from ddb.errors import BadRequest, Conflict, DdbError, TooLarge
+from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
 from ddb.util.plural import plural
 
 _log = logging.getLogger("ddb.client")
@@ -69,7 +69,8 @@ class Later(Generic[T]):
 @explains_keywords
 class Pipeline:
     """Collects calls, and sends them when its `async with` block ends. If the block raises an exception, nothing is
-    sent. Made by `Client.pipeline`. Its methods are those of the client."""
+    sent. Made by `Client.pipeline`. Its methods are those of the client. They raise at once if an argument is
+    invalid."""
 
     def __init__(self, db: Core, timeout_s: float | None) -> None:
         self._db = db
@@ -111,6 +112,7 @@ class Pipeline:
         return self._add(requests.txn(if_, then, else_), results.txn_result)
 
     def _add(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
+        deferred.check(request)
         call = Later(request, read)
         self.calls.append(call)
         return call
@@ -128,7 +130,14 @@ class Pipeline:
         self.calls = []
         if not calls:
             return
-        outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
+        # An interrupt may come at any moment from here on. No call may then claim that it was not sent.
+        unknown = OutcomeUnknown("The pipeline was sent, but this call has no answer: it may or may not have happened.")
+        for call in calls:
+            call._outcome = unknown
+        try:
+            outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
+        except DdbError as error:  # nothing was sent
+            outcomes = [error] * len(calls)
         for call, outcome in zip(calls, outcomes, strict=True):
             call._outcome = outcome
         for call in calls:
@@ -212,7 +221,8 @@ class Attempt(Subscripts):
     def put(
         self, key: str, value: Any, *, lease: int | HasId | None = None, ttl_s: float | None = None, anew: bool = False
     ) -> None:
-        """Set `key` when the block ends. `lease` and `ttl_s` work as in the client's `put`.
+        """Set `key` when the block ends. `lease` and `ttl_s` work as in the client's `put`. The value is checked and
+        copied now.
 
         Only the last write to a key is sent, so a `delete` followed by a `put` counts as just the `put`. With `anew`,
         the key is deleted and created again. Its `created` and `version` then start over, and watchers see both
@@ -224,15 +234,13 @@ class Attempt(Subscripts):
         ...         await tx.get("city"), await db.get("city")
         ('Oslo', None)
         """
-        self._write(
-            {"op": "put", "key": key, "value": value, **requests.leased(lease), **requests.expiring(ttl_s)}, value
-        )
+        self._write({"op": "put", "key": key, "value": value, **requests.leased(lease), **requests.expiring(ttl_s)})
         if anew:
             self._anew[key] = {"op": "delete", "key": key}
 
     def delete(self, key: str) -> None:
         """Delete `key` when the block ends."""
-        self._write({"op": "delete", "key": key}, MISSING)
+        self._write({"op": "delete", "key": key})
 
     async def pop(self, key: str, default: Any = None) -> Any:
         """Delete `key` when the block ends. Returns its value, or `default` if there is no such key.
@@ -298,11 +306,12 @@ class Attempt(Subscripts):
             error.args = (error.message,)
             raise
 
-    def _write(self, request: dict[str, Any], value: Any) -> None:
+    def _write(self, request: dict[str, Any]) -> None:
         if self.committed is not None:
             raise BadRequest("This transaction has ended; write within its block.")
-        self._writes[request["key"]] = request
-        self._values[request["key"]] = value
+        write = deferred.checked_write(request)
+        self._writes[write["key"]] = write
+        self._values[write["key"]] = write.get("value", MISSING)
 
     def _knows(self, key: str) -> bool:
         return any(key.startswith(prefix) for prefix in self._ranges)

@@ -7,6 +7,7 @@ before it (attempts.py). Without a session, the refused write is not retried.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 
 from ddb.client.transport.abandoned_writes import leaving_nothing_behind, outwait
@@ -19,6 +20,7 @@ from ddb.client.transport.steps import (
     Steps,
 )
 from ddb.errors import (
+    BadRequest,
     DdbError,
     Unauthorized,
     Unreachable,
@@ -26,7 +28,8 @@ from ddb.errors import (
 
 
 def run_together(calls: Sequence[Call], optional: int = 0) -> Steps[list[Outcome]]:
-    """Run `calls` so that they take effect in this order. Returns the outcome of each.
+    """Run `calls` so that they take effect in this order. Returns the outcome of each. It never raises the error of one
+    call, because that would hide what the others have done.
 
     They go to the leader together. If it does not serve all of them, the first unserved call looks for a server on its
     own, like any call, and the others then follow it there. The first `optional` calls get one attempt at most, so they
@@ -46,10 +49,15 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
         first = left[0]
         cluster = first.cluster
         address = first.at or (cluster.leader if cluster.leader in cluster.answering else served_by)
+        attempt = None
         if address in cluster.answering and not cluster.closed and first.now() < first.deadline_at:
+            # If a request can't be encoded, the calls go one by one until that one has failed on its own.
+            with contextlib.suppress(BadRequest):
+                attempt = next_attempt(address, left)
+        if attempt is not None:
             sent = left
-            answers = yield from first.exchange(next_attempt(address, sent))
-            left = _settle(address, dict(zip(sent, answers, strict=True)), outcomes)
+            answers = yield from first.exchange(attempt)
+            left = _settle(attempt.address, dict(zip(sent, answers, strict=True)), outcomes)
             # An unanswered write that won't be resent may still arrive. Wait until it has expired, or it could
             # overwrite the later writes, which now go to another node.
             yield from outwait(first, [one for call in sent if not call.may_resend for one in call.unanswered])

@@ -1,0 +1,63 @@
+"""Checks for calls that are sent later: those of a pipeline, a transaction or a task, and the value of a lock.
+
+Such a call raises at once if its request can't be encoded, or if every node would refuse it. The checks are the node's
+own (wire.py, state/commands.py), so the two can't disagree. The call keeps a copy of its value, so the program may
+change the original afterwards.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from ddb import wire
+from ddb.client.requests import explain
+from ddb.client.values import from_wire, to_wire
+from ddb.errors import BadRequest
+from ddb.state.commands import ENTRY_BYTES_MAX, READS, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
+
+PLAIN_LENGTH_MAX: Final = ENTRY_BYTES_MAX // 8  # such a string fits even if each character needs an escape of 6 bytes
+PLAIN_NUMBER_MAX: Final = 1e300
+
+
+def check(request: dict[str, Any], in_txn: bool = False) -> None:
+    """Raise BadRequest or TooLarge if no node would accept `request`, which comes from requests.py."""
+    key = request.get("key")
+    has_plain_key = type(key) is str and 0 < len(key) <= SHORT_KEY_LENGTH_MAX and key.isascii()
+    if has_plain_key and len(request) == (3 if "value" in request else 2) and _is_plain(request.get("value")):
+        return  # the usual case: a put, get or delete without options
+    try:
+        if all(map(_is_plain, request.values())):
+            received = {**request, "value": None} if "value" in request else request
+        elif in_txn:  # there, the request is two levels deeper
+            ((received,),) = wire.decode_value(wire.encode([[request]]))
+        else:
+            received = wire.decode(wire.encode(request))
+        (prepare_read if received["op"] in READS else prepare)(received)
+    except BadRequest as error:
+        explain(error)
+        raise
+
+
+def checked_write(write: dict[str, Any]) -> dict[str, Any]:
+    """Check a put or a delete for a later `txn`, and return a copy. Both have Python's values, such as bytes."""
+    if "value" not in write:
+        check(write, in_txn=True)
+        return dict(write)
+    value = to_wire(write["value"])
+    check({**write, "value": value}, in_txn=True)
+    return {**write, "value": from_wire(value)}
+
+
+def checked_value(value: Any) -> Any:
+    """Check a value whose key is not known yet, and return a copy."""
+    return checked_write({"op": "put", "key": "?", "value": value})["value"]
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether `value` is sure to reach a node as it is. This is much faster than encoding it."""
+    kind = type(value)
+    if kind is str:
+        return len(value) <= PLAIN_LENGTH_MAX and (value.isascii() or value.isprintable())  # no surrogate is either
+    if kind is int or kind is float:
+        return bool(-PLAIN_NUMBER_MAX < value < PLAIN_NUMBER_MAX)
+    return value is None or kind is bool
