@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ddb.client import periods, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.locks import OUTAGE_PAUSE_S, OUTAGE_S, Lock, Recipe
+from ddb.client.job_endings import Ending
 from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
 from ddb.client.requests import Condition
@@ -163,20 +164,30 @@ class Once(Recipe):
         )
         if not await self._outlasting(lambda: self._record_start(run)):
             return False
-        began_at = now()
+        began_at, ending = now(), Ending()
+        success: SystemExit | None = None
         try:
             self._check_lock("before the job began")
-            await work()
+            try:
+                with ending.noting_signals():
+                    await work()
+            except SystemExit as error:
+                if ending.owner.is_inherited or ending.result_of(error) != "ok":
+                    raise
+                success = error
             self._check_lock("while the job ran, so another program may have run it, too")
             run["result"] = "ok"
         except BaseException as error:
-            run["result"] = "lost" if self.lock.lost else "failed" if isinstance(error, Exception) else "interrupted"
+            run["result"] = "lost" if self.lock.lost else ending.result_of(error)
             # Python keeps undecodable bytes in a message as lone surrogates, which JSON can't carry.
             run["error"] = self._describe(error).encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
             raise
         finally:
             run["duration_s"] = round(now() - began_at, 3)
-            await self._end_run(run)
+            if not ending.owner.is_inherited:  # a child that the job has forked also passes here when it exits
+                await self._end_run(run)
+        if success is not None:
+            raise success
         return True
 
     def _check_lock(self, when: str) -> None:
