@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -34,6 +35,10 @@ def output_of(code: str, *argv: str) -> list[str]:
     return done.stdout.splitlines()[-1].split()
 
 
+def test_the_modules_that_are_slow_to_import_exist() -> None:
+    assert [name for name in SLOW_TO_IMPORT if importlib.util.find_spec(name) is None] == []
+
+
 @pytest.mark.parametrize(
     "line", ["put a 1", "incr n", "scan", "count", "del --prefix b", 'txn {"then":[{"op":"get","key":"a"}]}']
 )
@@ -62,7 +67,7 @@ def test_a_program_imports_all_recipes_with_the_client(statement: str, folder: s
     """It may first use one in a signal handler, after a fork or at exit, where an import can hang or fail."""
     loaded = output_of(f"import sys; {statement}; print(*sys.modules)")
     parts = {path.stem for path in (REPOSITORY / "ddb" / "client" / folder).glob("[a-z]*.py")} - {"api"}
-    assert {f"ddb.client.{folder}.{part}" for part in parts} <= set(loaded)
+    assert parts and {f"ddb.client.{folder}.{part}" for part in parts} <= set(loaded)
 
 
 @pytest.mark.parametrize("server", ["ddb.node", "ddb.registry"])

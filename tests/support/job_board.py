@@ -132,6 +132,7 @@ def outcome_of(function: Any, *args: Any, **kwargs: Any) -> Any:
 def main(servers: str) -> None:
     from tests.support.job_board import Board  # the class that the test has, and not that of __main__
 
+    assert local_copy.CALLS_MIN > CALLS_PER_SNAPSHOT
     local_copy.CALLS_MIN = CALLS_PER_SNAPSHOT
     boards = {}
     with ddb.connect(servers, timeout_s=60) as db:
