@@ -106,7 +106,7 @@ def test_a_restored_key_goes_on_with_the_time_that_it_had_left(cluster, tmp_path
         wait(lambda: times(db) == {KEY: HOUR}, 30, "only the key with the long time is left")
 
 
-@pytest.mark.parametrize("release", few(releases.RELEASES))
+@pytest.mark.parametrize("release", few(["4.0.0", "5.0.0", "5.1.0"]))
 def test_the_client_stores_no_key_at_a_node_that_would_ignore_its_time(cluster, release):
     one = cluster(1, start=False)
     releases.install(release, *one.servers)

@@ -87,24 +87,30 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
     assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
 
 
-def test_after_the_upgrade_from_5_1_0_the_data_stay_and_5_1_0_is_refused(cluster: Callable[..., Cluster]) -> None:
+@pytest.mark.parametrize(("old", "level"), [("5.1.0", 2), ("5.2.0", 3)])
+def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_refused(
+    cluster: Callable[..., Cluster], old: str, level: int
+) -> None:
     one = cluster(1, start=False)
     (node,) = one.nodes
-    releases.install("5.1.0", node)
+    releases.install(old, node)
     one.start()
     assert node.ask(op="put", key="text", value=TEXT)["ok"]
     replace(None, node)
     one.leader(30)
-    assert node.status()["level"] == 2
+    assert node.status()["level"] == level
     assert ddb(node.address, "upgrade").stdout == "all features of this version are enabled\n"
     assert node.status()["level"] == LEVEL
     assert node.ask(op="get", key="text")["value"] == TEXT
 
     assert node.term() == 0
-    releases.install("5.1.0", node)
-    node.spawn()
-    assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
-    replace(None, node)
+    releases.install(old, node)
+    if level == LEVEL:
+        node.start()
+    else:
+        node.spawn()
+        assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
+        replace(None, node)
     one.leader(30)
     assert node.ask(op="get", key="text")["value"] == TEXT
 

@@ -30,6 +30,7 @@ def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
     three.start()
     level = three.leader().status()["level"]
     assert three.leader().ask(op="lease_grant", ttl=3600)["ok"]  # from level 2 on, the log notes its time
+    has_expiry = old in releases.since("5.2.0")
 
     with Load(three, writers=1) as load, Register(three):
 
@@ -53,9 +54,19 @@ def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
                     counts = [pipe.incr(f"piped/{node.name}") for _ in range(30)]
                 assert sorted(count.result for count in counts) == list(range(1, 31))
                 assert db.delete_prefix("piped/") == 1
+                db.queue("letters").put(node.name)
+                assert db.once(node.name, list, every_s=3600)
+                if has_expiry:
+                    db.put(f"expiring/{node.name}", 1, ttl_s=3600)
         for node in three.nodes:  # so that the old version has to read snapshots of today's, too
             assert node.ask(op="snapshot")["ok"]
         for server in (n2, three.registry, n3, n1):
             step(old, server)
     agreed(three)
     load.check(three.nodes)
+    with three.client(timeout_s=30) as db:
+        for node in three.nodes:
+            assert db.queue("letters").get(30) == node.name
+            assert not db.once(node.name, list, every_s=3600)
+            if has_expiry:
+                assert 0 < db.get(f"expiring/{node.name}").ttl_s <= 3601

@@ -7,7 +7,8 @@
     consul.token                the token of the Consul front, if the release had one
 
 From 5.1.0 on, the cluster also holds entries of feature level 2, the keys of recipes and of a replicated object
-(recipe_data.py), and those of the Consul front.
+(recipe_data.py), and those of the Consul front. From 5.2.0 on, it holds entries of level 3, keys that expire, replaced
+values in the history, jobs, and an object with more than JSON's types (typed_data.py).
 
 The snapshots of the nodes end at different revisions, and n3 has never written one. So each node has to get another
 part of the data from its log. The keys and certificates in these files protect nothing.
@@ -24,13 +25,14 @@ from pathlib import Path
 from typing import Any
 
 from ddb.tools.verify.hostile_values import DEEP, KEYS, SCALARS, STRINGS
-from tests.compatibility import recipe_data
+from tests.compatibility import recipe_data, typed_data
 from tests.support import releases
 from tests.support.consul import Front
 from tests.support.harness import Cluster, NodeServer, wait
 
 DATA = Path(__file__).with_name("data")
-YEAR_S = 365 * 24 * 3600
+DAY_S = 24 * 3600
+YEAR_S = 365 * DAY_S
 FIRST_PORT = 18_049  # below the ports that the system hands out, because an unpacked node dials its old neighbours
 
 Request = dict[str, Any]
@@ -46,10 +48,14 @@ def unpack(release: str, directory: Path) -> dict[str, Any]:
 
 
 def answer(node: NodeServer, request: Request) -> Request:
-    """The reply of `node`, without the fields that depend on when it is asked."""
+    """The reply of `node`, without the fields that depend on when it is asked. Keys' times are whole days."""
     reply = node.ask(10.0, **request)
     for lease in reply.get("leases", ()):
         lease.pop("remaining", None)
+    for one in (*reply.get("items", ()), *reply.get("changes", ())):
+        for state in (one, one.get("previous") or {}):
+            if "ttl" in state:
+                state["ttl"] = round(state["ttl"] / DAY_S) * DAY_S
     passing = {"leader", "rev"} if request["op"] in ("scan", "history", "lease_list") else {"leader"}
     return {name: value for name, value in reply.items() if name not in passing}
 
@@ -91,6 +97,14 @@ def write(release: str, node: NodeServer, part: str) -> list[Request]:
         in_range = {"prefix": f"{part}/batch/", "op": ">", "count": 0}
         assert ask(op="put", key=f"{part}/ranged", value=1, **{"if": [in_range, in_range]})["applied"]
         in_session.append({"op": "put", "key": f"{part}/large", "value": "never", "if": {"exists": False}})
+    if release in releases.since("5.2.0"):
+        for days in (100, 200):
+            ask(op="put", key=f"{part}/expiring", value=f'"{days}" \\', ttl=days * DAY_S)
+        ask(op="put", key=f"{part}/permanent", value=1, ttl=YEAR_S)
+        ask(op="put", key=f"{part}/permanent", value=2)
+        ask(op="batch", ops=[{"op": "put", "key": f"{part}/expired", "value": 1, "ttl": 0.01}])
+        wait(lambda: not ask(op="get", key=f"{part}/expired")["found"], what="the key expires")
+        in_session.append({"op": "incr", "key": f"{part}/calls", "ttl": YEAR_S})
     client = ask(op="session_open")["client"]
     requests = [{**request, "client": client, "seq": seq} for seq, request in enumerate(in_session, 1)]
     for request in requests:
@@ -117,8 +131,9 @@ def ask_front(front: Front, method: str, target: str, body: Any = None) -> Any:
 def run_programs(release: str, cluster: Cluster) -> dict[str, Any]:
     """Use the recipes and the Consul front of `release`. Returns the front's replies to GET, by their targets."""
     assert cluster.registry
-    command = [sys.executable, recipe_data.__file__, cluster.addresses, cluster.registry.directory / "admin.ddb"]
-    subprocess.run(command, env=releases.environment(release), check=True, timeout=120)
+    for program in [recipe_data, typed_data] if release in releases.since("5.2.0") else [recipe_data]:
+        command = [sys.executable, program.__file__, cluster.addresses, cluster.registry.directory / "admin.ddb"]
+        subprocess.run(command, env=releases.environment(release), check=True, timeout=120)
     front = front_of(cluster)
     releases.install(release, front)
     with front:
@@ -162,6 +177,8 @@ def make(release: str, directory: Path) -> None:
             {"op": "lease_list"},
             *({"op": "lease_list", "lease": one["lease"]} for one in n1.ask(op="lease_list")["leases"]),
         ]
+        if release in releases.since("5.2.0"):
+            requests += [{"op": "history", "prefix": f"{part}/", "previous": True, "limit": 1000} for part in "abc"]
         replies = [[request, answer(n1, request)] for request in requests]
         last = cluster.wait_equal()
         wait(lambda: all(status["log"]["persisted"] == last for status in cluster.statuses().values()))

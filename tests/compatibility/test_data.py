@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import ddb
-from tests.compatibility import recipe_data
-from tests.compatibility.fixtures import DATA, answer, ask_front, front_of, unpack
+from tests.compatibility import recipe_data, typed_data
+from tests.compatibility.fixtures import DATA, DAY_S, answer, ask_front, front_of, unpack
 from tests.compatibility.recipe_data import NAME, Diary
 from tests.support import processes
 from tests.support.harness import Cluster, NodeServer, wait
@@ -18,6 +19,7 @@ from tests.support.releases import RELEASES, since
 
 WITH_CREDENTIALS = since("5.0.0")
 WITH_RECIPES = since("5.1.0")
+WITH_TYPES = since("5.2.0")
 
 
 def cluster_on(directory: Path) -> Cluster:
@@ -33,9 +35,10 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
     """Reads first, because a repeated write of a session takes a revision."""
     for request, reply in sorted(answers["replies"], key=lambda pair: "client" in pair[0]):
         today = answer(node, request)
-        # A node that replays the old log learns from it who made each change. The releases did not tell that.
-        for change in today.get("changes", ()):
-            change.pop("user", None)
+        # A node that replays the old log learns from it who made each change. Releases before 5.2.0 did not tell that.
+        if answers["statuses"]["n1"]["version"] not in WITH_TYPES:
+            for change in today.get("changes", ()):
+                change.pop("user", None)
         assert {name: today.get(name) for name in reply} == reply, (node.name, request)
 
 
@@ -47,6 +50,20 @@ def assert_object_and_queue_go_on(db: ddb.Client, first_items: list[Any]) -> Non
     items = [*first_items, *recipe_data.VALUES]
     assert [db.queue(NAME).get(30) for _ in items] == items
     assert db.counter(NAME).incr() == 10**30 + 1
+
+
+def assert_types_jobs_and_times_go_on(db: ddb.Client) -> None:
+    """`db` has what typed_data.py left behind, and the keys that expire."""
+    shelf, expected = db.replicated(typed_data.NAME, typed_data.Shelf), typed_data.Shelf()
+    for thing in typed_data.things():
+        expected.add(thing)
+    assert shelf.read() == expected
+    assert shelf.call(typed_data.Shelf.add, {"today"}) == typed_data.CALLS + 1
+    for result in ("ok", "failed", "interrupted", "running"):
+        assert not db.once(typed_data.NAME + result, list, every_s=typed_data.EVERY_S)
+    for result, is_retried in (("ok", False), ("failed", False), ("interrupted", True)):
+        assert db.once(typed_data.NAME + result, list, every_s=typed_data.EVERY_S, retry=True) == is_retried
+    assert round(db.get("a/expiring").ttl_s / DAY_S) == 200 and db.get("a/permanent").ttl_s is None
 
 
 def test_every_release_has_its_files() -> None:
@@ -84,14 +101,17 @@ def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_memb
 
 
 @pytest.mark.parametrize("release", few(WITH_RECIPES))
-def test_the_entries_of_level_2_lead_to_the_same_digest_as_then(release: str, tmp_path: Path) -> None:
+def test_the_entries_of_later_levels_lead_to_the_same_digest_as_then(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
     written = b"".join(path.read_bytes() for path in (tmp_path / "n3" / "log").iterdir())
     for entry in (b'["level",2,["once",', b'["level",2,["put",', b'["lease_time",'):
         assert entry in written, entry
+    if release in WITH_TYPES:
+        assert b'["timed",' in written and b'["expire",' in written
+        assert re.search(rb'\["once",\d+,\d+,\[\d', written), "a write that follows another"
     cluster = cluster_on(tmp_path)
     for node in cluster.nodes:
-        node.module = "tests.support.without_lease_time"
+        node.module = "tests.support.without_logged_time"
     with cluster:
         for node in cluster.nodes:
             before = answers["statuses"][node.name]
@@ -122,6 +142,8 @@ def test_an_export_is_imported(release: str, tmp_path: Path) -> None:
             db = cluster.client(timeout_s=30)
             assert_object_and_queue_go_on(db, ["urgent", "claimed"])
             assert db.lock(NAME).acquire(30) and db.barrier(NAME).wait(30), "an export leaves out what programs hold"
+        if release in WITH_TYPES:
+            assert_types_jobs_and_times_go_on(db)
 
     def ordinary(items: list[dict[str, Any]]) -> list[tuple[str, Any]]:
         return [(item["key"], item["value"]) for item in items if not item["key"].startswith(("ddb/", "consul/alive/"))]
@@ -161,6 +183,8 @@ def test_recipes_replicated_objects_and_the_consul_front_go_on(release: str, tmp
     with cluster_on(tmp_path) as cluster:
         db = cluster.client(timeout_s=30)
         assert_object_and_queue_go_on(db, ["urgent"])
+        if release in WITH_TYPES:
+            assert_types_jobs_and_times_go_on(db)
         assert not db.lock(NAME).acquire(0) and not db.write_lock(NAME).acquire(0)
         assert db.semaphore(NAME, 2, 60).acquire(30) and not db.semaphore(NAME, 2).acquire(0)
         assert not db.barrier(NAME).wait(0)

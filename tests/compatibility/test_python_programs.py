@@ -21,6 +21,7 @@ from tests.support.parallel import in_parallel
 from tests.support.proving import few
 
 PROGRAMS = Path(__file__).with_name("programs")
+MIXABLE = releases.since("5.1.0")
 
 
 def run_program(written_for: str, client: str | None, address: str) -> subprocess.CompletedProcess[str]:
@@ -61,39 +62,47 @@ def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: 
     assert_done(run_program(release, client, one.start().addresses), client)
 
 
-@pytest.mark.parametrize(("client", "node"), few([(None, "5.1.0"), ("5.1.0", None), (None, None)]), ids=version_id)
-def test_the_program_of_5_1_0_works_with_a_client_and_a_node_of_either_version(
-    cluster: Callable[..., Cluster], client: str | None, node: str | None
+@pytest.mark.parametrize(
+    ("old", "client", "node"),
+    few([(old, *pair) for old in MIXABLE for pair in ((None, old), (old, None), (None, None))]),
+    ids=version_id,
+)
+def test_the_program_of_a_release_works_with_a_client_and_a_node_of_either_version(
+    cluster: Callable[..., Cluster], old: str, client: str | None, node: str | None
 ) -> None:
     one = cluster(1, registry=False, start=False)
     install(node, one.nodes[0], client)
     one.start()
     assert one.leader().status(10)["version"] == (node or __version__)
-    assert_done(run_program("5.1.0", client, one.addresses), client)
-
-
-MIXTURES = [  # of the client, the follower and the leader
-    (None, None, "5.1.0"),
-    (None, "5.1.0", None),
-    (None, None, None),  # before `ddb upgrade`
-    (None, "5.1.0", "5.1.0"),
-    ("5.1.0", None, "5.1.0"),
-    ("5.1.0", "5.1.0", None),
-]
+    assert_done(run_program(old, client, one.addresses), client)
 
 
 @pytest.mark.slow
-def test_the_program_of_5_1_0_works_through_a_follower_during_an_upgrade(cluster: Callable[..., Cluster]) -> None:
-    clusters = {mixture: cluster(3, start=False, election_timeout=4) for mixture in MIXTURES}  # so that n1 stays leader
-    in_parallel(lambda mixture: run_through_follower(clusters[mixture], *mixture), MIXTURES, at_once=2)
+@pytest.mark.parametrize("old", MIXABLE)
+def test_the_program_of_a_release_works_through_a_follower_during_an_upgrade(
+    cluster: Callable[..., Cluster], old: str
+) -> None:
+    mixtures = [  # of the client, the follower and the leader
+        (None, None, old),
+        (None, old, None),
+        (None, None, None),  # before `ddb upgrade`
+        (None, old, old),
+        (old, None, old),
+        (old, old, None),
+    ]
+    clusters = {mixture: cluster(3, start=False, election_timeout=4) for mixture in mixtures}  # so that n1 stays leader
+    in_parallel(lambda mixture: run_through_follower(clusters[mixture], old, *mixture), mixtures, at_once=2)
 
 
-def run_through_follower(three: Cluster, client: str | None, follower: str | None, leader: str | None) -> None:
+def run_through_follower(
+    three: Cluster, old: str, client: str | None, follower: str | None, leader: str | None
+) -> None:
     n1, n2, _ = three.nodes
-    releases.install("5.1.0", three.registry)
+    releases.install(old, three.registry)
     for node in three.nodes:
-        install("5.1.0", node, client)
+        install(old, node, client)
     three.start()
+    level = three.leader(30).status(10)["level"]
     for node, release in ((n1, leader), (n2, follower)):
         if release is None:
             assert node.term() == 0
@@ -101,6 +110,6 @@ def run_through_follower(three: Cluster, client: str | None, follower: str | Non
             node.start()
             three.wait_ready(30)
     wait(lambda: n1.ask(10, op="transfer", to="n1") and three.leader(30) is n1, 30, "n1 leads")
-    assert n1.status(10)["level"] == 2
-    assert_done(run_program("5.1.0", client, n2.address), client)
+    assert n1.status(10)["level"] == level
+    assert_done(run_program(old, client, n2.address), client)
     three.close()
