@@ -233,12 +233,14 @@ class Follower(Generic[S]):
                 f"The object {self._log.name!r} has version {head.version}, and this program {self._version}. {cure}."
             )
         old = ReplicatedClass(migration.old or self._kind.cls, head.attributes)
-        if missing := _missing(head, old):
+        attributes = old.current_names(head.attributes)
+        if missing := _missing(head._replace(attributes=attributes), old):
             raise WrongVersion(
                 f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't apply the calls "
                 f"on {self._log.name!r}. Give the ddb.Migration the class of that version as `old`."
             )
-        if migration.convert is None and (dropped := set(head.attributes).difference(self._kind.attributes, [TYPED])):
+        dropped = set(self._kind.current_names(attributes)).difference(self._kind.attributes, [TYPED])
+        if migration.convert is None and dropped:
             raise WrongVersion(
                 f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Give the ddb.Migration a "
                 "function `convert`, so that no data is lost by mistake."

@@ -10,6 +10,7 @@ import builtins
 import collections
 import dataclasses
 import dis
+import functools
 import inspect
 import re
 import sys
@@ -69,6 +70,13 @@ def has_own_form(cls: type) -> bool:
     return method is not None and getattr(method, "__module__", "") != dataclasses.__name__
 
 
+@functools.lru_cache(256)
+def words_of(cls: type) -> set[str]:
+    """The names of the members and fields of `cls`, and the words in the code of its methods (`_words_in`)."""
+    names = {*dir(cls), *_of_attributes(cls)}
+    return names.union(*(_words_in(method.__code__) for method in _methods_of(cls)))
+
+
 def _has_set(classes: set[type]) -> bool:
     return any(issubclass(cls, AbstractSet) for cls in classes)
 
@@ -78,9 +86,10 @@ def _package(member: Any) -> str:
 
 
 def _words_in(code: CodeType) -> set[str]:
-    """The names and the instructions that `code` uses."""
+    """The names and the instructions that `code` uses, and its strings in quotes."""
+    strings = [repr(constant) for constant in code.co_consts if isinstance(constant, str)]
     inner = [_words_in(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
-    return {*code.co_names, *(dis.opname[operation] for operation in code.co_code[::2])}.union(*inner)
+    return {*code.co_names, *(dis.opname[operation] for operation in code.co_code[::2])}.union(strings, *inner)
 
 
 class _Annotation(NamedTuple):

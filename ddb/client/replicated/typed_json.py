@@ -23,7 +23,7 @@ import json
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from typing import Any, Final
@@ -31,6 +31,7 @@ from uuid import UUID
 
 from ddb.client.replicated.attributes import attributes_of, set_attributes
 from ddb.client.replicated.declared_classes import has_own_form
+from ddb.client.replicated.private_names import are_similar, with_current_names
 from ddb.client.replicated.sorted_sets import SortedFrozenSet, SortedSet, in_order
 from ddb.client.values import from_wire, to_wire
 from ddb.errors import WrongVersion
@@ -105,6 +106,8 @@ class Types:
         if tag in ("$enum", "$object"):
             name, content = data[tag]
             cls = self._class_for(name, content)
+            if self._may_be_renamed:
+                content = with_current_names(cls, content)
             return _member(cls, content) if issubclass(cls, Enum) else _object(cls, content)
         if tag not in _READERS:
             raise WrongVersion(f"The object holds a value of the type {tag[1:]}, which needs a later release of ddb.")
@@ -115,9 +118,13 @@ class Types:
         may have been renamed. Raises WrongVersion if there is no such class."""
         classes = self._by_name.get(name, [])
         if not classes and self._may_be_renamed:
-            fitting = [cls for some in self._by_name.values() for cls in some if _fits(cls, content)]
+            contents = {cls: with_current_names(cls, content) for some in self._by_name.values() for cls in some}
+            fitting = [cls for cls in contents if _fits(cls, contents[cls])]
             similar = [cls for cls in fitting if name in _name_of(cls)]  # such as JobV1 for Job
             classes = similar or [cls for cls in fitting if not has_own_form(cls)]
+            if len(classes) != 1:  # the fields don't tell, for example because `__post_init__` has added attributes
+                similar = [cls for cls in contents if are_similar(name, _name_of(cls))]
+                classes = [cls for cls in similar if _fits(cls, contents[cls], may_have_others=True)]
         if len(classes) != 1:
             raise _misfit(f"a {name}, and this program's annotations name no such class")
         return classes[0]
@@ -222,6 +229,10 @@ DEFINED_AGAIN: Final = "as when a notebook's cell runs again, call `db.replicate
 
 def _write_datetime(value: datetime) -> list[Any]:
     zone: Any = value.tzinfo
+    if type(zone).__name__ == "TzInfo" and type(zone).__module__.startswith("pydantic_core"):
+        # pydantic's own class for a fixed offset. Keep the zone's name, which a command can see through `%Z`.
+        offset = zone.utcoffset(value)
+        zone = timezone(offset, zone.tzname(value)) if offset else UTC
     if type(zone) is zoneinfo.ZoneInfo and zone.key is not None:
         zone = zone.key
     elif type(zone) is timezone:

@@ -19,6 +19,7 @@ from ddb.client.replicated.attributes import attributes_of, by_name, set_attribu
 from ddb.client.replicated.declared_classes import Shape, has_own_form
 from ddb.client.replicated.isolation import InputSpy, raise_if_from_signal, without_signals
 from ddb.client.replicated.legacy_arguments import LegacyArguments
+from ddb.client.replicated.private_names import current_name, with_current_names
 from ddb.client.replicated.sorted_sets import SetSorter
 from ddb.client.replicated.typed_json import (
     DEFINED_AGAIN,
@@ -107,7 +108,8 @@ class ReplicatedClass(Generic[S]):
         self.runs_on_5_1 = not is_typed(self.encode(initial))
         self._legacy = LegacyArguments(self.name, self._shape, self._types)
         self.attributes = sorted(attributes_of(initial))
-        self._stored = self.attributes if stored is None else stored
+        self._former = stored
+        self._stored = self.attributes if stored is None else self.current_names(stored)
         self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
         # The places in the code where a replay has confirmed that a command itself raises an exception (local_copy.py).
         self.own_errors: set[object] = set()
@@ -148,6 +150,8 @@ class ReplicatedClass(Generic[S]):
         state = self.new()
         initial = dict(attributes_of(state))
         data = self._types.loads(text)
+        if self._former is not None:
+            data = with_current_names(self.cls, data, self._former)
         if has_own_form(self.cls):
             cast(Any, state).__setstate__(data)  # it may replace all attributes, as pydantic's does
             lost = initial.keys() - attributes_of(state).keys() - {*self._stored}
@@ -164,6 +168,10 @@ class ReplicatedClass(Generic[S]):
             for name, value in data.items():
                 object.__setattr__(state, name, value)
         return state
+
+    def current_names(self, stored: Collection[str]) -> list[str]:
+        """This class's names for the attributes `stored`. The names of private ones differ if it was renamed."""
+        return [name if name in self.attributes else current_name(self.cls, name, stored) for name in stored]
 
     def take_over(self, old: ReplicatedClass[Any], state: Any) -> S:
         """Convert a `state` of the class `old` into one of this class, by copying its attributes."""

@@ -490,3 +490,14 @@ def test_a_pydantic_model_works_also_through_a_migration(client):
     assert client.replicated("o", Cart).call(Cart.add, 64, item) == 1
     state = migrated(client, Cart, Titled, [("take",)])
     assert state.model_dump() == {"items": {64: item.model_dump()}, "tags": {8, 64}, "title": "new"}
+
+
+@pytest.mark.parametrize("zone", ["Z", "+02:00", "-03:30"])
+def test_a_time_that_pydantic_has_parsed_keeps_its_offset_and_the_name_of_its_zone(client, zone):
+    item = Item(due=f"2030-01-31T12:00:00{zone}")
+    client.replicated("o", Cart).call(Cart.add, 1, item)
+    for cart in (client.replicated("o", Cart).read(), reloaded(Cart(items={1: item}))):
+        assert cart.items[1].model_dump_json() == item.model_dump_json()
+        assert cart.items[1].due.tzname() == item.due.tzname()
+    kind, cart = ReplicatedClass(Cart), Cart(items={1: item})
+    assert kind.encode(reloaded(cart)) == kind.encode(cart)
