@@ -40,7 +40,7 @@ from ddb.client.requests import listed
 from ddb.client.runtime.threads import Monitor
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.timeouts import Deadline, seconds
-from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, ResultLost
+from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, ResultLost, TooLarge
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -92,13 +92,15 @@ class Replicated(Generic[S]):
         name = self._kind.name_of(command)
         text = self._kind.encode_call(name, args, kwargs)
         cutoff_at = now() - FRESH_S
+        may_be_outdated = True
         attempts = Attempts(self._log)
         outcome = None
         while outcome is None:
             attempts.next()
-            if prepared := self._exclusively(self._prepare, name, text, cutoff_at):
+            if prepared := self._exclusively(self._prepare, name, text, cutoff_at, may_be_outdated):
                 outcome = self._append(*prepared)
             cutoff_at = now()
+            may_be_outdated = False
         if outcome.error is not None:
             raise outcome.error
         result: T = outcome.result
@@ -112,7 +114,8 @@ class Replicated(Generic[S]):
 
     def read(self, function: Callable[[S], Any] = lambda state: state) -> Any:
         """Return a copy of the result of `function(state)`, or of the whole state. The state has every call that was
-        done before the read began. `function` must not change it."""
+        done before the read began. `function` must not change it. If it does so through a command, this raises
+        BadRequest."""
         return self._exclusively(self._read, function, now())
 
     def wait_for(self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
@@ -147,33 +150,48 @@ class Replicated(Generic[S]):
 
     # --- the steps of a call ------------------------------------------------------------------------------------
 
-    def _prepare(self, name: str, text: str, cutoff_at: float) -> tuple[Head, View, Call] | None:
-        """Create the object if necessary, and test the encoded call `text` on a scratch copy if this program has not
-        tried its command yet. Returns the object's `Head` and `View`, and the call to append. Returns None if the
-        object first had to be marked as holding types beyond JSON's. The caller must then try again."""
+    def _prepare(
+        self, name: str, text: str, cutoff_at: float, may_be_outdated: bool
+    ) -> tuple[Head, View, Call] | None:
+        """Create the object if necessary, and test the encoded call `text` on a scratch copy. Returns the object's
+        `Head` and `View`, and the call to append. Returns None if the caller must try again, because the object first
+        had to be marked as holding types beyond JSON's, or because the call failed its test on an outdated copy."""
         copy = self._follower.sync(cutoff_at, create=True)
         view = self._follower.view
         assert view.head is not None, "it was created"
         if view.head.is_from_5_1:
             text = self._kind.for_object_of_5_1(text)
-        after = None
-        # A state that can't be stored gets no snapshots, so its log would grow for ever. Then every call gets a trial
-        # run, which refuses it unless it repairs the state.
-        if name not in self._tried or not copy.is_storable:
-            after = self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
+        try:
+            after = self._try_out(copy, name, text)
+        except (BadRequest, TooLarge):
+            # Another program's latest calls may make this one valid.
+            if may_be_outdated and self._log.view().end.call_rev != view.end.call_rev:
+                return None
+            raise
         if not self._follower.admit(text):
             return None
         self._tried.add(name)
         return view.head, view, Call(self._log.new_key(view.head, self._check(copy, after)), text)
 
+    def _try_out(self, copy: Copy[S], name: str, text: str) -> str | None:
+        """Give the call `text` a trial run if one is due. Raises BadRequest or TooLarge if it fails. Returns the
+        resulting state as JSON if other programs shall compare theirs with it."""
+        # A state that can't be stored gets no snapshots, so its log would grow for ever. Then every call gets a trial
+        # run, which refuses it unless it repairs the state.
+        if name not in self._tried or not copy.is_storable:
+            return self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
+        if copy.is_watched and copy.digest() is not None:  # this call is not to blame for an earlier one's flaw
+            self._kind.try_out(copy.state, name, text, 1)
+        return None
+
     def _check(self, copy: Copy[S], after: str | None) -> Check:
         """Build the `Check` that goes with a call on `copy`. `after` is the encoded state that the call's trial run has
-        left, or None if it had no trial."""
+        left, or None."""
         self._calls += 1
         last = copy.encoded or copy.snapshot
         size = len(last.text)
         is_early = (after is not None and size < LARGE_BYTES) or (self._calls <= CHECKED_CALLS and size < SMALL_BYTES)
-        is_due = copy.calls - last.calls >= size // STATE_BYTES_PER_CALL
+        is_due = copy.is_watched or copy.calls - last.calls >= size // STATE_BYTES_PER_CALL
         before = copy.digest() if is_early or is_due else None
         predicted = Snapshot(copy.calls + 1, after).digest if before and after else ""
         return Check(copy.calls, self._follower.last_id, before or "", predicted)
@@ -211,9 +229,15 @@ class Replicated(Generic[S]):
         copy = self._follower.copy
         return copy is not None and end.calls in copy.digests
 
-    def _keep_outcome(self, key: str, outcome: Outcome) -> None:
+    def _keep_outcome(self, key: str, outcome: Outcome, copy: Copy[S]) -> None:
         """Copy the `outcome` of a call of this program, before the next call changes the state."""
-        if key in self._outcomes:
+        if key not in self._outcomes:
+            return
+        # The call has passed its trial, but another program's call may have come between.
+        if copy.is_watched and copy.is_spoiled_by_last_call():
+            reason = f"The state can't be stored after it. {copy.flaw} Pass a corrected copy of `read()` to `reset`."
+            self._outcomes[key] = Outcome(error=self._result_lost(reason))
+        else:
             try:
                 self._outcomes[key] = outcome._replace(result=_copied(outcome.result))
             except BadRequest as error:
@@ -225,9 +249,31 @@ class Replicated(Generic[S]):
     # --- the copy -----------------------------------------------------------------------------------------------
 
     def _read(self, function: Callable[[S], T], cutoff_at: float) -> T:
+        """Run `function` on the copy, and drop the copy if that has changed it. A large state is compared only if
+        `function` calls a command."""
         copy = self._follower.sync(cutoff_at)
-        with self._kind.reading(copy.state):
-            return _copied(function(copy.state))
+        before = copy.digest() if copy.is_watched and copy.is_storable else None
+        has_called = False
+
+        def on_command() -> None:
+            nonlocal before, has_called
+            has_called = True
+            before = copy.digest()
+
+        self._follower.copy = None  # until it is known to be unchanged
+        try:
+            with self._kind.reading(copy.state, on_command):
+                result = _copied(function(copy.state))
+        finally:
+            if not (before or has_called) or copy.still_has(before):
+                self._follower.copy = copy
+        if self._follower.copy is None:
+            advice = "ddb has discarded the change. Change the state only with `call`."
+            if has_called and before:
+                raise BadRequest(f"A read of {self.name!r} has called a command and changed the state. {advice}")
+            # The result may well be right, as it is if the read has only filled a cache or sorted a list.
+            _log.warning("a read of the object %r seems to have changed the state. %s", self.name, advice)
+        return result
 
     def _exclusively(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Do `work` while no other thread uses the follower. Raises Overloaded if it is not free within `timeout_s`."""

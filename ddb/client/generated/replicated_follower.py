@@ -40,7 +40,7 @@ SPIED_MAX: Final = 10
 
 class Follower(Generic[S]):
     """A program's local copy of the replicated object in `log`, whose class is `kind` at `version`. `on_applied` gets
-    the key and the outcome of each call that it applies."""
+    the key and the outcome of each call that it applies, and the copy after that call."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Follower(Generic[S]):
         kind: ReplicatedClass[S],
         version: int,
         migrations: Mapping[int, Migration],
-        on_applied: Callable[[str, Outcome], None],
+        on_applied: Callable[[str, Outcome, Copy[S]], None],
     ) -> None:
         self.copy: Copy[S] | None = None
         self.view = View(None, 0, End(0, 0, 0))  # the point in the object's log that the copy has reached
@@ -143,7 +143,7 @@ class Follower(Generic[S]):
                 else:
                     outcome = self._apply_spied(copy, call, view)
                 compare()
-                self._on_applied(call.key, outcome)
+                self._on_applied(call.key, outcome, copy)
 
         if calls:
             self._kind.undisturbed(apply)

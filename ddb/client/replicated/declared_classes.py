@@ -12,6 +12,7 @@ import dataclasses
 import dis
 import functools
 import inspect
+import itertools
 import re
 import sys
 import typing
@@ -75,6 +76,14 @@ def words_of(cls: type) -> set[str]:
     """The names of the members and fields of `cls`, and the words in the code of its methods (`_words_in`)."""
     names = {*dir(cls), *_of_attributes(cls)}
     return names.union(*(_words_in(method.__code__) for method in _methods_of(cls)))
+
+
+def calls_on_self(code: CodeType, name: str) -> bool:
+    """Whether `code` contains `self.NAME`."""
+    for one, following in itertools.pairwise(dis.get_instructions(code)):
+        if one.argrepr.endswith("self") and following.argval == name:  # an instruction may load two variables
+            return True
+    return any(calls_on_self(inner, name) for inner in code.co_consts if isinstance(inner, CodeType))
 
 
 def _has_set(classes: set[type]) -> bool:

@@ -51,7 +51,8 @@ class InputSpy:
     def __enter__(self) -> Self:
         self._profiler: Any = sys.getprofile()
         self._collects = gc.isenabled()
-        gc.disable()  # a finalizer might read the clock, and that is not the command's fault
+        if self._collects:  # else a spy in another thread may be about to enable it
+            gc.disable()  # a finalizer might read the clock, and that is not the command's fault
         sys.setprofile(self._on_event)
         return self
 

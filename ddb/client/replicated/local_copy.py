@@ -2,7 +2,7 @@
 
 From time to time a copy reaches a *checkpoint*, where it encodes its state. Only a checkpoint is ever stored as a
 snapshot. Checkpoints depend on nothing but the log, so all programs reach the same ones, and each can compare the
-digest of a new snapshot with its own. Clients of all releases must agree on them, so the constants below never change.
+digest of a new snapshot with its own. Clients of all releases must agree on them, so their constants never change.
 
 Invariant: an exception counts as the command's own result only if a second replay raises it at the same place. An
 exception from outside, such as a timeout from a signal handler, does not repeat. If it counted, this copy would keep a
@@ -28,6 +28,9 @@ CALLS_MAX: Final = 2000
 STATE_BYTES_PER_CALL: Final = 500
 LOG_BYTES_MIN: Final = 1 << 20
 
+WATCHED_BYTES: Final = 20_000
+"""A state whose JSON is shorter than this is quick to copy and to encode. So every call and every read is checked."""
+
 
 class Snapshot(NamedTuple):
     """The state after the first `calls` calls, as JSON."""
@@ -51,12 +54,18 @@ class Copy(Generic[S]):
         self.digests = {snapshot.calls: snapshot.digest}  # the digest of each checkpoint, by its number of calls
         self.is_storable = True  # whether the state could be encoded at the last checkpoint
         self.encoded: Snapshot | None = None  # the latest state that `digest` or a checkpoint has encoded
+        self.flaw = ""  # why the state could not be encoded, when that last failed
         self._kind = kind
         self._has_sorted_sets = False
         # The calls since `snapshot`, for `_confirm` to replay. Each has a flag that is True if it ran on unsorted sets.
         self._applied: list[tuple[str, bool]] = []
         self._calls_since = 0  # the number of calls since the last checkpoint
         self._bytes_since = 0
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether the state was under WATCHED_BYTES when it was last encoded."""
+        return len((self.encoded or self.snapshot).text) < WATCHED_BYTES
 
     def sort_sets(self) -> None:
         """From now on, keep the sets of the state sorted."""
@@ -98,14 +107,26 @@ class Copy(Generic[S]):
         place = _place_of(error)
         if place in self._kind.own_errors:
             return
-        second = Copy(self._kind, self.snapshot)
-        again = None
-        for text, keeps_sets in self._applied:
-            again = second._run(text, keeps_sets).error
+        again = self._before_last_call()._run(*self._applied[-1]).error
         if again is None or _place_of(again) != place:
             error.add_note(f"This interrupted a command of {self._kind.name}, which did not raise it a second time.")
             raise error
         self._kind.own_errors.add(place)
+
+    def _before_last_call(self) -> Copy[S]:
+        """A scratch copy that has applied all calls but the last one."""
+        second = Copy(self._kind, self.snapshot)
+        for text, keeps_sets in self._applied[:-1]:
+            second._run(text, keeps_sets)
+        return second
+
+    def is_spoiled_by_last_call(self) -> bool:
+        """Whether the state can't be stored, though it could before the last call."""
+        return self.digest() is None and self._before_last_call().digest() is not None
+
+    def still_has(self, digest: str | None) -> bool:
+        """Whether the state has `digest` if it is encoded anew."""
+        return self._encode() and self.digest() == digest
 
     def digest(self) -> str | None:
         """The digest of the state as it is now, or None if the state can't be stored."""
@@ -119,7 +140,8 @@ class Copy(Generic[S]):
     def _encode(self) -> bool:
         try:
             self.encoded = Snapshot(self.calls, self._kind.encode(self.state))
-        except (BadRequest, TooLarge):
+        except (BadRequest, TooLarge) as error:
+            self.flaw = error.message
             return False
         return True
 

@@ -12,11 +12,12 @@ import functools
 import inspect
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from ddb.client.replicated.attributes import attributes_of, by_name, set_attributes
-from ddb.client.replicated.declared_classes import Shape, has_own_form
+from ddb.client.replicated.declared_classes import Shape, calls_on_self, has_own_form
 from ddb.client.replicated.isolation import InputSpy, raise_if_from_signal, without_signals
 from ddb.client.replicated.legacy_arguments import LegacyArguments
 from ddb.client.replicated.private_names import current_name, with_current_names
@@ -40,6 +41,7 @@ TEXT_BYTES_MAX: Final = 8_000_000
 it, so it still fits into one write."""
 _MARK: Final = "_is_ddb_command"
 _CONTAINERS: Final = (dict, list, set, deque)
+_on_command: ContextVar[Callable[[], None] | None] = ContextVar("on_command", default=None)  # set during a read
 
 
 def command(method: F) -> F:
@@ -51,7 +53,20 @@ def command(method: F) -> F:
     if not inspect.isfunction(method) or any(test(method) for test in is_lazy):
         raise BadRequest("A command must be a plain method: not static, not a coroutine and not a generator.")
     setattr(method, _MARK, True)
-    return method
+    if calls_on_self(getattr(inspect.unwrap(method), "__code__", method.__code__), method.__name__):
+        return method  # a wrapper would halve the depth that its recursion can reach, and so change stored calls
+
+    @functools.wraps(method)
+    def announced(*args: Any, **kwargs: Any) -> Any:
+        _announce_command()
+        return method(*args, **kwargs)
+
+    return cast(F, announced)
+
+
+def _announce_command() -> None:
+    if (listener := _on_command.get()) is not None:
+        listener()
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,15 +204,30 @@ class ReplicatedClass(Generic[S]):
             SetSorter(self._shape.is_own).sort_attributes(state, attributes)
 
     @contextlib.contextmanager
-    def reading(self, state: S) -> Iterator[None]:
+    def reading(self, state: S, on_command: Callable[[], None]) -> Iterator[None]:
         """Wrap a read of `state`, and afterwards empty the cached properties that the read has filled. They are stored
-        as attributes, so this program's state would otherwise differ from that of other programs."""
+        as attributes, so this program's state would otherwise differ from that of other programs.
+
+        If the read calls commands, `on_command` runs before the first one.
+        """
         empty = [name for name in self._cached if name not in vars(state)]
-        try:
-            yield
-        finally:
+
+        def empty_caches() -> None:
             for name in empty:
                 vars(state).pop(name, None)
+
+        def listen() -> None:
+            _on_command.set(None)
+            empty_caches()
+            on_command()
+
+        outer = _on_command.get()
+        try:
+            _on_command.set(listen)
+            yield
+        finally:
+            _on_command.set(outer)
+            empty_caches()
 
     # --- calls --------------------------------------------------------------------------------------------------
 
@@ -293,6 +323,12 @@ class ReplicatedClass(Generic[S]):
                     f"{refused} the state could not be stored after it. {cause} If the state is like that already, "
                     "pass a corrected copy of `read()` to `reset`."
                 ) from None
+        if errors and times == 1:  # only a second run can tell whether the error is the command's own
+            times = 2
+            trial = copy.deepcopy(state)
+            self.sort_sets(trial)
+            error = self.undisturbed(functools.partial(self.run, trial, text)).error
+            errors += [] if error is None else [error]
         if 0 < len(errors) < times:  # only some runs have failed, so the error came from outside the command
             raise errors[0]
         if len(states) > 1:

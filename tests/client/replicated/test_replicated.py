@@ -89,6 +89,12 @@ def often(monkeypatch):
     monkeypatch.setattr(local_copy, "CALLS_MIN", FEW)
 
 
+@pytest.fixture
+def large(monkeypatch):
+    """Every state counts as too large to be checked at each use."""
+    monkeypatch.setattr(local_copy, "WATCHED_BYTES", 0)
+
+
 def journal(db, **options):
     return db.replicated(NAME, Journal, **options)
 
@@ -277,7 +283,7 @@ def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
     assert journal(db).read() == Journal()
 
 
-@pytest.mark.usefixtures("often")
+@pytest.mark.usefixtures("often", "large")
 def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_mend_it(db):
     one = journal(db)
     add_all(one, range(FEW - 2))
@@ -293,7 +299,7 @@ def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_
     assert stored_calls(db) == 1
 
 
-@pytest.mark.usefixtures("often")
+@pytest.mark.usefixtures("often", "large")
 def test_a_state_that_is_too_large_can_shrink_step_by_step(db, monkeypatch):
     class Stack(Journal):
         @ddb.command
@@ -309,10 +315,92 @@ def test_a_state_that_is_too_large_can_shrink_step_by_step(db, monkeypatch):
     assert stack.call(Stack.add, 0) == FEW - 9
 
 
-# --- divergence
+# --- an error at the use that caused it
+
+
+@dataclass
+class Jobs:
+    by_name: dict = field(default_factory=dict)
+    urgent: list = field(default_factory=list)
+
+    @ddb.command
+    def add(self, name, flaw=""):
+        job = self.by_name[name] = {"name": name}
+        flaws = {"twice": lambda: job, "complex": complex, "not JSON": lambda: float("inf"), "clock": time.time}
+        if flaw:
+            self.urgent.append(flaws[flaw]())
+
+    @ddb.command
+    def hurry(self, name):
+        self.urgent.append(self.by_name.get(name))
+
+    @ddb.command
+    def remove(self, name):
+        del self.by_name[name]
 
 
 @pytest.mark.usefixtures("often")
+@pytest.mark.parametrize("flaw", ["twice", "complex", "not JSON", "clock"])
+def test_a_later_call_that_breaks_a_rule_is_refused_and_harms_no_other(db, flaw):
+    jobs = db.replicated(NAME, Jobs)
+    for number in range(2 * FEW):
+        jobs.call(Jobs.add, str(number))
+        if number == 10:
+            with pytest.raises(ddb.BadRequest, match=f"was not called.*{flaw}"):
+                jobs.call(Jobs.add, NAME, flaw)
+    assert stored_calls(db) == 0 and NAME not in db.replicated(NAME, Jobs).read().by_name
+
+
+def test_an_outdated_copy_blames_the_right_call_and_no_other(db, monkeypatch):
+    monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
+    one, other = db.replicated(NAME, Jobs), db.replicated(NAME, Jobs)
+    one.call(Jobs.add, "gone")
+    other.call(Jobs.remove, "gone")
+    one.call(Jobs.hurry, "gone")
+    other.call(Jobs.add, NAME)
+    with pytest.raises(ddb.ResultLost, match=r"was done.*Jobs.urgent\[1\] is a dict that the state holds twice"):
+        one.call(Jobs.hurry, NAME)
+    other.call(Jobs.add, "a")
+    other.call(Jobs.add, "b")
+    assert list(one.read().by_name) == [NAME, "a", "b"]
+
+
+@pytest.mark.parametrize("line", [NAME, "x" * 200_000], ids=["small", "large"])
+@pytest.mark.parametrize("use", ["read", "wait_for"])
+def test_a_read_may_call_only_commands_that_change_nothing(db, use, line):
+    one = journal(db)
+    one.reset(Journal([line]))
+    read = getattr(one, use)
+    with pytest.raises(ddb.BadRequest, match="has called a command"):
+        read(lambda state: state.add("a"))
+    with pytest.raises(KeyError):
+        read(lambda state: state.add_and_fail("b"))
+    assert read(lambda state: Journal([*state.lines]).add("on a copy")) == 2
+    assert read(Journal.everything) == [line]
+    assert one.call(Journal.add, "c") == 2
+
+
+def test_any_other_change_by_a_read_is_discarded_with_a_warning(db, caplog):
+    one = journal(db)
+    add_all(one, "ba")
+    assert one.read(lambda state: state.lines.sort() or state.lines) == ["a", "b"]
+    assert one.call(Journal.everything) == ["b", "a"] and "discarded the change" in caplog.text
+
+
+@simulated()
+async def test_a_task_gets_the_error_of_its_own_call_or_read(sim):
+    jobs = sim.connect().replicated(NAME, Jobs)
+    await jobs.call(Jobs.add, "a")
+    uses = jobs.call(Jobs.add, "b"), jobs.call(Jobs.add, "c", "twice"), jobs.read(lambda state: state.add("d"))
+    outcomes = await asyncio.gather(*uses, return_exceptions=True)
+    assert list(map(type, outcomes)) == [type(None), ddb.BadRequest, ddb.BadRequest]
+    assert list((await jobs.read()).by_name) == ["a", "b"]
+
+
+# --- divergence
+
+
+@pytest.mark.usefixtures("often", "large")
 def test_a_read_that_changes_the_state_is_noticed_and_never_stored(db):
     one = journal(db)
     add_all(one, range(5))
@@ -363,6 +451,7 @@ def test_the_next_program_notices_at_once_that_its_copy_differs(db, monkeypatch,
     assert len(second.read().lines) == len(calls), "nothing was called, and the second use goes on"
 
 
+@pytest.mark.usefixtures("large")
 def test_the_next_program_names_the_line_of_a_branch_that_reads_the_clock(db):
     first = db.replicated(NAME, Moody)
     first.call(Moody.note, "")
@@ -461,6 +550,7 @@ def test_a_short_history_costs_a_reload_and_at_worst_a_result(tmp_path, monkeypa
         assert slow.read() == Journal(list(range(FEW + 10)))
 
 
+@pytest.mark.usefixtures("large")
 def test_an_interrupt_in_a_command_leaves_no_half_applied_call(db):
     interrupts = []
 

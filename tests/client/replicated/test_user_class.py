@@ -1,6 +1,7 @@
 """The classes, states and calls that can be replicated. No cluster is needed."""
 
 import enum
+import sys
 from collections import defaultdict
 from dataclasses import dataclass, field
 
@@ -92,6 +93,16 @@ def test_only_marked_methods_of_the_class_or_its_bases_are_commands():
     for wrong in (Box.clear, Other.set, Box().set, "set", None):
         with pytest.raises(ddb.BadRequest, match=r"is not a command of the class\. Pass one of Box\.set"):
             BOX.name_of(wrong)
+
+
+def test_a_command_recurses_as_deeply_as_a_plain_method():
+    class Chain:
+        @ddb.command
+        def walk(self, depth):
+            return depth and 1 + self.walk(depth - 1)
+
+    depth = sys.getrecursionlimit() * 2 // 3
+    assert ReplicatedClass(Chain).run(Chain(), f'["walk",[{depth}],{{}}]') == (depth, None)
 
 
 def test_a_command_is_a_plain_method():
