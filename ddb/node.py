@@ -36,7 +36,7 @@ from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.server import SOCKET, Server
 from ddb.net.ticker import Ticker
-from ddb.process import parent, standard_error
+from ddb.process import own_code, parent, standard_error
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.security.joining import CERTIFICATE, is_exposed, unsecured
@@ -292,6 +292,7 @@ def main(arguments: list[str] | None = None) -> int:
 
     end_on_signals(leave)
     parent.follow()
+    own_code.keep()
     try:
         is_secured = settings.join or (settings.data_dir / CERTIFICATE).exists()
         if not is_secured and not settings.insecure and is_exposed(settings.host):

@@ -32,7 +32,7 @@ from ddb.net.http_api import Routes, registry_routes
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
-from ddb.process import parent, standard_error
+from ddb.process import own_code, parent, standard_error
 from ddb.protocol.help import Help
 from ddb.protocol.messages import Contact
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
@@ -307,6 +307,7 @@ def main(arguments: list[str] | None = None) -> int:
             loop = stack.enter_context(Loop())
             end_on_signals(lambda *_: loop.stop())
             parent.follow()
+            own_code.keep()
             file = GrantFile(settings.data_dir)
             stack.callback(file.close)
             registry = Registry(file, settings.ttl)

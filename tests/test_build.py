@@ -16,13 +16,7 @@ import pytest
 
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY
-
-
-def build(directory: Path, repository: Path = REPOSITORY) -> Path:
-    """Build ddb.pyz in `directory`."""
-    directory.mkdir(exist_ok=True)
-    subprocess.run([sys.executable, repository / "bin" / "build"], cwd=directory, check=True, stdout=subprocess.DEVNULL)
-    return directory / "ddb.pyz"
+from tests.support.pyz import build
 
 
 def plant_modules(directory: Path) -> None:

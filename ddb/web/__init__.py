@@ -33,10 +33,11 @@ POLICY: Final = (
 def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
     """The routes that serve the file `page` at `/`, and the other files under `/web/`. `servers()` returns the
     HOST:PORT of each server to which the page may connect."""
+    contents = _files()  # read now, because an upgrade may replace the files while the server runs
 
     def show(request: Request) -> Response:
         name = request.path.removeprefix("/web/") if request.path != "/" else page
-        body = _files().get(name)
+        body = contents.get(name)
         if body is None:
             raise NotFound(404, f"Nothing is at {request.path[:200]}.")
         members = " ".join(sorted(filter(_ADDRESS.fullmatch, servers())))

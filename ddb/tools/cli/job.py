@@ -1,6 +1,7 @@
 """Runs the COMMAND of `ddb lock`, `ddb elect` and `ddb once`.
 
 Invariants:
+- COMMAND starts only after its guard has said that it runs.
 - If the lock may be lost, or this process is killed, COMMAND and all processes that it has started are killed
   (job_guard.py). That is not possible if COMMAND runs as another user, as with sudo.
 - If this process receives one of the signals in PASSED_ON, COMMAND gets it too.
@@ -13,28 +14,38 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Final
 
 from ddb.client.generated.locks import Lock
-from ddb.tools.cli.console import complain
-from ddb.tools.cli.job_guard import MARK, kill_job
+from ddb.errors import DdbError
+from ddb.process import own_code
+from ddb.tools.cli.console import ERROR, complain
+from ddb.tools.cli.job_guard import MARK, READY, kill_job
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL
 FROM_THE_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
 PASSED_ON: Final = (*FROM_THE_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_S: Final = 0.05  # how often to check that the lock is still held
-_GUARD: Final = "import sys; sys.path.append(sys.argv[1]); from ddb.tools.cli.job_guard import main; main()"
+GUARD_START_S: Final = 60.0
+_GUARD: Final = "import sys; exec(sys.stdin.buffer.read(int(sys.argv[2]))); main()"
+
+
+class NoGuard(DdbError):
+    """The guard did not start, so COMMAND was not run."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"The command was not run, because its guard did not start ({sys.executable}: {reason}).")
 
 
 def run(words: Sequence[str], lock: Lock, on_signal: Callable[[int], object] = lambda number: None) -> int:
     """Run COMMAND while `lock` is held, and forward the signals in PASSED_ON. Returns its exit code, as a shell
-    would. `on_signal` gets each such signal that this process receives."""
+    would. `on_signal` gets each such signal that this process receives. Raises NoGuard."""
     env = {**os.environ, "DDB_LOCK": lock.name, "DDB_TOKEN": str(lock.token), "DDB_LOCK_KEY": lock.key}
     at_terminal = sys.stdin.isatty()
     # Even if standard input is a pipe, this process may be the foreground job of a terminal.
@@ -42,6 +53,8 @@ def run(words: Sequence[str], lock: Lock, on_signal: Callable[[int], object] = l
         at_terminal = at_terminal or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
     sys.stdout.flush()
     with _signals(on_signal) as received, _guard() as (guard, pipe):
+        if lock.lost:  # while the guard started
+            return ERROR
 
         def tell_guard() -> None:  # runs in the child between fork and exec, so COMMAND never runs unguarded
             os.write(pipe, b"%d %d" % (os.getpid(), os.getsid(0)))
@@ -110,14 +123,24 @@ def _signals(on_signal: Callable[[int], object]) -> Iterator[list[int]]:
 
 @contextlib.contextmanager
 def _guard() -> Iterator[tuple[int, int]]:
-    """Start the guard process (job_guard.py), and yield its process id and the pipe to it.
+    """Start the guard process (job_guard.py), wait until it runs, and yield its process id and the pipe to it.
 
     The guard has its own session, so signals for this process group don't reach it. If the `with` block ends normally,
     the guard is stopped. After an exception, the pipe closes and the guard kills COMMAND and its children.
     """
-    theirs, ours = os.pipe()
-    with open(theirs, "rb"), open(ours, "wb") as pipe:
-        command = [sys.executable, "-I", "-S", "-c", _GUARD, str(Path(__file__).resolve().parents[3])]
-        with subprocess.Popen(command, stdin=theirs, stdout=subprocess.DEVNULL, start_new_session=True) as guard, pipe:
-            yield guard.pid, ours
+    module = kill_job.__module__
+    source = own_code.keep().get_source(module).encode()
+    command = [sys.executable, "-I", "-S", "-c", _GUARD, module, str(len(source))]  # `ps` shows the module's name
+    try:
+        guard = subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
+    except OSError as error:
+        raise NoGuard(str(error.strerror)) from None
+    with guard:
+        assert guard.stdin is not None and guard.stdout is not None
+        with contextlib.suppress(BrokenPipeError):
+            guard.stdin.write(source)
+        if not select.select([guard.stdout], [], [], GUARD_START_S)[0] or guard.stdout.read(len(READY)) != READY:
             guard.kill()
+            raise NoGuard("no answer")
+        yield guard.pid, guard.stdin.fileno()
+        guard.kill()

@@ -7,6 +7,8 @@ running.
 A *job* is COMMAND, and every process whose parent or group leader belongs to the job. On Linux, it also includes
 orphans in the same session that have the variable MARK in their environment. A daemon has left both its parent and its
 session, so it is not part of the job.
+
+ddb sends the guard this file's source, so it must import nothing else of ddb.
 """
 
 from __future__ import annotations
@@ -17,15 +19,17 @@ import signal
 import sys
 from collections.abc import Iterator
 
+READY = b"ready"
 MARK = "DDB_GUARD"
 """The name of an environment variable that all processes of a job inherit. Its value is the guard's process id."""
 
 
 def main() -> None:
-    """Read the id and the session of COMMAND from standard input, and kill the job when the input ends."""
+    """Say READY, read the id and the session of COMMAND from standard input, and kill the job when the input ends."""
     # The guard must survive these signals: the job may ignore them, and still have to be killed later.
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
+    os.write(sys.stdout.fileno(), READY)
     if ids := sys.stdin.buffer.read():
         pid, session = map(int, ids.split())
         with contextlib.suppress(OSError):

@@ -59,6 +59,9 @@ if TYPE_CHECKING:
 UNREACHABLE_S: Final = 1.0
 DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
 
+SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
+"""These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
+
 SYNONYMS: Final = {
     "set": "put",
     "delete": "del",
@@ -161,6 +164,10 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
         say(explain(one))
         return OK
     args = parse(one, words)
+    if not one.bare and name not in SHORT:
+        from ddb.process import own_code
+
+        own_code.keep()
     if not one.online:
         return one.run(None, args)
     # The credentials and --no-discover are put into the environment. So they also apply to the commands within `ddb
@@ -192,8 +199,6 @@ def _connect(one: Command, args: argparse.Namespace) -> Client | BareClient:
     discover = one.discover and args.discover
     if one.bare:
         return BareClient(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
-    # Such a command may run for days. Load the code for `_ask` now, because an upgrade may replace the files.
-    import ddb.tools.admin.cluster_status  # noqa: F401
     from ddb.client.generated.client import connect
 
     return connect(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)

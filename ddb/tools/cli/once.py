@@ -74,8 +74,8 @@ class _Failed(Exception):
 
 
 class _Interrupted(BaseException):
-    """COMMAND has failed after ddb was told to end, as at the shutdown of its host. Like KeyboardInterrupt, this is no
-    Exception, so the run may get another attempt."""
+    """COMMAND has failed after ddb was told to end, as at the shutdown of its host, or it had no guard. Like
+    KeyboardInterrupt, this is no Exception, so the run may get another attempt."""
 
 
 class _OnceCommand(Once):
@@ -88,7 +88,12 @@ class _OnceCommand(Once):
         from ddb.tools.cli import job  # imported here because most calls do not run COMMAND
 
         signals: set[int] = set()
-        self.exit_code = job.run(words, self.lock, signals.add)
+        try:
+            self.exit_code = job.run(words, self.lock, signals.add)
+        except job.NoGuard as error:
+            complain(error.message)
+            self.exit_code = error.exit_code
+            raise _Interrupted from None
         if self.lock.lost:
             end = ", so the command was killed" if self.exit_code == job.KILLED else ""
             raise LockLost(f"The lock of the job {self.name!r} may have been lost{end}.")

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.errors import StartupError
-from ddb.process import parent
+from ddb.process import own_code, parent
 from ddb.tracing.faults import FILE as FAULTS_VARIABLE
 
 FAULTS: Final = "faults"
@@ -37,7 +37,6 @@ POLL_S: Final = 0.01
 STOP_TIMEOUT_S: Final = parent.LEAVE_S
 SIGNAL_TIMEOUT_S: Final = 10.0  # even SIGKILL and SIGSTOP take long if the process is waiting for its disk
 
-_PACKAGE_PATH: Final = str(Path(__file__).resolve().parents[3])  # a directory, or ddb.pyz
 _MESSAGE: Final = re.compile(r"^(?:[\d-]{10} [\d:,]{12} ([A-Z]+) )?(\S.*(?:\n[ \t].*)*)", re.MULTILINE)
 
 
@@ -107,10 +106,10 @@ class Child:
         clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
         given = filter(None, clean.get("PYTHONPATH", "").split(os.pathsep))
         # Leave out the paths that have a ddb package, so that the server can't import another version.
-        own = [one for one in given if not PathFinder.find_spec("ddb", [one])]
+        own = [one for one in given if os.path.abspath(one) != own_code.ROOT and not PathFinder.find_spec("ddb", [one])]
         # The standard library goes first, so that a file next to the ddb package can't shadow a standard module.
         standard = sysconfig.get_path("stdlib")
-        path = [*own, standard, os.path.join(standard, "lib-dynload"), _PACKAGE_PATH]
+        path = [*own, standard, os.path.join(standard, "lib-dynload"), own_code.keep().import_path()]
         return {**clean, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}
 
     def wait_listening(self, timeout_s: float) -> None:

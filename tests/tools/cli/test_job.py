@@ -2,56 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from ddb.client.generated.client import Client
 from ddb.tools.cli import job_guard
+from tests.support.guarded_job import JOB, runs, started
 from tests.support.harness import wait
 from tests.support.processes import environment
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="there is no /proc that shows processes")
 
-JOB = """
-trap '' HUP TERM
-sleep 1000 & child=$!
-setsid sleep 1000 & other_session=$!
-orphan=$(sleep 1000 >/dev/null & echo $!)
-other_group=$(timeout 1000 sleep 1000 >/dev/null & echo $!)
-echo $PPID $DDB_GUARD $$ $child $other_session $orphan $other_group > pids.new; mv pids.new pids
-wait
-"""
-
-
-def runs(pid: int) -> bool:
-    try:
-        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-
 
 def holding(client: Client, command: str, script: str = JOB) -> list[str]:
     return [sys.executable, "-m", "ddb", "--server", client.servers[0], command, "a 'job' 🔒", "--", "sh", "-c", script]
-
-
-@contextlib.contextmanager
-def started(file: Path) -> Iterator[list[int]]:
-    """The processes that `file` names, once it is there. None of them outlives the block."""
-    pids = [int(word) for word in wait(file.read_text, 30, "the job has started").split()]
-    try:
-        yield pids
-    finally:
-        for pid in filter(runs, pids):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("command", ["lock", "elect"])

@@ -338,9 +338,19 @@ def test_a_command_that_ddb_may_not_signal_is_waited_for(
 
     monkeypatch.setattr(os, "killpg", refuse)
     monkeypatch.setattr(os, "kill", refuse)  # at a terminal
-    lock = cast(Any, SimpleNamespace(name="backup", token=7, key="k", lost=True))
+    answers = iter([False])
+
+    class LostAfterTheStart(SimpleNamespace):
+        lost = property(lambda self: next(answers, True))
+
+    lock = cast(Any, LostAfterTheStart(name="backup", token=7, key="k"))
     assert job.run(["sh", "-c", "sleep 0.2; exit 7"], lock) == 7
     assert capsys.readouterr().err.count("sh runs as another user") == 1
+
+
+def test_a_command_does_not_start_if_its_lock_is_lost_by_then() -> None:
+    lock = cast(Any, SimpleNamespace(name="backup", token=7, key="k", lost=True))
+    assert job.run(["/no/such/program"], lock) == 1  # an attempt to start it would give 127
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="there is no /proc that shows processes")
