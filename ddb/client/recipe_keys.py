@@ -27,6 +27,9 @@ ROOT: Final = "ddb/"
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # so that a recipe's longest key still fits
 RECORD: Final = "record"  # after the prefix of a job: the key with its last runs
 ASKED: Final = "asked"  # after the prefix of a job: the key that each caller writes to learn the leader's time
+QUEUES: Final = f"{ROOT}queue/"
+TICKETS: Final = "tickets"  # after the prefix of a queue: the counter that numbers its items
+_ITEM: Final = re.compile(f"({QUEUES}[^/]+/)item/([0-9a-f]{{16}})")
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 _HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
@@ -91,6 +94,12 @@ def is_held(key: str) -> bool:
     """Whether `key` stands for a program that holds or awaits something, such as a lock. Exports and mirrors skip such
     keys. A copy would have no lease, and so block the lock for ever."""
     return bool(_HELD.fullmatch(key) or _HELD_BY_CONSUL.fullmatch(key))
+
+
+def claim_of(key: str) -> str | None:
+    """Return the key with which a worker claims the queue's item `key`, or None if `key` is no such item."""
+    item = _ITEM.fullmatch(key)
+    return None if item is None else f"{item[1]}claim/{item[2]}"
 
 
 def value_to_copy(item: Mapping[str, Any]) -> Any:

@@ -20,8 +20,9 @@ IN_PYTHON: Final = {
     "lease_grant": "`db.lease`",
 }
 """Maps the protocol's names in a server's error messages to the Python client's names. `explain` replaces them."""
+LONG_REPLY: Final = "where a session keeps"
 BEFORE_UPGRADE: Final = {
-    "where a session keeps": "a session takes replies of any size",
+    LONG_REPLY: "a session takes replies of any size",
     "The ranges in these conditions have": "the two conditions that `tx.items` puts on a range count its keys once",
     "more than 20 conditions on ranges": "20 ranges may have two conditions each, as `tx.items` needs",
 }

@@ -137,6 +137,8 @@ class Engine:
         first_request_id = system.rng.getrandbits(48)
         self.replica = Replica(state, machine, self.log_writer, callbacks, system.wall_ms, self._now, first_request_id)
         self.history.clock_ms = self.replica.clock.read_ms
+        self.history.wall_ms = system.wall_ms
+        self.history.leads_in = lambda term: state.is_leader and self.replica.raft.term == term
         self.log_writer.on_loop_held_up = self.replica.loop_held_up
         self.log_writer.on_loop_stalled = self.replica.loop_stalled
 

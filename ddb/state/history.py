@@ -39,8 +39,8 @@ from ddb.wire import encode_string, optional, splice
 
 log = logging.getLogger(__name__)
 
-Record = tuple[int, str, Row | None, int, int, int, str, Row | None, bool]
-"""One change in the history: `(rev, key, row, session, term, at_ms, user, old row, was_leased)`. `at_ms` is the
+Record = tuple[int, str, Row | None, int, int, int, str, Row | None, int]
+"""One change in the history: `(rev, key, row, session, term, at_ms, user, old row, old end)`. `at_ms` is the
 leader's time of day, in milliseconds since 1970. The other fields are those of `kv.Change`, but the old row may be
 NOT_KEPT."""
 
@@ -50,6 +50,7 @@ NOT_KEPT: Final[Row] = (b"", 0, 0, 0, 0, 0)
 # Positions in a `Record`, for code that needs only one field.
 RECORD_REV: Final = 0
 RECORD_KEY: Final = 1
+RECORD_SESSION: Final = 3
 
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
@@ -64,6 +65,7 @@ LOOKED_AT_MAX: Final = 5000
 
 _first = attrgetter("first")
 _last = attrgetter("last")
+_rev = itemgetter(RECORD_REV)
 
 
 class Page(NamedTuple):
@@ -120,7 +122,8 @@ class History:
 
     `on_page(page)` is called after each batch that changed something. `on_reset(old_applied)` is called before a
     snapshot or a restore replaces the history; `old_applied` is the last revision that watchers could get from the old
-    history. `clock_ms` reads the expiry clock, for the `ttl` in replies.
+    history. `clock_ms` reads the expiry clock, for the `ttl` in replies. `wall_ms` reads the time of day, and
+    `leads_in(term)` says whether this member is still the leader of that term.
     """
 
     def __init__(
@@ -132,6 +135,8 @@ class History:
         self.on_page: Callable[[Page], object] | None = None
         self.on_reset: Callable[[int], None] | None = None
         self.clock_ms: ReadClock = lambda: 0
+        self.wall_ms: Callable[[], int] = lambda: 0
+        self.leads_in: Callable[[int], bool] = lambda term: True
         self._pages: deque[Page] = deque()
         self._bytes = 0
         self._entries = 0  # how many entries the batches of `_pages` have
@@ -153,8 +158,8 @@ class History:
         # Records are plain tuples, which the garbage collector skips.
         records = tuple(
             [
-                (rev, key, row, client, term, at_ms, user, old, leased)
-                for rev, key, row, old, client, user, leased in changes
+                (rev, key, row, client, term, at_ms, user, old, old_end)
+                for rev, key, row, old, client, user, old_end in changes
             ]
         )
         page = Page(batch.first, batch.last, records, size)
@@ -303,6 +308,7 @@ class History:
         found: list[bytes] = []
         size = 0
         rev = 0
+        is_partial = False
         more = b"false"
         records = self.backwards(last + 1, start, end) if asked["reverse"] else self.records(first - 1, start, end)
         for record in records:
@@ -313,7 +319,10 @@ class History:
                     more = b"true"
                     break
                 rev = record[RECORD_REV]
+                is_partial = asked["previous"] and record[RECORD_SESSION] > 0 and self._reaches_beyond(rev, start, end)
             change = _change_json(record, self.clock_ms)
+            if is_partial:
+                change = splice(change, b'"partial":true')
             found.append(self._with_previous(change, record) if asked["previous"] else change)
             size += len(found[-1])
             if asked["previous"] and size > PAGE_BYTES_MAX:
@@ -321,14 +330,29 @@ class History:
         changes = b",".join(found)
         return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
 
+    def _reaches_beyond(self, rev: int, start: str, end: str | None) -> bool:
+        """Whether the revision `rev` has also changed a key outside of the range."""
+        before, after = [("", start)] if start else [], [(end, None)] if end else []
+        return any(any(self._changes_at(rev, *outside)) for outside in (*before, *after))
+
+    def _changes_at(self, rev: int, start: str, end: str | None) -> Iterator[Record]:
+        if rev <= self.base:
+            return self._read(rev - 1, rev, start, end, reverse=False)
+        page = self._pages[bisect_left(self._pages, rev, key=_last)].records
+        return _within(iter(page[bisect_left(page, rev, key=_rev) : bisect_right(page, rev, key=_rev)]), start, end)
+
     def _with_previous(self, change: bytes, record: Record) -> bytes:
         """Add the field `previous` to the encoded `change`, if the history knows the row that it replaced."""
         old = self._replaced(record)
         if old is None or old is NOT_KEPT:
             return change if old else splice(change, b'"previous":null')
-        *_, was_leased = record
+        *_, term, _, _, _, old_end = record
         value, rev, created, version, _, ends_ms = old
-        more = ttl_field(ends_ms, self.clock_ms) if ends_ms else b',"leased":true' if was_leased else b""
+        if ends_ms and old_end and not self.leads_in(term):
+            # Nobody logs the expiry clock while no key expires, so a restart may have set it back by days. An undo
+            # would then revive a login that has long ended.
+            ends_ms = max(min(ends_ms, self.clock_ms() + old_end - self.wall_ms()), 1)
+        more = ttl_field(ends_ms, self.clock_ms) if ends_ms else b',"leased":true' if old_end else b""
         fields = b'"value":%b,"rev":%d,"created":%d,"version":%d%b' % (value, rev, created, version, more)
         return splice(change, b'"previous":{%b}' % fields)
 

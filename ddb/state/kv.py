@@ -64,11 +64,12 @@ from ddb.wire import decode_trusted, encode, encode_string, failure
 
 _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
-Change = tuple[int, str, Row | None, Row | None, int, str, bool]
-"""One change to one key: `(rev, key, new row, old row, session, user, was_leased)`. The new row is None for a deletion,
+Change = tuple[int, str, Row | None, Row | None, int, str, int]
+"""One change to one key: `(rev, key, new row, old row, session, user, old end)`. The new row is None for a deletion,
 and the old row is None for a new key. After a put without a condition, the old row may be only a header (see
 `Table.header`). The session is 0 for a write outside of sessions, or EXPIRED. `user` is the name of who wrote, or "".
-`was_leased` says whether the old row was attached to a lease."""
+The old end says how the old row was to end: never (0), WITH_LEASE, or at this time of day, in milliseconds."""
+WITH_LEASE: Final = 1
 
 TOO_LONG: Final = "Too many long replies are due at once, so nothing was done; try again later."
 OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
@@ -195,6 +196,7 @@ class StateMachine:
         invariant(commands is not None and len(commands) == batch.last - rev + 1, "a batch has its entries")
         self._reply_bytes_left = BATCH_REPLY_BYTES_MAX
         self._compared_bytes_left = BATCH_COMPARED_BYTES_MAX
+        self.clock.begin_batch(batch.term, batch.at_ms)
         replies = self._run(commands or (), rev, 1)
         self.applied = batch.last  # not earlier, because `_run` raises halfway if the table is damaged
         self._digest_records()
@@ -277,7 +279,7 @@ class StateMachine:
                     if needs_bookkeeping:
                         was_leased = key in leased
                         if recording:
-                            changes.append((rev, key, row, old, client, writer, was_leased))
+                            changes.append((rev, key, row, old, client, writer, self._old_end(key, old)))
                         if was_leased:
                             self._attach(key, 0)  # otherwise the end of the old lease would delete the new value
                     if step:
@@ -373,7 +375,12 @@ class StateMachine:
         if old is not None:
             table.digest -= old[CHECKSUM] * old[CHECKSUM]
         table.digest &= DIGEST_MASK
-        self._changes.append((rev, key, row, old, self._client, self._user_name, key in self.leases.of))
+        self._changes.append((rev, key, row, old, self._client, self._user_name, self._old_end(key, old)))
+
+    def _old_end(self, key: str, old: Row | None) -> int:
+        if old is not None and old[ENDS]:
+            return self.clock.time_of_day_ms(old[ENDS])
+        return WITH_LEASE if key in self.leases.of else 0
 
     def _undo(self, changes: int, attached: int) -> None:
         """Undo the newest changes, until `_changes` has only `changes` items and `_attached` has only `attached`."""

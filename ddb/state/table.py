@@ -80,9 +80,9 @@ class Table(ReadableTable, Protocol):
     `prefetch` is likely to save time."""
 
     def header(self, key: str) -> Row | None:
-        """A cheaper form of `row`. A *header* has the revision 0, and only its `created`, its version, its checksum and
-        the length of its value are right. A put needs no more than these to overwrite the row. A write that may be
-        undone needs the old value, too."""
+        """A cheaper form of `row`. A *header* has the revision 0, and only its `created`, its version, its checksum,
+        its end and the length of its value are right. A put needs no more than these to overwrite the row. A write that
+        may be undone needs the old value, too."""
 
     def put(self, key: str, row: Row, old: Row | None) -> None:
         """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""

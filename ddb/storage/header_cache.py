@@ -1,11 +1,10 @@
 """The headers of rows that checkpoints have written, so that a plain put need not read the row that it replaces.
 
 A row's *header* is all that such a put needs of it: `created`, `version`, the checksum, and for the history the
-length of the value. A row in a dict takes 420
-bytes besides its value. In this cache, a header takes only about 25 bytes besides its key, because many headers are
-packed into one byte string, a *bucket*:
+length of the value and the end. A row in a dict takes 420 bytes besides its value. In this cache, a header takes only
+about 27 bytes besides its key, because many headers are packed into one byte string, a *bucket*:
 
-    FF key FE created version checksum length FF key FE …
+    FF key FE created version checksum length end FF key FE …
 
 The bytes FF and FE can serve as separators because they never occur in UTF-8. The newest header of a bucket comes
 first, and a full bucket drops its oldest.
@@ -20,7 +19,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 from zlib import crc32
 
-from ddb.state.table import CHECKSUM, CREATED, VALUE, VERSION, Row, Rows
+from ddb.state.table import Row, Rows
 
 BUCKET_BYTES_MAX: Final = 1024
 # A header that takes more bytes than this with its key is not cached, because it would evict many others.
@@ -42,16 +41,16 @@ class HeaderCache:
         return self._bytes + BUCKET_OVERHEAD_BYTES * len(self._buckets)
 
     def get(self, key: str) -> Row | None:
-        """The header of `key`, as a row with the revision 0 and no end. Returns None if it is not cached."""
+        """The header of `key`, as a row with the revision 0. Returns None if it is not cached."""
         if not self._buckets:  # the cache is empty from a start until the first checkpoint
             return None
         name = b"\xff%b\xfe" % key.encode()
         _, found, rest = self._buckets.get(crc32(name) % self._bucket_count, b"").partition(name)
         if not found:
             return None
-        created, version, crc, length = rest.partition(b"\xff")[0].split()
+        created, version, crc, length, ends_ms = rest.partition(b"\xff")[0].split()
         value: Any = range(int(length))  # this has the `len` of the value, but takes no memory
-        return value, 0, int(created), int(version), int(crc), 0
+        return value, 0, int(created), int(version), int(crc), int(ends_ms)
 
     def cached(self, keys: Iterable[str]) -> list[str]:
         """Those of `keys` whose headers are cached."""
@@ -70,7 +69,8 @@ class HeaderCache:
             row = rows[key]
             header = b""
             if row is not None:
-                header = b"%b%d %d %d %d" % (name, row[CREATED], row[VERSION], row[CHECKSUM], len(row[VALUE]))
+                value, _, created, version, crc, ends_ms = row
+                header = b"%b%d %d %d %d %d" % (name, created, version, crc, len(value), ends_ms)
             new = b"".join((header if len(header) <= HEADER_BYTES_MAX else b"", before, mark, after))
             if len(new) > BUCKET_BYTES_MAX:
                 new = new[: new.rfind(b"\xff", 0, BUCKET_BYTES_MAX + 1)]

@@ -87,9 +87,9 @@ def read(
             row = None
             if value is not None:
                 row = (value, rev, created, version, checksum(key, value, rev, created, version, ends_ms), ends_ms)
-            user, old, was_leased = sqlite_replaced.decoded(key, crc, more)
+            user, old, old_end = sqlite_replaced.decoded(key, crc, more)
             is_new_key = row is not None and version == 1
-            record = (rev, key, row, client, term, at_ms, user, None if is_new_key else old, was_leased)
+            record = (rev, key, row, client, term, at_ms, user, None if is_new_key else old, old_end)
             is_intact = _checksum(id, record) == crc
         except (AttributeError, TypeError):
             is_intact = False  # damage has changed the type of a field
@@ -118,13 +118,13 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
         fields: list[Any] = []
         replaced: list[Any] = []
         for record in some:
-            rev, key, row, client, term, at_ms, user, old, was_leased = record
+            rev, key, row, client, term, at_ms, user, old, old_end = record
             id = max(id + 1, before.first_id(rev))
             value, _, created, version, _, ends_ms = row or (None, 0, 0, 0, 0, 0)
             size = CHANGE_BYTES + len(key) + len(value or b"") + (0 if old is None else len(old[VALUE]))
             crc = _checksum(id, record)
             fields += (id, key, created, version, client, term, at_ms, size, crc, value, ends_ms)
-            replaced += sqlite_replaced.fields_of(id, crc, user, old, was_leased)
+            replaced += sqlite_replaced.fields_of(id, crc, user, old, old_end)
         insert_with_ends(connection, format, "history", INSERT, fields)
         sqlite_replaced.write(connection, format, replaced)
         pause()

@@ -4,6 +4,9 @@ It is a table of its own, with the ids of the table `history` (sqlite_history.py
 the file. They ignore it, and leave it as it is while they add and drop changes. So a change may lack its row here, and
 a row here may belong to a change that is long gone. The checksum `crc` covers the checksum of the change. A row that
 does not fit counts as missing, and the history then does not know the user or the replaced row.
+
+The column `leased` has the change's *old end* (state/kv.py). 5.2.0 writes 0 there for a row that expires, and does not
+use the column for such a row.
 """
 
 from __future__ import annotations
@@ -32,17 +35,17 @@ def exists(connection: sqlite3.Connection) -> bool:
     return connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'replaced'").fetchone() is not None
 
 
-def fields_of(id: int, change_crc: int, user: str, old: Row | None, was_leased: bool) -> tuple[Any, ...]:
+def fields_of(id: int, change_crc: int, user: str, old: Row | None, old_end: int) -> tuple[Any, ...]:
     """The fields to `write` for a change. There are none if it has neither a user nor a replaced row."""
     if old is None or old is NOT_KEPT:
-        return (id, user, False, _checksum(change_crc, user, False, None), *_NO_ROW) if user else ()
+        return (id, user, 0, _checksum(change_crc, user, 0, None), *_NO_ROW) if user else ()
     value, rev, *rest = old
     # A header has the revision 0. `write` fills in its value.
     return (
         id,
         user,
-        was_leased,
-        _checksum(change_crc, user, was_leased, old[CHECKSUM]),
+        old_end,
+        _checksum(change_crc, user, old_end, old[CHECKSUM]),
         value if rev else None,
         rev,
         *rest,
@@ -65,19 +68,19 @@ def write(connection: sqlite3.Connection, format: int, fields: list[Any]) -> Non
     )
 
 
-def decoded(key: str, change_crc: int, fields: list[Any]) -> tuple[str, Row, bool]:
-    """Read the COLUMNS of a change. Returns its user or "", the replaced row or NOT_KEPT, and whether that row was
-    attached to a lease."""
-    user, was_leased, crc, value, rev, created, version, row_crc, ends_ms = fields
+def decoded(key: str, change_crc: int, fields: list[Any]) -> tuple[str, Row, int]:
+    """Read the COLUMNS of a change. Returns its user or "", the replaced row or NOT_KEPT, and how that row was to
+    end."""
+    user, old_end, crc, value, rev, created, version, row_crc, ends_ms = fields
     try:
-        if crc is None or crc != _checksum(change_crc, user, was_leased, row_crc):
-            return "", NOT_KEPT, False
+        if crc is None or crc != _checksum(change_crc, user, old_end, row_crc):
+            return "", NOT_KEPT, 0
         if value is not None and checksum(key, value, rev, created, version, ends_ms) == row_crc:
-            return user, (value, rev, created, version, row_crc, ends_ms), bool(was_leased)
+            return user, (value, rev, created, version, row_crc, ends_ms), old_end
     except (AttributeError, TypeError):  # damage has changed the type of a field
-        return "", NOT_KEPT, False
-    return user, NOT_KEPT, False
+        return "", NOT_KEPT, 0
+    return user, NOT_KEPT, 0
 
 
-def _checksum(change_crc: int, user: str, was_leased: bool, row_crc: int | None) -> int:
-    return crc32(b"%b %d %d" % (user.encode(), was_leased, row_crc or 0), change_crc)
+def _checksum(change_crc: int, user: str, old_end: int, row_crc: int | None) -> int:
+    return crc32(b"%b %d %d" % (user.encode(), old_end, row_crc or 0), change_crc)

@@ -15,6 +15,7 @@ import pytest
 
 import ddb
 from ddb.client.client import Client
+from ddb.tools.cli import main
 from tests.support import releases
 from tests.support.harness import Cluster, wait
 
@@ -178,3 +179,15 @@ def test_an_old_client_may_come_between_the_items_of_a_lone_producer_or_worker(c
 def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
     counter = client.counter(NAME)
     assert [counter.incr(), old("db.counter(NAME).incr(10)"), counter.incr()] == [1, 11, 12]
+
+
+def test_many_items_go_into_a_cluster_whose_sessions_keep_only_short_replies(tmp_path) -> None:
+    cluster = Cluster(tmp_path, 1, registry=False)
+    releases.install("5.0.0", *cluster.nodes)
+    with cluster:
+        queue = cluster.client().queue(NAME)
+        assert queue.put_all([b"\xff"] * 2000) == 2000
+        file = str(tmp_path / "saved")
+        for words in (["export", file], ["del", "--all"], ["import", file]):
+            assert main.main(["--server", cluster.addresses, *words]) == 0
+        assert (queue.size(), queue.get()) == (2000, b"\xff")

@@ -130,3 +130,35 @@ def test_a_new_leader_takes_a_ttl_only_after_the_readings_of_the_old_one():
                 assert 20 < sim.now - sent_at < 25
 
         sim.play(main())
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_the_time_of_a_replaced_value_runs_on_through_a_restart(has_snapshot):
+    with SimulatedPrograms(1, timing=CALM) as sim:
+
+        async def main():
+            async with sim.connect(timeout_s=30) as db:
+
+                async def left_s():
+                    reply = await db.call({"op": "history", "from": rev, "previous": True})
+                    return [change["previous"]["ttl"] for change in reply["changes"]]
+
+                ends_at = sim.now + 100
+                await db.put("long", 1, ttl_s=100)
+                await db.put("short", 1, ttl_s=15)
+                if has_snapshot:
+                    await db.snapshot()
+                await asyncio.sleep(0.8)
+                rev = (await db.put("long", "for ever")).rev
+                await db.delete("short")
+                await asyncio.sleep(10)
+                sim.cluster.hosts["n1"].wall_ahead_ms += 10**9  # the leader that saw the change needs no time of day
+                assert (await left_s())[0] == pytest.approx(ends_at - sim.now, abs=0.2)
+                sim.cluster.hosts["n1"].wall_ahead_ms -= 10**9
+                if has_snapshot:
+                    await db.snapshot()
+                sim.kill("n1", restart_s=10)
+                await asyncio.sleep(12)
+                assert await left_s() == [pytest.approx(ends_at - sim.now, abs=0.2), 0.001]
+
+        sim.play(main())

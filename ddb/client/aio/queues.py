@@ -27,12 +27,12 @@ from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks import Recipe, putting
 from ddb.client.aio.numbering import Numbered, Request, end
 from ddb.client.keywords import explains_keywords
-from ddb.client.recipe_keys import is_numbered
+from ddb.client.recipe_keys import TICKETS, is_numbered
 from ddb.client.requests import Condition, HasId
 from ddb.client.results import Event, Item
 from ddb.client.runtime.aio import INTERRUPTS, Background, interrupt_safe_exit
 from ddb.client.transport.timeouts import Deadline
-from ddb.errors import BadRequest, DdbError, LockLost, NotInTime
+from ddb.errors import BadRequest, DdbError, LockLost, NotInTime, TooLarge
 
 _log = logging.getLogger("ddb.client")
 T = TypeVar("T")
@@ -136,13 +136,21 @@ class Queue(ExactlyOnceRecipe):
                 return last
         while True:
             last = await self._reserve(len(values), priority)
-            # This fails only if the counter has started over meanwhile, and another producer got the same numbers.
-            if await self._once(_create(self._items(values, priority, last)), results.txn_result):
+            create = _create(self._items(values, priority, last))
+            try:
+                # This fails only if the counter has started over meanwhile, and another producer got the same numbers.
+                if await self._once(create, results.txn_result):
+                    return last
+            except TooLarge as error:
+                if requests.LONG_REPLY not in error.message:
+                    raise
+                # The keys are free, but at feature level 1 a session can't keep the reply to so many puts.
+                await self._once({"op": "batch", "ops": create["then"]}, results.rev)
                 return last
 
     @property
     def _counter(self) -> str:
-        return f"{self.prefix}tickets"
+        return f"{self.prefix}{TICKETS}"
 
     async def _reserve(self, count: int, priority: int) -> int:
         """Take `count` numbers from the counter, and return the last. They become part of the keys, so they must be
@@ -248,7 +256,7 @@ class Queue(ExactlyOnceRecipe):
         `take` does at its end. Raises LockLost if the claim is gone."""
         claim = self._claim(item)
         mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
-        remove = [requests.delete(item.key), requests.delete(claim)]
+        remove = [requests.delete(item.key), requests.delete(claim)]  # `ddb undo` knows a completion by this order
         if not await self._once(requests.txn(mine, [*remove, *writes], ()), results.txn_result):
             raise LockLost(
                 f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done."

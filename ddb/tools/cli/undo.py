@@ -18,13 +18,16 @@ import re
 import shlex
 import sys
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from ddb import wire
 from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
+from ddb.client.recipe_keys import QUEUES
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
 from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
 from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
@@ -46,11 +49,24 @@ from ddb.tools.cli.console import (
     show_rows,
     show_table,
 )
+from ddb.tools.cli.leased_keys import leased_among
 from ddb.tools.cli.progress import Progress, weight
-from ddb.tools.cli.undo_plan import BACK, CHANGED, Change, Reversal, plan, refuse_together
+from ddb.tools.cli.undo_plan import (
+    BACK,
+    CHANGED,
+    EXPIRED,
+    HELD,
+    UNSURE,
+    Change,
+    Reversal,
+    completions,
+    plan,
+    refuse_together,
+)
 from ddb.util.plural import plural
 
 STEP_BYTES: Final = 8 << 20
+LATE_S: Final = 1.0  # if a step takes longer, its keys that expire get their time again
 SHOWN_MAX: Final = 20  # a person sees this many keys; --dry-run and --json show all
 SYNTAX: Final = "Write a revision like 12, a range like 12-40, or several like 12,15-17."
 FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX` brings keys back from a backup."
@@ -96,8 +112,9 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     It shows what it would do, and asks. `ddb history` shows the revisions. The undo is a new write, which can be undone
     in turn. If a key has changed since, ddb names it and changes nothing.
 
-    Locks, keys that had a lease and keys that have expired are left out. Queues, counters, jobs and replicated objects
-    come back if they were deleted, but their other changes stay.
+    Locks and keys with a lease are left out. A key whose old value has expired by now is deleted. Queues, counters,
+    jobs and replicated objects come back if they were deleted, but their other changes stay. An item that a worker has
+    completed stays completed, with its results.
 
     An undo of more than 10,000 keys or 8 MiB takes several steps. If interrupted, run the same command again. Until it
     is complete, the old values are also in a temporary file for `ddb import`.
@@ -113,7 +130,7 @@ def undo(client: Client, args: argparse.Namespace) -> int:
             say("Nothing was changed.")
             return ERROR
         saved = _save(wanted)
-        made = _write(client, wanted, args)
+        made = _write(client, wanted, args.skip_changed)
         if saved and not (made and _is_refused(wanted, args)):
             os.unlink(saved)
         _say_reasons(wanted)
@@ -125,7 +142,9 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
     if the history can't tell."""
     first, last = min(some[0] for some in revisions), max(some[-1] for some in revisions)
     try:
-        reversals = plan(_changes_since(client, first, last, prefix), revisions)
+        chosen, latest = _changes_with_previous(client, prefix, first, last)
+        later = _changes(client, prefix, last + 1, latest)
+        reversals = plan(itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last))
     except Compacted:
         raise Compacted(f"The history no longer has revision {first}, so it can't be undone. {FROM_BACKUP}") from None
     except Forbidden as error:
@@ -134,18 +153,38 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
         which = f"Revision {first}" if first == last else "These revisions"
         keys = f"key that begins with {prefix!r}" if prefix else "key"
         raise NotFound(f"{which} changed no {keys}. `ddb history --reverse` shows the latest changes.")
+    # The history does not tell whether a put had a lease. A key that gets one after this look fails its condition.
+    leased = leased_among(client, [one.key for one in reversals if one.rev and one.reason in ("", CHANGED)])
+    for one in reversals:
+        if one.key in leased:
+            one.reason = HELD
     return reversals
 
 
-def _changes_since(client: Client, first: int, last: int, prefix: str) -> Iterator[Change]:
-    """Yield all changes from the revision `first` until now. Those up to `last` have the value that they replaced."""
+def _changes_with_previous(client: Sender, prefix: str, first: int, last: int) -> tuple[list[Change], int]:
+    """Return the changes of the revisions `first` to `last` with the values that they replaced, and the latest revision
+    of the cluster."""
+    changes: list[Change] = []
+    asked_at = time.monotonic()
     for page in history_pages(client, {"prefix": prefix, "from": first, "to": last, "previous": True}):
-        latest = page["rev"]
-        if last > latest:
-            raise UsageError(f"There is no revision {last} yet; the latest is {latest}.")
+        if last > page["rev"]:
+            raise UsageError(f"There is no revision {last} yet; the latest is {page['rev']}.")
+        changes += [{**change, "asked_at": asked_at} for change in page["changes"]]
+        asked_at = time.monotonic()
+    return changes, page["rev"]
+
+
+def _changes(client: Client, prefix: str, first: int, last: int) -> Iterator[Change]:
+    for page in history_pages(client, {"prefix": prefix, "from": first, "to": last}):
         yield from page["changes"]
-    for page in history_pages(client, {"prefix": prefix, "from": last + 1, "to": latest}):
-        yield from page["changes"]
+
+
+def _staying(client: Client, chosen: Sequence[Change], first: int, last: int) -> dict[int, str]:
+    """Find the revisions that have completed an item. With --prefix, the `chosen` changes show only its results."""
+    try:
+        return completions(_changes(client, QUEUES, first, last))
+    except Forbidden:
+        return {change["rev"]: UNSURE for change in chosen if "partial" in change} | completions(chosen)
 
 
 def _is_refused(reversals: Iterable[Reversal], args: argparse.Namespace) -> bool:
@@ -160,6 +199,8 @@ def _described(one: Reversal) -> dict[str, Any]:
     if one.reason:
         return {"action": "refuse" if one.reason == CHANGED else "skip", "key": one.key, "reason": one.reason}
     operation = one.operation()
+    if one.old is None and one.ends_at is not None:
+        operation["reason"] = f"its old value has {EXPIRED}"
     return {"action": operation.pop("op"), **operation}
 
 
@@ -235,18 +276,22 @@ def _save(wanted: Sequence[Reversal]) -> str | None:
         return None
     with tempfile.NamedTemporaryFile(prefix="ddb-undo-", suffix=".jsonl", delete=False) as file:
         for record in (one.operation() for one in wanted if not one.reason):
-            if record.pop("op") == "put":
+            if record.pop("op") == "put" and "ttl" not in record:  # an import would start that time over
                 file.write(wire.encode(record) + b"\n")
     complain(
         "This takes several steps. If it stops halfway, and the history has lost the old values by then, "
-        f"`ddb import {shlex.quote(file.name)}` writes them all."
+        f"`ddb import {shlex.quote(file.name)}` writes all that don't expire."
     )
     return file.name
 
 
-def _write(client: Client, wanted: Sequence[Reversal], args: argparse.Namespace) -> list[int]:
+def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corrects: bool = True) -> list[int]:
     """Write `wanted` step by step, and return the revisions of the steps. A key that turns out to have changed or
-    expired gets its `reason`. Without --skip-changed, a changed key ends the undo."""
+    expired gets its `reason`. Without `skips_changed`, a changed key ends the undo.
+
+    A `ttl` counts from when the cluster applies it. So if a step was held up, for example by an election, this
+    `corrects` the time of its keys with one more write.
+    """
     made: list[int] = []
     left = list(wanted)
     keys_max = OPERATIONS_MAX
@@ -254,6 +299,7 @@ def _write(client: Client, wanted: Sequence[Reversal], args: argparse.Namespace)
         with Progress(sys.stderr) as progress:
             while step := _next_step(left, keys_max):
                 progress.show(f"{plural(len(left), 'key')} left")
+                sent_at = time.monotonic()
                 try:
                     rev = _send(client, step)
                 except (TooLarge, BadRequest):
@@ -265,10 +311,13 @@ def _write(client: Client, wanted: Sequence[Reversal], args: argparse.Namespace)
                 if rev is None:
                     _find_changed(client, step)
                     refuse_together(left)
-                    if _is_refused(step, args):
+                    if not skips_changed and any(one.reason == CHANGED for one in step):
                         break
                 else:
                     made.append(rev)
+                    if corrects and time.monotonic() > sent_at + LATE_S:
+                        late = [replace(one, rev=rev) for one in step if one.old and one.ends_at is not None]
+                        made += _write(client, late, skips_changed=True, corrects=False)
                     keys_max = min(2 * keys_max, OPERATIONS_MAX)
                     left = left[left.index(step[-1]) + 1 :]
     except (DdbError, KeyboardInterrupt):
@@ -329,13 +378,13 @@ def hint(client: Sender, args: argparse.Namespace, after: int, replies: Sequence
     named = {reply["rev"] for reply in replies}
     own: list[Change] = []
     try:
-        pages = history_pages(client, {"prefix": prefix, "from": after + 1, "to": max(named), "previous": True})
-        for rev, group in itertools.groupby((one for page in pages for one in page["changes"]), lambda one: one["rev"]):
+        since, _ = _changes_with_previous(client, prefix, after + 1, max(named))
+        for rev, group in itertools.groupby(since, lambda one: one["rev"]):
             changes = list(group)
             if rev in named or _is_full_step(changes):
                 own += changes
         revisions = sorted({change["rev"] for change in own})
-        reversals = plan(own, [range(after + 1, max(named) + 1)])
+        reversals = plan(own, [range(after + 1, max(named) + 1)], {})
     except Compacted:
         return f"This is more than the history keeps, so `ddb undo` can't undo it. {FROM_BACKUP}"
     except DdbError:

@@ -5,26 +5,30 @@ A key goes back to what it was before its first change in the chosen revisions.
 Invariants:
 - A key that any other revision has changed since then is refused. Expiring does not count as such a change.
 - A key that is already back needs no write. So an undo that was interrupted can run again.
-- Locks and leases stand for running programs. An undo neither revives them nor takes a lock away.
+- Locks and leases stand for running programs. An undo neither revives them nor takes their keys away.
+- A revision in which a consumer has completed an item stays whole: the item stays gone, and its results stay.
+- A key ends when its old value would have ended. If that time is over, the key is deleted.
 - The keys of a queue, a counter, a job or a replicated object must fit together. An undo brings them back only if they
-  were deleted, and then all or none. A queue whose counter went back would overwrite its own items.
+  were deleted, and then all or none.
 """
 
 from __future__ import annotations
 
+import itertools
 import re
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb import wire
-from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
+from ddb.client.recipe_keys import QUEUES, ROOT, claim_of, is_held, value_to_copy
 from ddb.errors import DdbError
 
 Change = dict[str, Any]
-"""One change in a reply to `history` (docs/protocol.md)."""
+"""One change in a reply to `history` (docs/protocol-watches.md). undo.py adds `asked_at`, a moment on the monotonic
+clock before it asked for the change."""
 
 # The reasons for which a key is not written.
 CHANGED: Final = "changed since"
@@ -32,6 +36,8 @@ BACK: Final = "already as before"
 HELD: Final = "part of a lock or a lease"
 EXPIRED: Final = "expired by now"
 MANAGED: Final = "part of a queue, counter, job or replicated object"
+COMPLETED: Final = "a worker has completed a queue's item with it"
+UNSURE: Final = "perhaps the result of a queue's item, which only a user who may read ddb/queue/ can tell"
 
 TTL_OVER_S: Final = 0.001  # the history gives this `ttl` for a key whose time is over
 _OWNER: Final = re.compile(f"{ROOT}(queue|counter|once|object)/[^/]+/")
@@ -63,15 +69,34 @@ class Reversal:
         return put
 
     def check_time(self) -> None:
-        """Leave the key out if its old value has expired by now."""
-        if self.ends_at is not None and self.ends_at - time.monotonic() <= TTL_OVER_S and self.reason != BACK:
-            self.reason = EXPIRED
+        """If the old value has expired by now, delete the value that the revisions have left in its place."""
+        if self.ends_at is not None and self.ends_at - time.monotonic() <= TTL_OVER_S:
+            self.old = None
+            if self.reason == CHANGED or not (self.reason or self.rev):
+                self.reason = EXPIRED
 
 
-def plan(changes: Iterable[Change], revisions: Sequence[range]) -> list[Reversal]:
+def completions(changes: Iterable[Change]) -> dict[int, str]:
+    """Find the revisions in which a consumer has removed an item from a queue, and give each the reason COMPLETED.
+
+    `take` deletes the item and then its claim, and `get` deletes just the item, in a session. `ddb del` uses no
+    session, and deletes a prefix in the order of the keys, so claims first.
+    """
+    found = {}
+    of_queues = (change for change in changes if change["key"].startswith(QUEUES))
+    for rev, (first, *rest) in itertools.groupby(of_queues, lambda change: change["rev"]):
+        claim = claim_of(first["key"]) if first["event"] == "delete" else None
+        if claim and (rest[0]["key"] == claim if rest else "client" in first):
+            found[rev] = COMPLETED
+    return found
+
+
+def plan(changes: Iterable[Change], revisions: Sequence[range], staying: Mapping[int, str]) -> list[Reversal]:
     """Return a Reversal for each key that the `revisions` have changed, sorted by key. `changes` is the history from
-    the first of them until now. Raises DdbError if it lacks a value that a change has replaced."""
+    the first of them until now. `staying` has the revisions that must not be undone, each with the reason. Raises
+    DdbError if the history lacks a value that a change has replaced."""
     found: dict[str, Reversal] = {}
+    kept: dict[str, str] = {}  # the keys that a staying revision has changed, each with the reason
     back: set[str] = set()
     held: set[str] = set()
     written: set[str] = set()  # the keys that the revisions have put, and not only deleted
@@ -79,7 +104,12 @@ def plan(changes: Iterable[Change], revisions: Sequence[range]) -> list[Reversal
         key = change["key"]
         is_put = change["event"] == "put"
         is_chosen = any(change["rev"] in some for some in revisions)
-        if is_chosen and key not in found:
+        if is_chosen and change["rev"] in staying and not is_held(key):
+            # This has replaced any earlier mistake. A later mistake is undone back to here.
+            kept[key] = staying[change["rev"]]
+            found.pop(key, None)
+            held.discard(key)
+        elif is_chosen and key not in found:
             found[key] = _reversal_of(change)
         if (one := found.get(key)) is None:
             continue
@@ -91,10 +121,10 @@ def plan(changes: Iterable[Change], revisions: Sequence[range]) -> list[Reversal
                 held.add(key)
         elif change.get("reason") != "expired":
             one.reason, one.changed_at = CHANGED, change["rev"]
-        # A chosen put of the same value is still undone, because it may have attached the key to a lease.
+        # A chosen put of the same value is still undone, because it may have given the key more time.
         is_back = not is_chosen and _is_same(one.old, change) if is_put else one.old is None
         back.add(key) if is_back else back.discard(key)
-    reversals = [found[key] for key in sorted(found)]
+    reversals = list(found.values())
     for one in reversals:
         one.check_time()
         one.reason = BACK if one.key in back else HELD if one.key in held else one.reason
@@ -106,7 +136,8 @@ def plan(changes: Iterable[Change], revisions: Sequence[range]) -> list[Reversal
             for one in its:
                 one.reason = BACK if one.reason == BACK else MANAGED
     refuse_together(reversals)
-    return reversals
+    reversals += [Reversal(key, None, reason=reason) for key, reason in kept.items() if key not in found]
+    return sorted(reversals, key=lambda one: one.key)
 
 
 def refuse_together(reversals: Iterable[Reversal]) -> None:
@@ -138,7 +169,7 @@ def _reversal_of(change: Change) -> Reversal:
     if old is None:
         return Reversal(key, None)
     old = {**old, "value": value_to_copy({**old, "event": "put", "key": key})}
-    return Reversal(key, old, ends_at=time.monotonic() + old["ttl"] if "ttl" in old else None)
+    return Reversal(key, old, ends_at=change["asked_at"] + old["ttl"] if "ttl" in old else None)
 
 
 def _is_lock(key: str, state: dict[str, Any]) -> bool:

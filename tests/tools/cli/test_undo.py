@@ -406,3 +406,100 @@ def test_a_user_with_rights_on_one_prefix_can_undo_there(tmp_path: Path, run: Ru
         words = hinted(run_as_person("del", "--prefix", "app/", *own)[2])
         assert processes.run("ddb.tools.cli.main", *words, "--yes").returncode == 0
         assert rows(cluster.client()) == {"app/a": 1, "app/b": 2, "other": 3}
+
+
+@pytest.mark.parametrize("prefix", ["", "app/"])
+@pytest.mark.parametrize("has_put", [False, True])
+def test_completed_items_stay_completed_with_their_results(
+    client: Client, run: Run, prefix: str, has_put: bool
+) -> None:
+    queue = client.queue("jobs")
+    queue.put_all(range(4))
+    put_all(client, {"app/setting": "good", "app/input": 1})
+
+    def work() -> None:
+        put_all(client, {"app/setting": "bad", "app/result/0": "bad"})
+        for _ in range(2):
+            with queue.take() as task:
+                task.put(f"app/result/{task.value}", "done")
+                task.delete("app/input")
+        queue.get()
+        if has_put:
+            queue.put(4)
+        put_all(client, {"app/other": "bad", "app/result/1": "bad"})
+
+    code, _, err = run("undo", span(client, work), "--yes", f"--prefix={prefix}")
+    assert code == 0 and "(a worker has completed a queue's item with it): 'app/input', 'app/result/0'" in err
+    assert rows(client, "app/") == {"app/setting": "good", "app/result/0": "done", "app/result/1": "done"}
+    assert list(rows(client, f"{queue.prefix}item/").values()) == [3] + [4] * has_put
+
+
+def test_of_a_deleted_queue_only_the_items_come_back_that_nobody_has_completed(client: Client, run: Run) -> None:
+    queue = client.queue("jobs")
+    queue.put_all(range(3))
+
+    def work() -> None:
+        with queue.take():
+            assert run("del", max(rows(client, f"{queue.prefix}item/")))[0] == 0
+        with pytest.raises(ddb.LockLost), queue.take():
+            client.delete_prefix(queue.prefix)
+
+    assert run("undo", span(client, work), "--yes")[0] == 0
+    assert list(rows(client, f"{queue.prefix}item/").values()) == [1, 2]
+
+
+def test_a_key_stays_while_a_lease_holds_it(client: Client, run: Run) -> None:
+    lease = client.lease(600)
+    client.put("free", None)
+    keys = ("free", "new", "updated")
+    revisions = span(client, lambda: [client.put("bad", 1), *(client.put(key, "mine", lease=lease) for key in keys)])
+    client.put("updated", "mine", lease=lease)
+    said = "ddb: Left out 3 keys (part of a lock or a lease): 'free', 'new', 'updated'.\n"
+    assert run("undo", revisions, "--yes")[::2] == (0, said)
+    assert rows(client) == dict.fromkeys(keys, "mine") and lease.keys() == list(keys)
+
+
+def test_a_mistaken_value_goes_if_the_time_of_the_old_one_is_over(client: Client, run: Run) -> None:
+    client.batch([{"op": "put", "key": key, "value": 1, "ttl": 1} for key in ("code", "timer")])
+    revisions = span(client, lambda: client.put("code", "for ever"))
+    wait(lambda: client.get("timer") is None)
+    assert run("undo", revisions, "--yes")[0] == 0
+    assert rows(client) == {}
+
+
+def test_a_write_that_was_held_up_gives_no_key_more_time(
+    client: Client, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.put("hour", 1, ttl_s=3600)
+    client.put("minutes", 1, ttl_s=600)
+    revisions = span(client, lambda: client.delete_prefix(""))
+    send = undo._send
+
+    def slowly(*arguments: Any) -> int | None:
+        rev = send(*arguments)
+        for module in ("undo", "undo_plan"):
+            monkeypatch.setattr(f"ddb.tools.cli.{module}.time", mock.Mock(monotonic=lambda: time.monotonic() + 1000))
+        return rev
+
+    monkeypatch.setattr(undo, "_send", slowly)
+    assert run("undo", revisions, "--yes")[0] == 0
+    assert rows(client) == {"hour": 1} and client.get("hour").ttl_s < 2600
+
+
+def test_a_user_who_sees_neither_queues_nor_leases_of_others_harms_neither(tmp_path: Path, run: Run) -> None:
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        file, db = str(tmp_path / "app.ddb"), cluster.client()
+        admin = ("--server", cluster.addresses, "--credentials", tmp_path / "registry" / "admin.ddb")
+        assert run("user", "add", "app", "--allow", "app/:rw", "--file", file, *admin)[0] == 0
+        db.queue("jobs").put(1)
+
+        def work() -> None:
+            db.call_once({"op": "put", "key": "app/setting", "value": "bad"})
+            db.put("app/online", 1, lease=db.lease(600))
+            with db.queue("jobs").take() as task:
+                task.put("app/result", 1)
+
+        own = ("--server", cluster.addresses, "--credentials", file)
+        code, _, err = run("undo", span(db, work), "--yes", "--prefix", "app/", *own)
+        assert code == 0 and "perhaps the result of a queue's item" in err
+        assert rows(db, "app/") == {"app/online": 1, "app/result": 1}

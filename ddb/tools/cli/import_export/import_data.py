@@ -25,16 +25,18 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.generated.client import Client
-from ddb.client.recipe_keys import ROOT, replaced_log
+from ddb.client.recipe_keys import QUEUES, ROOT, replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.tools.cli.arguments import QUIET, TIMEOUT_S, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
+from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.progress import Progress, Show, insist, weight
 from ddb.util.plural import plural
 
 BATCH_OPS: Final = 1000
+TXN_OPS: Final = 500  # items need a txn, whose reply must fit into a session even at feature level 1
 BATCH_BYTES: Final = 1 << 20
 SAVED_EVERY_S: Final = 0.5
 SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, since the nodes drop it after an hour
@@ -67,7 +69,8 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
     {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, or CSV with
     the columns key and value. Other keys in the database are left alone, but a replicated object is replaced as a
-    whole. A JSON record with "ttl" expires that many seconds after it is imported.
+    whole. A JSON record with "ttl" expires that many seconds after it is imported. The import leaves a queue's
+    items and keys with a lease as it finds them, and names what it has left out.
 
     FILE can also be a backup, from which you choose keys with --prefix or --all. Locks and keys with a lease are left
     out. To look at old values without replacing today's, add --into.
@@ -150,7 +153,12 @@ def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
         Progress(sys.stderr) as progress,
         Importer(client, source, state, args.timeout, progress.show, args.restart) as work,
     ):
-        work.run()
+        try:
+            work.run()
+        finally:
+            progress.clear()
+            for note in work.in_use.notes:
+                complain(note)
     return f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_at:.1f} s."
 
 
@@ -165,6 +173,7 @@ class Importer:
     ) -> None:
         self.written = 0
         self.began_at = time.monotonic()
+        self.in_use = KeysInUse(client)
         self._client = client
         self._source = source
         self._state = state
@@ -225,26 +234,42 @@ class Importer:
             self._state = None
 
     def _write(self, ops: list[dict[str, Any]], first: int, end: Place) -> None:
-        """Send `ops` as one batch, and record the progress. They come from the input between line `first` and `end`."""
-        if ops:
-            # If the input is a slow pipe, the session may have been idle long enough to expire soon.
-            if time.monotonic() - self._session_used_at > SESSION_IDLE_S:
-                self._open_session()
-            self._number += 1
-            self._has_sent = True
-            # Send a single operation without a batch around it, so that even a value of the maximum size fits.
-            request = {"op": "batch", "ops": ops} if len(ops) > 1 else ops[0]
-            try:
-                self._call({**request, "client": self._session, "seq": self._number})
-            except (BadRequest, TooLarge) as error:
-                self._has_sent = self.written > 0  # the cluster has refused the whole batch
-                raise UsageError(f"{self._source.span(first, end.lines)}: {error.message}") from None
-        self.written += len(ops)
+        """Send `ops`, and record the progress. They come from the input between line `first` and `end`."""
+        step = TXN_OPS if any(op["key"].startswith(QUEUES) for op in ops) else BATCH_OPS
+        try:
+            for start in range(0, len(ops), step):
+                self._write_allowed(ops[start : start + step])
+        except (BadRequest, TooLarge) as error:
+            self._has_sent = self.written > 0  # the cluster has refused the whole batch
+            raise UsageError(f"{self._source.span(first, end.lines)}: {error.message}") from None
         self._done = end
         if time.monotonic() - self._saved_at > SAVED_EVERY_S:
             self._save()
         rate = self.written / max(time.monotonic() - self.began_at, 1e-9)
         self._show(f"{plural(end.lines, self._source.unit)}, {end.bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+
+    def _write_allowed(self, ops: list[dict[str, Any]]) -> None:
+        """Write those of `ops` whose keys are not in use."""
+        while True:
+            ops, conditions = self.in_use.sort_out(ops)
+            if not ops or self._send(ops, conditions):
+                break
+        self.in_use.written(conditions)
+        self.written += len(ops)
+
+    def _send(self, ops: list[dict[str, Any]], conditions: list[dict[str, Any]]) -> bool:
+        """Apply `ops` atomically and exactly once, if the `conditions` hold. Returns whether they did."""
+        # If the input is a slow pipe, the session may have been idle long enough to expire soon.
+        if time.monotonic() - self._session_used_at > SESSION_IDLE_S:
+            self._open_session()
+        self._number += 1
+        self._has_sent = True
+        if len(ops) == 1:  # without a batch around it, even a value of the maximum size fits
+            request = {**ops[0], "if": conditions} if conditions else ops[0]
+        else:
+            request = {"op": "txn", "if": conditions, "then": ops} if conditions else {"op": "batch", "ops": ops}
+        reply = self._call({**request, "client": self._session, "seq": self._number})
+        return reply.get("succeeded", reply.get("applied")) is not False
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send a request, with retries. Until the first keys are stored, retry only briefly: if the cluster is down
@@ -277,6 +302,7 @@ class Importer:
             raise UsageError(f"{error.message} To start over, add --restart.") from None
         self._done = place
         if place.lines:
+            self.in_use.is_resumed = True
             complain(f"Resuming after {self._source.unit} {place.lines:,}. To start over, add --restart.")
         return session
 

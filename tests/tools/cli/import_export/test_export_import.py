@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -237,19 +237,11 @@ def test_ctrl_c_keeps_what_is_done(target: Client, tmp_path: Path) -> None:
     assert json.loads(note.read_bytes())["lines"] in (1000, 2000)  # the answer to the last batch may not have come
 
 
-def test_long_lists_come_in_batches_that_a_node_takes() -> None:
-    class Node:
-        def status(self) -> dict[str, Any]:
-            return {}
-
-        def call(self, request: dict[str, Any], **_: Any) -> dict[str, Any]:
-            wire.decode(wire.encode(request))
-            return {"client": 1}
-
+def test_long_lists_come_in_batches_that_a_node_takes(target: Client) -> None:
     lines = io.BytesIO(b"".join(export_data.put(f"k{n}", [n] * 3000) for n in range(100)))
-    with Importer(cast(Any, Node()), Source(lines, "-"), None, 10.0, lambda text: None) as work:
+    with Importer(target, Source(lines, "-"), None, 30.0, lambda text: None) as work:
         work.run()
-    assert work.written == 100
+    assert work.written == target.count() == 100
 
 
 def test_another_file_under_the_same_name_is_noticed(target: Client, tmp_path: Path) -> None:

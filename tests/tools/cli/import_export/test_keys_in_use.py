@@ -1,0 +1,75 @@
+"""An import into a cluster on which programs are at work."""
+
+import json
+
+import pytest
+
+from ddb.tools.cli import main
+from tests.support.lost_replies import Relay
+
+
+@pytest.fixture
+def run(client, capsys, tmp_path, monkeypatch):
+    def run_main(*words):
+        assert main.main(["--server", client.servers[0], *words]) == 0
+        return capsys.readouterr().err
+
+    monkeypatch.chdir(tmp_path)
+    return run_main
+
+
+def drained(queue):
+    return [queue.get(wait_s=0) for _ in range(queue.size())]
+
+
+@pytest.mark.parametrize("save", ["export", "backup"])
+def test_old_items_come_back_beside_newer_ones_and_a_worker_keeps_its_own(client, run, save):
+    queue = client.queue('"q"/🌊')
+    queue.put_all(["done", [b"running", {"$b64": 1}]])
+    run(save, "saved")
+    queue.put_all(["a", "b"])
+    queue.get()
+    with queue.take():
+        assert "Left out" not in run("import", "saved", "--all")
+    assert client.get(f"{queue.prefix}tickets").value == 4
+    queue.put("c")
+    assert drained(queue) == ["done", "a", "b", "c"]
+
+
+def test_an_old_item_replaces_no_new_one_that_gets_its_number_at_the_last_moment(alone, client, run):
+    queue = client.queue("q")
+    queue.put_all(["old 1", "old 2"])
+    run("export", "saved")
+    client.delete_prefix(queue.prefix)
+
+    def answer(request):
+        if request["op"] == "txn" and not queue.size():
+            queue.put("new")
+        return relay.passed_on(request)
+
+    with Relay(alone.nodes[0]) as relay:
+        relay.answer = answer
+        assert "Left out 1 key whose place in a queue" in run("import", "saved", "--server", relay.address)
+    assert drained(queue) == ["new", "old 2"]
+
+
+@pytest.mark.parametrize("batch_ops", [1, 1000])
+def test_a_deletion_in_the_input_removes_only_items_of_the_input(client, run, tmp_path, monkeypatch, batch_ops):
+    monkeypatch.setattr("ddb.tools.cli.import_export.import_data.BATCH_OPS", batch_ops)
+    queue = client.queue("q")
+    queue.put("new")
+    first, second = (f"{queue.prefix}item/64{number:014x}" for number in (1, 2))
+    records = [{"key": second, "value": "old"}, {"key": first, "deleted": True}, {"key": second, "deleted": True}]
+    (tmp_path / "saved").write_text("".join(json.dumps(record) + "\n" for record in records))
+    run("import", "saved")
+    assert drained(queue) == ["new"]
+
+
+def test_a_key_keeps_its_lease(client, run):
+    with client.lease(600) as lease:
+        client.put("online", 1, lease=lease)
+        client.put("plain", 1)
+        run("export", "saved")
+        client.put("plain", 2)
+        assert "Left out 1 key that a lease holds now: 'online'." in run("import", "saved")
+    assert {item.key: item.value for item in client.scan()} == {"plain": 1}
