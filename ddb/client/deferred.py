@@ -12,8 +12,8 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.requests import explain
 from ddb.client.values import from_wire, to_wire
-from ddb.errors import BadRequest
-from ddb.state.commands import ENTRY_BYTES_MAX, READS, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
+from ddb.errors import BadRequest, TooLarge
+from ddb.state.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, READS, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
 
 PLAIN_LENGTH_MAX: Final = ENTRY_BYTES_MAX // 8  # such a string fits even if each character needs an escape of 6 bytes
 PLAIN_NUMBER_MAX: Final = 1e300
@@ -46,6 +46,27 @@ def checked_write(write: dict[str, Any]) -> dict[str, Any]:
     value = to_wire(write["value"])
     check({**write, "value": value}, in_txn=True)
     return {**write, "value": from_wire(value)}
+
+
+class Writes:
+    """Collects puts and deletes for a later `txn`, which has `others` operations besides."""
+
+    def __init__(self, others: int) -> None:
+        self.operations: list[dict[str, Any]] = []
+        self._operations_max = OPERATIONS_MAX - others
+        self._bytes = 0
+
+    def add(self, write: dict[str, Any]) -> None:
+        """Check `write`, and keep a copy. Raises TooLarge if the transaction has no room for it."""
+        write = checked_write(write)
+        size = self._bytes + len(wire.encode(to_wire(list(write.values()))))
+        if len(self.operations) == self._operations_max or size > ENTRY_BYTES_MAX:
+            raise TooLarge(
+                f"This write does not fit: the transaction takes {self._operations_max} writes, and "
+                f"{ENTRY_BYTES_MAX} bytes in all."
+            )
+        self.operations.append(write)
+        self._bytes = size
 
 
 def checked_value(value: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from datetime import date
 from typing import Any
 
 import pytest
@@ -296,3 +297,22 @@ async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_clai
     assert young not in sim.leases and await lease_of_next() != young
     await db.close()
     assert not sim.leases
+
+
+def test_a_write_that_would_fail_the_completion_is_refused_at_its_call(client: Client) -> None:
+    queue = client.queue("q")
+    queue.put("letter")
+    with queue.take(ttl_s=600) as task:
+        for key, value in (("when", date.today()), ("nan", [float("nan")]), ("", 1), (7, 1), ("half", "\ud800")):
+            with pytest.raises(errors.BadRequest):
+                task.put(key, value)
+        task.put("done/list", result := [b"\xff"])
+        result.append(date.today())
+        task.put("done/large", "x" * 9_000_000)
+        with pytest.raises(errors.TooLarge):
+            task.put("done/larger", "x" * 9_000_000)
+        for number in range(9996):
+            task.delete(str(number))
+        with pytest.raises(errors.TooLarge):
+            task.delete("done/list")
+    assert (queue.size(), client.count("done/"), client["done/list"]) == (0, 2, [b"\xff"])

@@ -15,9 +15,9 @@ import pytest
 
 import ddb
 from ddb.client.client import Client
-from ddb.tools.cli import main
 from tests.support import releases
 from tests.support.harness import Cluster, wait
+from tests.support.processes import ddb as run_ddb
 
 NAME = '"it\'s" C:\\temp\\new 100%/\U0001f600'
 HANG_S = 60
@@ -189,5 +189,5 @@ def test_many_items_go_into_a_cluster_whose_sessions_keep_only_short_replies(tmp
         assert queue.put_all([b"\xff"] * 2000) == 2000
         file = str(tmp_path / "saved")
         for words in (["export", file], ["del", "--all"], ["import", file]):
-            assert main.main(["--server", cluster.addresses, *words]) == 0
+            assert run_ddb(cluster.addresses, *words).returncode == 0
         assert (queue.size(), queue.get()) == (2000, b"\xff")

@@ -30,7 +30,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
-from ddb.client import requests, results
+from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease, end_all
 from ddb.client.aio.watch import DirectWatch, Watch
@@ -413,6 +413,7 @@ class Semaphore(Holdable):
         super().__init__(db, name)
         self.limit = at_least_one(limit, "limit", "how many may hold it at a time")
         self.ttl_s = ttl_s
+        deferred.checked_value(value)
         self.value = value
         self._wait_s = wait_s
         self._on_lost = on_lost

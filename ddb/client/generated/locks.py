@@ -33,7 +33,7 @@ from collections.abc import Iterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
-from ddb.client import requests, results
+from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease, end_all
 from ddb.client.generated.watch import DirectWatch, Watch
@@ -416,6 +416,7 @@ class Semaphore(Holdable):
         super().__init__(db, name)
         self.limit = at_least_one(limit, "limit", "how many may hold it at a time")
         self.ttl_s = ttl_s
+        deferred.checked_value(value)
         self.value = value
         self._wait_s = wait_s
         self._on_lost = on_lost

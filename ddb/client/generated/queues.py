@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
-from ddb.client import requests, results
+from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.locks import Recipe, putting
@@ -43,6 +43,7 @@ T = TypeVar("T")
 PAGE: Final = 16
 # A producer guesses the numbers for at most this many items. The reply to a transaction grows with each of its puts.
 GUESSED_MAX: Final = 16
+FINISH_WRITES: Final = 2  # the transaction that completes an item deletes it and its claim
 PRIORITY: Final = 100  # the default priority of an item
 
 
@@ -351,7 +352,7 @@ class Task:
         self._wait_s = wait_s
         self._ttl_s = ttl_s
         self._claimed: _Claim | None = None
-        self._writes: list[Mapping[str, Any]] = []
+        self._writes = deferred.Writes(FINISH_WRITES)
         self._has_missed = False  # whether an attempt to claim an item has failed
 
     @property
@@ -382,12 +383,13 @@ class Task:
         return {"key": self._queue._claim(item), "value": lease.id}
 
     def put(self, key: str, value: Any, *, lease: int | HasId | None = None) -> None:
-        """Set `key` at the end of the block, in the transaction that removes the item."""
-        self._writes.append({"op": "put", "key": key, "value": value, **requests.leased(lease)})
+        """Set `key` at the end of the block, in the transaction that removes the item. Raises BadRequest or TooLarge
+        at once if `value` can't be stored."""
+        self._writes.add({"op": "put", "key": key, "value": value, **requests.leased(lease)})
 
     def delete(self, key: str) -> None:
         """Delete `key` at the end of the block, in the transaction that removes the item."""
-        self._writes.append({"op": "delete", "key": key})
+        self._writes.add({"op": "delete", "key": key})
 
     def __enter__(self) -> Task:
         deadline = Deadline(self._wait_s)
@@ -452,13 +454,13 @@ class Task:
             if kind is None:
                 if lease._owner.is_inherited:
                     raise LockLost("This item was taken by the process from which this one was forked.")
-                self._queue.finish(item, lease.id, self._writes)
+                self._queue.finish(item, lease.id, self._writes.operations)
                 is_finished = True
         finally:
             lease._stop_renewing()
             # Only a lease with a claim blocks an item. Its revocation must go on even if this thread is interrupted.
             ending = None if is_finished else lease._give_back()
-            self._writes = []
+            self._writes = deferred.Writes(FINISH_WRITES)
             self._claimed = None
             if ending is not None:
                 ending.wait()
