@@ -17,8 +17,8 @@ from ddb.state.history import LOOKED_AT_MAX
 from tests.support.alone import memory_bytes
 from tests.support.harness import NodeServer, RegistryServer, wait
 from tests.support.proving import size
-from tests.support.talk import Talk, frame, line
-from tests.support.talk import http as request_http
+from tests.support.raw_connection import Talk, frame, line
+from tests.support.raw_connection import http as request_http
 
 
 @pytest.fixture(scope="module")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support.healthy import Healthy, Writes
+from tests.support.partitions import SHAPES
 from tests.support.proving import few
-from tests.support.shapes import SHAPES
 
 
 def test_a_leader_cut_off_from_the_rest_answers_neither_a_write_nor_a_linearizable_read() -> None:

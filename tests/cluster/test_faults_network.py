@@ -1,6 +1,6 @@
 """Real processes on a network that is really cut: a network namespace of the tests' own, and a firewall in it.
 
-While clients write, read and race each other, the network is broken in every shape of tests/support/shapes.py and in
+While clients write, read and race each other, the network is broken in every shape of tests/support/partitions.py and in
 every way of tests/support/netns.py. Where a majority is left that can talk, writes go on; afterwards everybody agrees,
 nothing acknowledged is lost, and the clients' histories are linearizable.
 
@@ -23,8 +23,8 @@ import pytest
 from tests.support.faulting import LONG, judged
 from tests.support.harness import Cluster
 from tests.support.netns import Break, Firewall, Namespace, Unavailable
+from tests.support.partitions import SHAPES, Shape
 from tests.support.proving import few
-from tests.support.shapes import SHAPES, Shape
 
 HELD_S = 1.0  # longer than an election takes: a member that hears nobody has stood for leader
 HOSTS = [f"127.0.7.{n}" for n in range(1, 6)]

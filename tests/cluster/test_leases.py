@@ -16,7 +16,7 @@ from ddb.config import CheckpointPolicy
 from tests.support.alone import node_alone
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.healthy import Healthy
-from tests.support.talk import Talk, frame
+from tests.support.raw_connection import Talk, frame
 
 TTL_S = 1.5
 

@@ -19,8 +19,8 @@ from ddb.config import Bounds
 from tests.support.alone import memory_bytes, memory_peak_bytes
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.processes import ddb, environment
+from tests.support.raw_connection import Talk, frame, http
 from tests.support.replica_cluster import ReplicaCluster
-from tests.support.talk import Talk, frame, http
 from tests.support.uncollected_node import garbage
 
 MIB = 1 << 20

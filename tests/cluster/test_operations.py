@@ -30,8 +30,8 @@ from ddb.tools.cli import main
 from tests.support.harness import Cluster, NodeServer, Server
 from tests.support.operations import Given, Place, Reply, Row, table
 from tests.support.proving import few, size
+from tests.support.raw_connection import Talk, line, words
 from tests.support.small_disks import Disk
-from tests.support.talk import Talk, line, words
 
 READS = ("get", "scan", "count", "history")
 _prefixes = count(1)

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.contract import Ask, ask, failed, node, ok, p
 from tests.support.harness import NodeServer
-from tests.support.talk import Talk, frame
+from tests.support.raw_connection import Talk, frame
 
 __all__ = ["ask", "node", "p"]  # the fixtures
 

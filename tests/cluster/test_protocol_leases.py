@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.contract import Ask, ask, failed, node, ok, p
 from tests.support.harness import NodeServer
-from tests.support.talk import Talk, frame, http
+from tests.support.raw_connection import Talk, frame, http
 
 __all__ = ["ask", "node", "p"]  # the fixtures
 

@@ -22,7 +22,7 @@ from tests.support import processes
 from tests.support.harness import Cluster, Server
 from tests.support.operations import Given, table
 from tests.support.proving import few
-from tests.support.talk import Talk, http, line, words
+from tests.support.raw_connection import Talk, http, line, words
 
 FOR_ALL = {"auth", "help", "ready", "peer"}
 FOR_USERS = {

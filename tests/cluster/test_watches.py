@@ -18,9 +18,9 @@ import pytest
 
 from tests.support.alone import memory_bytes, node_alone, proc, wait_leading
 from tests.support.harness import Cluster, NodeServer, ask, wait
-from tests.support.onlooker import Onlooker
 from tests.support.proving import State, size
-from tests.support.talk import Talk, frame, http, line
+from tests.support.raw_connection import Talk, frame, http, line
+from tests.support.resuming_watcher import ResumingWatcher
 
 Clusters = Callable[..., Cluster]
 EAGER = {"ddb.service.watchers.PROGRESS_S": 0.1, "ddb.service.watchers.ROUND_TICKS": 2}  # nodes that soon tell progress
@@ -256,7 +256,7 @@ def test_watchers_that_never_read_cost_little_and_others_are_served(tmp_path: Pa
             one.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
             assert one.ask(op="watch", prefix="")["watch"]
         value = "v" * 100_000
-        with Onlooker([node], prefix="") as quick, Talk(node.address) as writer:
+        with ResumingWatcher([node], prefix="") as quick, Talk(node.address) as writer:
             writer.ask(op="put", key="warm", value=value)
             before = memory_bytes(node)
             most = before
@@ -299,7 +299,7 @@ def open_sockets(node: NodeServer) -> int:
 
 def test_what_the_node_was_told_before_its_restart_is_told_after_it(tmp_path: Path) -> None:
     with node_alone(tmp_path, "--retain", "500", "--checkpoint-every", "40", tuned=EAGER) as node:
-        with Onlooker([node], prefix="") as onlooker, Onlooker([node], key="k3") as one_key:
+        with ResumingWatcher([node], prefix="") as watcher, ResumingWatcher([node], key="k3") as one_key:
             for round_ in range(2):
                 with Talk(node.address) as writer:
                     for i in range(100):
@@ -308,11 +308,11 @@ def test_what_the_node_was_told_before_its_restart_is_told_after_it(tmp_path: Pa
                 node.start()
                 wait_leading(node)
             last = ask(node.address, op="put", key="end", value=1)["rev"]
-            onlooker.wait_for(last)
+            watcher.wait_for(last)
             one_key.wait_for(last)
-        assert [one["value"] for one in onlooker.events[:-1]] == [[r, i] for r in range(2) for i in range(100)]
+        assert [one["value"] for one in watcher.events[:-1]] == [[r, i] for r in range(2) for i in range(100)]
         assert [one["value"] for one in one_key.events] == [[r, i] for r in range(2) for i in range(100) if i % 7 == 3]
-        assert not onlooker.errors and onlooker.resumed >= 1
+        assert not watcher.errors and watcher.resumed >= 1
 
 
 def test_what_is_not_retained_is_compacted_also_after_a_restart(tmp_path: Path) -> None:
@@ -390,18 +390,18 @@ class Writers:
         time.sleep(size(0.01, 0.001))
 
 
-def agree(onlookers: list[Onlooker], truth: list[dict[str, Any]]) -> None:
+def agree(watchers: list[ResumingWatcher], truth: list[dict[str, Any]]) -> None:
     """Each of them was told exactly what happened, of what it wanted."""
-    for onlooker in onlookers:
-        assert not onlooker.errors, onlooker.errors[:5]
-        since = onlooker._since or 1
-        ((how, name),) = onlooker.what.items()
+    for watcher in watchers:
+        assert not watcher.errors, watcher.errors[:5]
+        since = watcher._since or 1
+        ((how, name),) = watcher.what.items()
         wanted = [
             {k: change[k] for k in ("event", "key", "value", "rev", "version") if k in change}
             for change in truth
             if change["rev"] >= since and (change["key"] == name if how == "key" else change["key"].startswith(name))
         ]
-        assert onlooker.events == wanted
+        assert watcher.events == wanted
 
 
 def whole_history(node: NodeServer, **what: str) -> list[dict[str, Any]]:
@@ -427,13 +427,13 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
     rounds = size(4, 24)
     three = cluster(3, retain=size(100_000, 5_000_000), retain_bytes=4 << 30, checkpoint_every=300, tuned=EAGER)
     n1, n2, n3 = three.nodes
-    onlookers = [
-        Onlooker([n1, n2, n3], prefix="", since=1),
-        Onlooker([n2], prefix="k1"),
-        Onlooker([n3, n1], key="k2", since=1),
-        Onlooker([n3], prefix="k3/"),
+    watchers = [
+        ResumingWatcher([n1, n2, n3], prefix="", since=1),
+        ResumingWatcher([n2], prefix="k1"),
+        ResumingWatcher([n3, n1], key="k2", since=1),
+        ResumingWatcher([n3], prefix="k3/"),
     ]
-    with onlookers[0], onlookers[1], onlookers[2], onlookers[3], Writers(three.nodes) as writers:
+    with watchers[0], watchers[1], watchers[2], watchers[3], Writers(three.nodes) as writers:
         for number in range(rounds):
             leader = three.wait_ready()
             victim = leader if number % 2 == 0 else three.followers()[number // 4 % 2]
@@ -448,19 +448,19 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
         wait(lambda: len(writers.acknowledged) > 100, what="there are enough writes")
         writers.__exit__()
         last = ask(three.leader().address, op="put", key="end", value=1)["rev"]
-        for onlooker in onlookers:
-            onlooker.wait_for(last)
+        for watcher in watchers:
+            watcher.wait_for(last)
     truth = whole_history(three.leader())
-    agree(onlookers, truth)
+    agree(watchers, truth)
     told = {(change["rev"], change["key"], change["value"]) for change in truth if change["event"] == "put"}
     assert told.issuperset(writers.acknowledged) and len(writers.acknowledged) > 100
-    assert sum(onlooker.resumed for onlooker in onlookers) > 0
+    assert sum(watcher.resumed for watcher in watchers) > 0
     record_property("kills of the leader", rounds // 2)
     record_property("restarts of followers", rounds // 2)
     record_property("writes acknowledged", len(writers.acknowledged))
     record_property("changes", len(truth))
-    record_property("events told to the four watchers", [len(onlooker.events) for onlooker in onlookers])
-    record_property("resumed", [onlooker.resumed for onlooker in onlookers])
+    record_property("events told to the four watchers", [len(watcher.events) for watcher in watchers])
+    record_property("resumed", [watcher.resumed for watcher in watchers])
 
 
 @pytest.mark.slow
@@ -468,11 +468,11 @@ def test_a_watcher_goes_on_behind_a_snapshot_that_its_node_was_sent(cluster: Clu
     three = cluster(3, retain=3000, checkpoint_every=20, replace_after=1)
     leader = three.leader()
     follower = three.followers()[0]
-    with Onlooker([follower], prefix="", since=1) as onlooker:
+    with ResumingWatcher([follower], prefix="", since=1) as watcher:
         with Talk(leader.address) as writer:
             for i in range(60):
                 writer.ask(op="put", key=f"k{i % 3}", value=i)
-            onlooker.wait_for(writer.ask(op="put", key="a", value=1)["rev"])
+            watcher.wait_for(writer.ask(op="put", key="a", value=1)["rev"])
             follower.wipe()  # it is a new member to the others, but for its name
             for i in range(60, 120):
                 writer.ask(op="put", key=f"k{i % 3}", value=i)
@@ -480,10 +480,10 @@ def test_a_watcher_goes_on_behind_a_snapshot_that_its_node_was_sent(cluster: Clu
         follower.start()
         three.wait_ready(30, voters=3)
         last = ask(leader.address, op="put", key="end", value=1)["rev"]
-        onlooker.wait_for(last)
-    agree([onlooker], whole_history(leader))
+        watcher.wait_for(last)
+    agree([watcher], whole_history(leader))
     assert whole_history(follower) == whole_history(leader)
-    assert onlooker.resumed >= 1
+    assert watcher.resumed >= 1
 
 
 def test_a_node_that_leaves_says_so_to_its_watchers_and_is_not_held_up(cluster: Clusters) -> None:

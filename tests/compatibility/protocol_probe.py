@@ -9,7 +9,7 @@ from typing import Any
 from ddb.security.credentials import hash_token
 from tests.compatibility.command_probe import fields
 from tests.support.harness import hold_port, wait
-from tests.support.talk import Response, Talk, http
+from tests.support.raw_connection import Response, Talk, http
 
 Request = dict[str, Any]
 

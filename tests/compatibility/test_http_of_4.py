@@ -8,7 +8,7 @@ import pytest
 
 from ddb.security.credentials import Credentials, hash_token
 from tests.support.harness import Cluster
-from tests.support.talk import Response, Talk, http
+from tests.support.raw_connection import Response, Talk, http
 
 
 @pytest.fixture

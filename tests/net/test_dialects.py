@@ -11,8 +11,8 @@ import pytest
 from ddb import wire
 from ddb.net.http import HttpParser, Request
 from ddb.net.limits import Limits
+from tests.support.raw_connection import Talk, frame, http
 from tests.support.serving import Echo, running
-from tests.support.talk import Talk, frame, http
 
 Served = tuple[Talk, list[dict[str, Any]]]
 

@@ -12,7 +12,7 @@ from ddb.tools.admin.doctor import samples
 from ddb.tools.verify import hostile_values
 from tests.support.harness import Cluster, Server, wait
 from tests.support.processes import REPOSITORY
-from tests.support.talk import Talk, frame, http, line
+from tests.support.raw_connection import Talk, frame, http, line
 
 NUMBER = r"(?:\+Inf|-?\d+(?:\.\d+)?(?:e-?\d+)?)"
 SAMPLE = re.compile(rf'(\w+?)(?:_bucket|_sum|_count)?(?:\{{\w+="[^"\\]*"(?:,\w+="[^"\\]*")*\}})? {NUMBER}')

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.harness import Server
-from tests.support.talk import Response
+from tests.support.raw_connection import Response
 
 
 class Reply(Response):

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.alone import node_alone
 from tests.support.harness import NodeServer
-from tests.support.talk import Talk
+from tests.support.raw_connection import Talk
 
 Ask = Callable[..., dict[str, Any]]
 _prefixes = count(1)

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.harness import Cluster, NodeServer
 from tests.support.load import LONG, Load, Register
-from tests.support.witness import Witnesses
+from tests.support.recording_clients import RecordingClients
 
 SEED = int(os.environ.get("DDB_TEST_FAULTS_SEED", "1"))
 HERE = Path(__file__).resolve().parent
@@ -93,15 +93,15 @@ def judged(some: Cluster, directory: Path, seed: int = SEED) -> Iterator[Load]:
     node has logged a traceback. The evidence of a history that isn't goes into `directory`.
     """
     prefix = f"load{time.monotonic_ns()}"
-    witnesses = Witnesses(some.nodes, seed)
+    recorders = RecordingClients(some.nodes, seed)
     try:
-        with Load(some, writers=4, prefix=prefix) as load, Register(some), witnesses:
+        with Load(some, writers=4, prefix=prefix) as load, Register(some), recorders:
             yield load
             load.wait_for(20, since_s=time.monotonic())
             some.wait_ready()
         some.wait_equal()
         load.check(some.nodes)
-        witnesses.check(directory / "history.jsonl")
+        recorders.check(directory / "history.jsonl")
         assert len({status["digest"] for status in some.statuses().values()}) == 1
         assert some.running == some.nodes
         for node in some.nodes:

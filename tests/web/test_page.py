@@ -12,8 +12,8 @@ import pytest
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import Cluster, wait
 from tests.support.processes import REPOSITORY
+from tests.support.raw_connection import Talk
 from tests.support.releases import install
-from tests.support.talk import Talk
 from tests.web.picture import logs
 
 pytestmark = needs_chromium

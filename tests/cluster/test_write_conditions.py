@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb
-from tests.support.talk import Talk, frame, http, line
+from tests.support.raw_connection import Talk, frame, http, line
 
 KEY = 'meant "\\🦉'
 PUT = {"op": "put", "key": KEY, "value": "overwritten"}

@@ -19,7 +19,7 @@ from tests.support.harness import NodeServer, wait
 SILENCE_MAX_S = 8.0  # there is progress every 5 s
 
 
-class Onlooker:
+class ResumingWatcher:
     """A thread that watches `what` (`key` or `prefix`) through `nodes`: the first, and the next one where that fails.
 
     `events` are the changes in the order in which they came; `resumed` is how often it had to begin again.
@@ -37,7 +37,7 @@ class Onlooker:
         self._seen_of_last = 0
         self._stopped = False
         self._connection: socket.socket | None = None
-        self._thread = threading.Thread(target=self._run, name="onlooker")
+        self._thread = threading.Thread(target=self._run, name="watcher")
 
     def __enter__(self) -> Self:
         self._thread.start()

@@ -17,7 +17,7 @@ from tests.support.browser import Browser, needs_chromium, served
 from tests.support.harness import Cluster, wait
 from tests.support.manual import blocks, matches
 from tests.support.processes import REPOSITORY
-from tests.support.talk import Talk, http, line
+from tests.support.raw_connection import Talk, http, line
 
 
 @pytest.fixture

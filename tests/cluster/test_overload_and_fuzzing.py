@@ -38,7 +38,7 @@ from tests.support.alone import (
 )
 from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, ask, wait
 from tests.support.proving import LONG, few, size
-from tests.support.talk import Talk, frame, http, line
+from tests.support.raw_connection import Talk, frame, http, line
 
 KEPT = {f"kept/{n}": {"n": n, "text": "é🐬" * n} for n in range(50)}
 MIB = 1 << 20

@@ -6,7 +6,7 @@ Laws:
   Nothing is tried again under the same name.
 * What got no reply stays unknown; what was never sent is no operation.
 
-The witnesses speak frames by themselves, like the harness. Where tests/support/load.py proves that nothing acknowledged
+The recorders speak frames by themselves, like the harness. Where tests/support/load.py proves that nothing acknowledged
 is lost, they prove that what everybody was told makes one story.
 """
 
@@ -33,7 +33,7 @@ AGE_S = 2.0  # then the keys are others: a key's history stays short, however ma
 Request = dict[str, Any]
 
 
-class Witnesses:
+class RecordingClients:
     """`count` clients of `nodes`, whose requests are drawn from `seed`. A context manager; `check` comes after it."""
 
     def __init__(self, nodes: list[NodeServer], seed: int, count: int = 5, keys: int = 2) -> None:
@@ -46,7 +46,7 @@ class Witnesses:
         lots = [random.Random(f"{seed}/{number}") for number in range(count)]
         self._threads = [threading.Thread(target=self._run, args=(n, lot), daemon=True) for n, lot in enumerate(lots)]
 
-    def __enter__(self) -> Witnesses:
+    def __enter__(self) -> RecordingClients:
         for thread in self._threads:
             thread.start()
         return self
