@@ -64,7 +64,7 @@ def test_a_repeated_change_is_confirmed_only_once_it_is_committed() -> None:
     followers, change = sim.followers, sim.node(sim.leader).service._administration._change
     for name in followers:
         sim.cluster.hosts[name].pause()
-    config, responder = replace(sim.config, secured=True), Mock(deadline=1e6)
+    config, responder = replace(sim.config, secured=True), Mock(reply_by=1e6)
     sim.cluster.hosts[sim.leader].busy = 0.0  # so that the first change is not put off
     sim.cluster.hosts[sim.leader].happens(change, (config, responder))
     with pytest.raises(Overloaded, match="under way; try again"):
@@ -431,7 +431,7 @@ def test_a_leader_that_knows_of_its_removal_ends_though_nobody_can_tell_it() -> 
     name, node, raft = sim.leader, sim.node(sim.leader), sim.raft(sim.leader)
     sim.wait(lambda: raft.config_index <= raft.commit)
     node.engine.replica.writes.change(
-        raft.config.without(node.identity.id), Mock(done=False, deadline=float("inf")), node.loop.now()
+        raft.config.without(node.identity.id), Mock(done=False, reply_by=float("inf")), node.loop.now()
     )
     sim.wait(lambda: raft.config_index <= raft.commit)
     sim.cut_off(name)

@@ -398,7 +398,7 @@ class LeaseExpiry:
     def _give_up_renewals(self, until: float) -> None:
         """Fail the waiting keepalives that time out at or before `until`, and forget all that have been answered."""
         for renewal in self._renewals:
-            if renewal.reader.deadline <= until and not renewal.reader.done:
+            if renewal.reader.reply_by <= until and not renewal.reader.done:
                 renewal.reader.fail(NoLeader("No majority has noted the keepalive yet; ask again."))
         self._renewals = [renewal for renewal in self._renewals if not renewal.reader.done]
 

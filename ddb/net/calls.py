@@ -48,7 +48,7 @@ class Calls:
             )
 
     def expire(self, now: float) -> None:
-        for id in [id for id, (_, waiter) in self._waiting.items() if waiter.deadline <= now]:
+        for id in [id for id, (_, waiter) in self._waiting.items() if waiter.reply_by <= now]:
             self._waiting.pop(id)[1].fail(
                 Timeout("The leader has not answered in time; a change may have been made or not.")
             )

@@ -46,7 +46,7 @@ from ddb.net.loop import Loop
 from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
 from ddb.protocol import unknown_fields, words
 from ddb.protocol.help import as_text
-from ddb.protocol.operations import Action, Operation, properties
+from ddb.protocol.operations import Action, Operation, Ordering, properties
 from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
 PLAIN_REFUSED: Final = (
@@ -126,9 +126,9 @@ class ClientConnection(Connection):
         "is_local",
         "limiter",
         "limits",
+        "ordering",
         "pending",
         "service",
-        "state",
         "stream",
         "user",
     )
@@ -159,7 +159,7 @@ class ClientConnection(Connection):
         self.is_local = sock.family == socket.AF_UNIX
         self.is_encrypted = self.is_local  # nobody can eavesdrop on the Unix socket
         self.user: int | None = None  # the id of the authenticated user
-        self.state: Any = None  # the service keeps the kind of the latest request here (request_order.py)
+        self.ordering: Ordering | None = None  # the kind of the request that began last (request_order.py)
         self.accepted_at = loop.now()
         self._member: Connection | None = None  # the connection that has replaced this one, after `hand_over`
         self._plain_members = plain_members  # the server's set of member connections without TLS
@@ -614,7 +614,7 @@ class ClientConnection(Connection):
                 responder.out = responder.out or b""
                 if self.has_heartbeats:
                     # The client has given up, so let its writes that have not begun time out.
-                    responder.deadline = 0.0
+                    responder.reply_by = 0.0
             # A connection, its responders and its stream refer to each other. Free their data now, because the garbage
             # collector counts objects and not bytes.
             self.pending.clear()
@@ -651,20 +651,18 @@ def _piecewise(parser: Parser, data: bytes, size: int) -> Iterator[Any]:
 class Responder:
     """Answers one request with a frame."""
 
-    __slots__ = ("added", "begin_by", "connection", "deadline", "deadline_max", "out", "request_bytes", "tally")
+    __slots__ = ("added", "begin_by", "connection", "out", "reply_by", "reply_by_max", "request_bytes", "tally")
     encoding = staticmethod(as_frame)
 
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
         self.added: bytes | None = None  # the encoded fields that are added to the reply: `id` and `ignored`
         self.out: bytes | None = None  # the reply as it is sent; None while the request is unanswered
-        # The service sets two time limits. Mind the names: the request's field `deadline` sets `begin_by`, while
-        # `self.deadline` comes from the request's field `timeout`.
-        self.begin_by = math.inf  # a write must not begin after this time
-        # The request must be answered by this time, if only with a timeout error.
-        self.deadline = connection.arrived_at
-        # A leader may extend `self.deadline` up to this time (heartbeats.py). It comes from the field `timeout_max`.
-        self.deadline_max = 0.0
+        self.begin_by = math.inf  # a write must not begin after this time, which comes from the field `deadline`
+        # The request must be answered by this time, if only with an error. It comes from the field `timeout`.
+        self.reply_by = connection.arrived_at
+        # A leader may extend `self.reply_by` up to this time (heartbeats.py). It comes from the field `timeout_max`.
+        self.reply_by_max = 0.0
         self.request_bytes = 0  # the memory of the request while it waits for its reply
         self.tally = _IGNORED  # counts the reply; the service replaces it with the operation's own tally
 

@@ -50,5 +50,5 @@ class Heartbeats:
             connection.send_if_client_waits(heartbeat)
             if is_leader:
                 for responder in connection.pending:
-                    if now < responder.deadline < responder.deadline_max:
-                        responder.deadline = min(max(responder.deadline, now + EXTENSION_S), responder.deadline_max)
+                    if now < responder.reply_by < responder.reply_by_max:
+                        responder.reply_by = min(max(responder.reply_by, now + EXTENSION_S), responder.reply_by_max)

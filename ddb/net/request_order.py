@@ -21,7 +21,7 @@ Begin = Callable[..., None]
 class RequestOrder:
     """Holds back each request that must wait for earlier ones on its connection.
 
-    `connection.state` is the `Ordering` (such as read or write) of the request that began last on that connection. A
+    `connection.ordering` is the `Ordering` (such as read or write) of the request that began last on that connection. A
     request with the same ordering may begin at once, so callers may skip `add` for it.
     """
 
@@ -31,8 +31,8 @@ class RequestOrder:
     def add(self, ordering: Ordering, begin: Begin, request: dict[str, Any], responder: Responder) -> None:
         """Call `begin(request, responder)` now, or as soon as the earlier requests of its connection allow it."""
         connection = responder.connection
-        if connection.state is ordering or _is_next(responder):
-            connection.state = ordering
+        if connection.ordering is ordering or _is_next(responder):
+            connection.ordering = ordering
             begin(request, responder)
         else:
             # Pause the connection, so that at most one request of each client waits here and takes memory.
@@ -47,7 +47,7 @@ class RequestOrder:
         for connection, (ordering, begin, request, responder) in list(self._waiting.items()):
             if _is_next(responder):
                 has_begun = True
-                connection.state = ordering
+                connection.ordering = ordering
                 del self._waiting[connection]
                 attempt(partial(begin, request, responder), responder)
         return has_begun

@@ -16,7 +16,7 @@ class Waiter(Protocol):
     """The receiver of the reply to one request."""
 
     @property
-    def deadline(self) -> float:
+    def reply_by(self) -> float:
         """The moment at which the request times out, in seconds of the replica's clock."""
 
     @property
@@ -41,11 +41,11 @@ class Continuation:
 
     def __init__(
         self,
-        deadline: float,
+        reply_by: float,
         then: Callable[[bytes], object] = lambda body: None,
         give_up: Callable[[DdbError], object] = lambda error: None,
     ) -> None:
-        self.deadline = deadline
+        self.reply_by = reply_by
         self.done = False
         self._then = then
         self._give_up = give_up

@@ -287,7 +287,7 @@ class Reads:
         confirmed = [group.reads for group in self._confirmed]
         for reads in (self.waiting, *asked, *confirmed, self._deferred):
             for _, reader in reads:
-                if reader.deadline <= now and not reader.done:
+                if reader.reply_by <= now and not reader.done:
                     reader.fail(not_taken if reads is self._deferred else unconfirmed)
             reads[:] = [(command, reader) for command, reader in reads if not reader.done]
 
@@ -297,7 +297,7 @@ class Then:
     has taken over the job of answering `reader`."""
 
     def __init__(self, reader: Waiter, then: Callable[[bytes], bytes | None]) -> None:
-        self.deadline = reader.deadline
+        self.reply_by = reader.reply_by
         self.fail = reader.fail
         self._reader = reader
         self._then = then

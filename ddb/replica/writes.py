@@ -146,7 +146,7 @@ class Writes:
     def add(self, entry: bytes, command: Command, waiter: Waiter, begin_by: float = math.inf) -> None:
         """Queue a write. `entry` is `command`, encoded for the log, and `waiter` gets the reply.
 
-        The write fails without effect if it can't be proposed before both `begin_by` and the waiter's deadline.
+        The write fails without effect if it can't be proposed before both `begin_by` and the waiter's `reply_by`.
         """
         inner = command
         while inner[0] in WRAPPERS:  # look inside the wrappers that name a user, a session or a level
@@ -213,7 +213,7 @@ class Writes:
             self._queue_bytes -= write.size
             # Beyond the paper: a write that is past its deadline must not be proposed. Say x=1 is held up at A, and
             # its client gives up and writes x=2 through B. If x=1 were still proposed, it would overwrite x=2.
-            if write.begin_by > now and write.waiter.deadline > now:
+            if write.begin_by > now and write.waiter.reply_by > now:
                 taken.append(write)
                 batch_cost += 1 if write.is_plain_put else self._cost(write.command)
             else:
@@ -352,7 +352,7 @@ class Writes:
                 # The waiter of a forwarded write has no deadline, and this former leader may never learn the outcome.
                 # Without a deadline, that write would hold back all new writes of this member (see `send`).
                 if type(waiter) is _ForwardedPart:
-                    waiter.deadline = min(waiter.deadline, now + self._raft.timing.election_timeout_s)
+                    waiter.reply_by = min(waiter.reply_by, now + self._raft.timing.election_timeout_s)
 
     def _queue_again(self, writes: Iterable[Write]) -> None:
         """Arrange another attempt for `writes`, which are known to have had no effect."""
@@ -427,7 +427,7 @@ class Writes:
     def _expired(self, waiter: Waiter, now: float) -> bool:
         """Fail the waiter of a proposed or forwarded write if its deadline has passed. Returns whether it is
         answered."""
-        if not waiter.done and waiter.deadline <= now:
+        if not waiter.done and waiter.reply_by <= now:
             # The error must leave the outcome open. Say leader A has sent the entry to B, and is then cut off. B can be
             # elected and commit the entry long after A's client has given up (§5.4.2).
             waiter.fail(Timeout("No majority has answered in time; the write may have been done, or may still be."))
@@ -505,7 +505,7 @@ class Writes:
 
 def _expires_at(write: Write) -> float:
     """The moment from which `write` must not be proposed any more."""
-    return min(write.waiter.deadline, write.begin_by)
+    return min(write.waiter.reply_by, write.begin_by)
 
 
 def _refuse_ttl(writes: list[Write]) -> list[Write]:
@@ -570,13 +570,13 @@ class _ForwardedPart:
     """At the leader: the `Waiter` of one forwarded write. It starts without a deadline, because the follower times out
     its own client."""
 
-    __slots__ = ("deadline", "done", "group", "position")
+    __slots__ = ("done", "group", "position", "reply_by")
     is_writable = True
 
     def __init__(self, group: _ForwardedGroup, position: int) -> None:
         self.group = group
         self.position = position
-        self.deadline = math.inf
+        self.reply_by = math.inf
         self.done = False
 
     def reply(self, body: bytes) -> None:

@@ -100,7 +100,7 @@ class Administration:
                     responder.fail(error)
 
         def handle(request: Request, responder: Responder) -> None:
-            wait_s = min(self._autopilot.timeouts.unsure_after_s, (responder.deadline - self._now()) / 2)
+            wait_s = min(self._autopilot.timeouts.unsure_after_s, (responder.reply_by - self._now()) / 2)
             attempt(request, responder, self._now() + wait_s)
 
         return handle
@@ -124,7 +124,7 @@ class Administration:
                 else:
                     responder.fail(error)
 
-            remove(request, Continuation(responder.deadline, responder.reply, give_up), **user)
+            remove(request, Continuation(responder.reply_by, responder.reply, give_up), **user)
 
         return handle
 
@@ -135,7 +135,7 @@ class Administration:
         for id, responder, error in self._unanswered:
             if id in raft.config.removed and raft.config_index <= raft.commit:
                 responder.reply(b'{"ok":true,"rev":%d}' % raft.config_index)
-            elif responder.deadline <= now:
+            elif responder.reply_by <= now:
                 responder.fail(error)
         self._unanswered = [(id, responder, error) for id, responder, error in self._unanswered if not responder.done]
 
@@ -240,7 +240,7 @@ class Administration:
         for responder in waiting:
             if leader is not None and leader.id != self._identity.id:
                 responder.reply(_leads(leader))
-            elif responder.deadline <= now or (leader is not None and self._raft.transfer_to is None):
+            elif responder.reply_by <= now or (leader is not None and self._raft.transfer_to is None):
                 responder.fail(NoLeader("The leadership did not move in time; look at `status`, and try again."))
             else:
                 self._transfers.append(responder)

@@ -62,7 +62,7 @@ class Authentication:
         # handlers of these operations check the rights to the keys themselves.
         if (
             operation.who is _BY_KEYS
-            and connection.state is operation.ordering
+            and connection.ordering is operation.ordering
             and connection.user in self._replica.machine.users.by_id
             and connection.is_encrypted
             and not connection.is_local

@@ -169,7 +169,7 @@ class NodeService:
         elif timeout_s.__class__ not in (int, float) or not 0 < timeout_s <= TIMEOUT_MAX_S:
             raise BadRequest(f"`timeout` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
         if operation.action is _QUERY:
-            responder.deadline = self._now() + timeout_s
+            responder.reply_by = self._now() + timeout_s
         else:
             self._limit_time(operation.action, request, responder, timeout_s)
         ordering = operation.ordering
@@ -177,15 +177,14 @@ class NodeService:
             self._refuse_at_stalled_disk(request)
         if self._has_certificate:
             self.authentication.begin(operation, begin, request, responder)
-        elif ordering is None or responder.connection.state is ordering:
+        elif ordering is None or responder.connection.ordering is ordering:
             begin(request, responder)
         else:
             self._order.add(ordering, begin, request, responder)
 
     def _limit_time(self, action: Action, request: Request, responder: Responder, timeout_s: float) -> None:
         """Set the time limits of a request that changes something: `begin_by`, after which it must not start, and
-        `deadline`, by which it gets a reply. The request's field `deadline` sets `begin_by`, and its field `timeout`
-        sets `responder.deadline`."""
+        `reply_by`, by which it gets a reply."""
         deadline_ms = request.get("deadline")
         if deadline_ms is None:
             # Count the timeout from the earliest time at which the request may have arrived. If this process was
@@ -197,9 +196,9 @@ class NodeService:
             # A forwarded request carries only one deadline to the leader, so use the earlier of the two.
             if action is Action.ADMINISTER:
                 timeout_s = min(timeout_s, responder.begin_by - sent_at)
-        responder.deadline = sent_at + timeout_s
+        responder.reply_by = sent_at + timeout_s
         if request.get("timeout_max") is not None:
-            responder.deadline_max = sent_at + _timeout_max_s(request["timeout_max"])
+            responder.reply_by_max = sent_at + _timeout_max_s(request["timeout_max"])
 
     def _refuse_at_stalled_disk(self, request: Request) -> None:
         """Send the client to another node if this is a follower whose disk has stalled. Such a follower falls behind,
@@ -237,7 +236,7 @@ class NodeService:
         It tests that with a real read, which counts an empty range of keys. An unauthenticated client gets a bare "ok",
         because it must not learn the revision.
         """
-        responder.deadline = min(responder.deadline, self._now() + READY_S)
+        responder.reply_by = min(responder.reply_by, self._now() + READY_S)
         if self._has_certificate and self.authentication.lacks_credentials(responder):
             self._reads.confirm(responder, lambda: b'{"ok":true}')
         else:
@@ -258,17 +257,17 @@ class NodeService:
         """Handle a client's request that another member has forwarded. That member has already authenticated the
         client, and keeps its requests in order."""
         now = self._now()
-        deadline = call.deadline_ms / 1000 or now + TIMEOUT_S
+        reply_by = call.deadline_ms / 1000 or now + TIMEOUT_S
 
         def reply(body: bytes) -> None:
             self._send(CallReply(call.dst, call.src, call.ticket, wire.decode_trusted(body)))
 
-        responder = Continuation(deadline, reply, lambda error: reply(wire.failure(error)))
+        responder = Continuation(reply_by, reply, lambda error: reply(wire.failure(error)))
         try:
             begin = self._handler_between_members(call.request.get("op"))
             if self._is_leaving:
                 raise ShuttingDown("This node is leaving; ask another.")
-            if deadline <= now:
+            if reply_by <= now:
                 raise Overloaded("The request took too long to reach the leader, and nothing was done; try again.")
             user = {"user": call.user} if call.user else {}
             begin({**call.request, "forward": False}, responder, **user)

@@ -47,7 +47,7 @@ class Forwarding:
             self.check(request)
             if not self._state.is_leader:
                 self.ask_leader(request, responder, **user)
-            elif responder.deadline <= self._now():
+            elif responder.reply_by <= self._now():
                 raise Overloaded("The request waited too long, and nothing was done; try again.")
             else:
                 handler(request, responder, **user)
@@ -58,7 +58,7 @@ class Forwarding:
         """Forward `request` to the leader, whose reply goes to `responder`. Raises NoLeader if none is known."""
         known = {name: value for name, value in request.items() if name in FORWARDED_FIELDS}
         leader = self._leader().id
-        self._calls.ask(leader, known, self._state.leaders_ms(responder.deadline), responder, user)
+        self._calls.ask(leader, known, self._state.leaders_ms(responder.reply_by), responder, user)
         if properties(request["op"]).retry is Retry.HARMLESS:
             self._retryable.append((leader, responder))
 

@@ -58,7 +58,7 @@ class LivePage:
             # The member may be dead, frozen or isolated. `ddb up` handles the first two cases, and the member itself
             # the third. So tell both, and wait for neither.
             self._faults.inject(request["do"], member.name, is_own=False)
-            self._calls.ask(member.id, request, 0, Continuation(responder.deadline))
+            self._calls.ask(member.id, request, 0, Continuation(responder.reply_by))
             responder.reply(b'{"ok":true}')
         elif self._state.reaches(member.id):
             self._calls.ask(member.id, request, 0, responder)

@@ -119,14 +119,14 @@ class RangeDelete:
         self._end = end
         self._user = user
         self._responder = responder
-        self._answer_at = (loop.now() + responder.deadline) / 2
+        self._answer_at = (loop.now() + responder.reply_by) / 2
         self._deleted = 0
         self._latest: Request = {}  # the reply for the client if the deletion stops after the last finished step
         self._next = ""
 
     @property
-    def deadline(self) -> float:
-        return self._responder.deadline
+    def reply_by(self) -> float:
+        return self._responder.reply_by
 
     @property
     def done(self) -> bool:

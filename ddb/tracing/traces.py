@@ -247,7 +247,7 @@ class _Member:
         self.links: dict[str, Any] = {}
         self.log: dict[str, Any] | None = None  # the end of the member's log; version 5.0.0 does not report it
         self.is_isolated = False
-        self.deadline = 0.0
+        self.reply_by = 0.0
         self._collect = collect
         self._now = now
         self._asked_at = 0.0
@@ -258,7 +258,7 @@ class _Member:
         """Record that a poll is being sent now. No other is sent until this one is answered or has failed."""
         self.done = False
         self._asked_at = now
-        self.deadline = now + POLL_TIMEOUT_S
+        self.reply_by = now + POLL_TIMEOUT_S
 
     def reply(self, body: bytes) -> None:
         """Handle the member's encoded reply to a poll."""

@@ -270,8 +270,8 @@ REPLICATION: list[Mutant] = [
         "a late write is done all the same",
         "the leader appends a forwarded write after its deadline",
         WRITES + "_take_batch",
-        "if write.begin_by > now and write.waiter.deadline > now:",
-        "if (write.begin_by > now and write.waiter.deadline > now) or type(write.waiter) is _ForwardedPart:",
+        "if write.begin_by > now and write.waiter.reply_by > now:",
+        "if (write.begin_by > now and write.waiter.reply_by > now) or type(write.waiter) is _ForwardedPart:",
         claim="cluster/test_order.py::test_a_forwarded_write_is_not_done_after_its_time",
     ),
     mutant(

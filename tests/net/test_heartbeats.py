@@ -11,19 +11,19 @@ from ddb.net.heartbeats import Heartbeats
 
 
 @pytest.mark.parametrize(
-    ("deadline_max", "leads_until_s", "paused_s", "ends_s"),
+    ("reply_by_max", "leads_until_s", "paused_s", "ends_s"),
     [(4.5, 9.0, 0.0, 4.5), (0.0, 9.0, 0.0, 0.9), (4.5, 0.0, 0.0, 0.9), (4.5, 2.1, 0.0, 2.6), (4.5, 9.0, 1.0, 0.9)],
     ids=["a busy leader", "not allowed", "a follower", "a leader that steps down", "a leader that was frozen"],
 )
 def test_only_a_running_leader_moves_a_deadline_on_and_only_as_far_as_allowed(
-    deadline_max: float, leads_until_s: float, paused_s: float, ends_s: float
+    reply_by_max: float, leads_until_s: float, paused_s: float, ends_s: float
 ) -> None:
     connection = mock.Mock(closed=False, stream=None)
     responder, heartbeats = Responder(connection), Heartbeats()
-    responder.deadline, responder.deadline_max = 0.9, deadline_max
+    responder.reply_by, responder.reply_by_max = 0.9, reply_by_max
     connection.pending = [responder]
     heartbeats.add(responder)
     for tick in range(24):
         now_s = paused_s + tick / 4
         heartbeats.tick(now_s, now_s < leads_until_s)
-    assert responder.deadline == pytest.approx(ends_s)
+    assert responder.reply_by == pytest.approx(ends_s)

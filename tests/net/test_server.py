@@ -576,7 +576,7 @@ class PausedServer:
         self.server.serve(self)
 
     def request(self, request: dict[str, Any], responder: Responder) -> None:
-        self.ages_s.append(round(self.loop.turned_at - responder.deadline))
+        self.ages_s.append(round(self.loop.turned_at - responder.reply_by))
         if request["op"] == "hold":
             self.held.append(responder)
         else:

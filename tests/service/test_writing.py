@@ -20,7 +20,7 @@ def test_a_range_that_was_deleted_in_part_is_not_said_to_be_as_it_was() -> None:
         (True, of_later, of_later),
         (False, refused, refused),
     ):
-        responder = mock.Mock(deadline=10.0)
+        responder = mock.Mock(reply_by=10.0)
         delete = RangeDelete(mock.Mock(), mock.Mock(now=lambda: 1.0), None, responder, 0)
         if first:
             delete.reply(b'{"ok":true,"deleted":2,"next":"c","rev":7}')

@@ -129,7 +129,7 @@ def test_a_keepalive_that_waits_for_the_log_fails_if_the_leader_is_replaced() ->
     asked = cluster.keep_alive(lease, leader)
     cluster.wait(0.2)
     cluster.isolate(leader)
-    assert cluster.answer(asked)["error"] == "no_leader" and cluster.now < asked.deadline
+    assert cluster.answer(asked)["error"] == "no_leader" and cluster.now < asked.reply_by
 
 
 @pytest.mark.parametrize("change", [None, transfer])

@@ -32,8 +32,8 @@ IDLE_TURN_S = 0.01  # while `until` finds nothing under way; a real node ticks m
 class Asked:
     """Somebody who waits for a reply, and keeps it."""
 
-    def __init__(self, deadline: float) -> None:
-        self.deadline = deadline
+    def __init__(self, reply_by: float) -> None:
+        self.reply_by = reply_by
         self.body: dict[str, object] | None = None
 
     @property

@@ -63,7 +63,7 @@ class FakeResponder:
 
     def __init__(self) -> None:
         self.connection = FakeConnection()
-        self.deadline = 5.0
+        self.reply_by = 5.0
         self.error: DdbError | None = None
         self.first: dict[str, Any] | None = None
 

@@ -27,7 +27,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overloa
 from ddb.client.aio.core import Core
 from ddb.client.aio.locks import POLL_S, outlast_outage
 from ddb.client.aio.replicated_follower import Attempts, Follower
-from ddb.client.aio.replicated_log import Call, CallLog, Check, End, Head, View
+from ddb.client.aio.replicated_log import Call, CallLog, Check, End, Head, Tip
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one
 from ddb.client.replicated.isolation import raise_if_from_signal
@@ -149,26 +149,26 @@ class Replicated(Generic[S]):
 
     async def _prepare(
         self, name: str, text: str, cutoff_at: float, may_be_outdated: bool
-    ) -> tuple[Head, View, Call] | None:
+    ) -> tuple[Head, Tip, Call] | None:
         """Create the object if necessary, and test the encoded call `text` on a scratch copy. Returns the object's
-        `Head` and `View`, and the call to append. Returns None if the caller must try again, because the object first
+        `Head` and `Tip`, and the call to append. Returns None if the caller must try again, because the object first
         had to be marked as holding types beyond JSON's, or because the call failed its test on an outdated copy."""
         copy = await self._follower.sync(cutoff_at, create=True)
-        view = self._follower.view
-        assert view.head is not None, "it was created"
-        if view.head.is_from_5_1:
+        tip = self._follower.tip
+        assert tip.head is not None, "it was created"
+        if tip.head.is_from_5_1:
             text = self._kind.for_object_of_5_1(text)
         try:
             after = self._try_out(copy, name, text)
         except (BadRequest, TooLarge):
             # Another program's latest calls may make this one valid.
-            if may_be_outdated and (await self._log.view()).end.call_rev != view.end.call_rev:
+            if may_be_outdated and (await self._log.tip()).end.call_rev != tip.end.call_rev:
                 return None
             raise
         if not await self._follower.admit(text):
             return None
         self._tried.add(name)
-        return view.head, view, Call(self._log.new_key(view.head, self._check(copy, after)), text)
+        return tip.head, tip, Call(self._log.new_key(tip.head, self._check(copy, after)), text)
 
     def _try_out(self, copy: Copy[S], name: str, text: str) -> str | None:
         """Give the call `text` a trial run if one is due. Raises BadRequest or TooLarge if it fails. Returns the
@@ -193,13 +193,13 @@ class Replicated(Generic[S]):
         predicted = Snapshot(copy.calls + 1, after).digest if before and after else ""
         return Check(copy.calls, self._follower.last_id, before or "", predicted)
 
-    async def _append(self, head: Head, view: View, call: Call) -> Outcome | None:
+    async def _append(self, head: Head, tip: Tip, call: Call) -> Outcome | None:
         """Append `call`, and return its outcome. Returns None, and appends nothing, if the object is paused for a
         migration or its `Head` has changed."""
         self._outcomes[call.key] = None  # another task may apply it before this one gets the reply
         try:
             sent_at = now()
-            appended = await self._log.append(view, call)
+            appended = await self._log.append(tip, call)
             if appended is None:
                 return None
             try:

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
-from ddb.client.aio.replicated_log import NO_CALL, TYPED, Call, CallLog, End, Head, View
+from ddb.client.aio.replicated_log import NO_CALL, TYPED, Call, CallLog, End, Head, Tip
 from ddb.client.replicated.isolation import InputSpy
 from ddb.client.replicated.local_copy import Copy, Snapshot
 from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
@@ -48,7 +48,7 @@ class Follower(Generic[S]):
         on_applied: Callable[[str, Outcome, Copy[S]], None],
     ) -> None:
         self.copy: Copy[S] | None = None
-        self.view = View(None, 0, End(0, 0, 0))  # the point in the object's log that the copy has reached
+        self.tip = Tip(None, 0, End(0, 0, 0))  # the point in the object's log that the copy has reached
         self.last_id = NO_CALL  # the id of the last call that the copy has applied
         self._synced_at = -math.inf  # the copy has every call that was done before this time
         # An epoch and a number of calls. Divergence up to that call has been reported, and is not reported again.
@@ -62,61 +62,61 @@ class Follower(Generic[S]):
     async def sync(self, cutoff_at: float, create: bool = False) -> Copy[S]:
         """Return the copy, brought up to date with at least every call that was done before `cutoff_at`. If the object
         does not exist, the copy has the initial state, and `create` stores that in the cluster."""
-        if self.copy is not None and self._synced_at > cutoff_at and (self.view.head is not None or not create):
+        if self.copy is not None and self._synced_at > cutoff_at and (self.tip.head is not None or not create):
             return self.copy
         attempts = Attempts(self._log)
         copy = None
         while copy is None:
             await attempts.next()
             asked_at = now()
-            view = await self._log.view()
-            head = view.head
+            tip = await self._log.tip()
+            head = tip.head
             if head is None and not create:
-                copy = self._apply(Copy(self._kind, Snapshot(0, self._kind.initial_text())), [], view, asked_at)
+                copy = self._apply(Copy(self._kind, Snapshot(0, self._kind.initial_text())), [], tip, asked_at)
             elif head is None or head.version != self._version:
-                await self._set_up(view)
+                await self._set_up(tip)
             else:
-                copy = await self._catch_up(head, view, asked_at)
+                copy = await self._catch_up(head, tip, asked_at)
         return copy
 
     async def sync_to(self, head: Head, call: Call, previous_rev: int, end: End, sent_at: float) -> None:
         """Apply the log up to `call`, which this program has appended. The other arguments describe that append."""
         copy = self._copy_of(head)
-        start = self.view.end
+        start = self.tip.end
         # If no other call came between the copy and this one, there is no need to read the log.
         is_next = (start.calls + 1, start.call_rev) == (end.calls, previous_rev)
         calls = [call] if is_next else await self._log.between(head, start, end)
         if copy is None or calls is None:
             await self.sync(now())
         else:
-            self._apply(copy, calls, self.view._replace(end=end), sent_at)
+            self._apply(copy, calls, self.tip._replace(end=end), sent_at)
 
-    async def _catch_up(self, head: Head, view: View, asked_at: float) -> Copy[S] | None:
-        """Bring the copy up to `view`, or load a new one. Returns None if another program has changed the object's
+    async def _catch_up(self, head: Head, tip: Tip, asked_at: float) -> Copy[S] | None:
+        """Bring the copy up to `tip`, or load a new one. Returns None if another program has changed the object's
         `Head` meanwhile."""
         self._check_class(head)
         copy = self._copy_of(head)
-        calls = None if copy is None else await self._log.between(head, self.view.end, view.end)
+        calls = None if copy is None else await self._log.between(head, self.tip.end, tip.end)
         is_loading = copy is None or calls is None
         if copy is None or calls is None:
-            contents = await self._log.load(head, view)
+            contents = await self._log.load(head, tip)
             if contents is None:
                 return None
             copy = Copy(self._kind, contents.snapshot)
             calls = contents.calls
-        self._apply(copy, calls, view, asked_at, SPIED_MAX if is_loading else 0)
+        self._apply(copy, calls, tip, asked_at, SPIED_MAX if is_loading else 0)
         if not copy.agrees_with(head.calls, head.digest):
-            raise self._diverged(view, self._differs(head.calls, "the snapshot"))
+            raise self._diverged(tip, self._differs(head.calls, "the snapshot"))
         return copy
 
     def _copy_of(self, head: Head) -> Copy[S] | None:
         """Return the local copy, or None if there is none or the object was reset or migrated since (`head` has another
         epoch)."""
-        own = self.view.head
+        own = self.tip.head
         return self.copy if own is not None and own.epoch == head.epoch else None
 
-    def _apply(self, copy: Copy[S], calls: Sequence[Call], view: View, asked_at: float, spied: int = 0) -> Copy[S]:
-        """Apply `calls` to `copy`, which then matches `view`, and keep it. `view` was requested at `asked_at`.
+    def _apply(self, copy: Copy[S], calls: Sequence[Call], tip: Tip, asked_at: float, spied: int = 0) -> Copy[S]:
+        """Apply `calls` to `copy`, which then matches `tip`, and keep it. `tip` was requested at `asked_at`.
 
         The last `spied` calls run under `InputSpy`. A trial run covers only one path through a command, so real calls
         may reveal a use of the clock that the trial missed.
@@ -124,13 +124,13 @@ class Follower(Generic[S]):
         last_id = self.last_id if copy is self.copy else NO_CALL
         self.copy = None  # if a command is interrupted, the half-changed copy must not be used again
         epoch, reported = self._reported
-        reported = reported if view.head is not None and view.head.epoch == epoch else 0
+        reported = reported if tip.head is not None and tip.head.epoch == epoch else 0
         expected = _expected_digests(calls, copy.calls, last_id, reported)
-        spied_from = max(view.end.calls - spied, reported)
+        spied_from = max(tip.end.calls - spied, reported)
 
         def compare() -> None:
             if copy.calls in expected and not (copy.digest() or "").startswith(expected[copy.calls]):
-                raise self._diverged(view, self._differs(copy.calls, "that of a caller"))
+                raise self._diverged(tip, self._differs(copy.calls, "that of a caller"))
 
         def apply() -> None:
             compare()
@@ -138,24 +138,24 @@ class Follower(Generic[S]):
                 if copy.calls < spied_from or call.is_from_5_1:
                     outcome = copy.apply(call.text, call.is_from_5_1)
                 else:
-                    outcome = self._apply_spied(copy, call, view)
+                    outcome = self._apply_spied(copy, call, tip)
                 compare()
                 self._on_applied(call.key, outcome, copy)
 
         if calls:
             self._kind.undisturbed(apply)
         copy.sort_sets()
-        self.view = view
+        self.tip = tip
         self.last_id = calls[-1].id if calls else last_id
         self._synced_at = asked_at
         self.copy = copy
         return copy
 
-    def _apply_spied(self, copy: Copy[S], call: Call, view: View) -> Outcome:
+    def _apply_spied(self, copy: Copy[S], call: Call, tip: Tip) -> Outcome:
         with InputSpy() as spy:
             outcome = copy.apply(call.text)
         if spy.found:
-            raise self._diverged(view, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
+            raise self._diverged(tip, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
         return outcome
 
     def _differs(self, calls: int, other: str) -> str:
@@ -166,10 +166,10 @@ class Follower(Generic[S]):
             "just built."
         )
 
-    def _diverged(self, view: View, reason: str) -> Diverged:
-        """Drop the copy, and return the error to raise. The calls up to `view` won't be reported as diverged again."""
+    def _diverged(self, tip: Tip, reason: str) -> Diverged:
+        """Drop the copy, and return the error to raise. The calls up to `tip` won't be reported as diverged again."""
         self.copy = None
-        self._reported = (view.head.epoch if view.head else "", view.end.calls)
+        self._reported = (tip.head.epoch if tip.head else "", tip.end.calls)
         return Diverged(f"{reason} The next use of the object starts from its snapshot.")
 
     # --- versions -----------------------------------------------------------------------------------------------
@@ -190,27 +190,27 @@ class Follower(Generic[S]):
         """Return whether the call `text` may be appended now. If it holds types that 5.1.0 can't read, the
         object's `Head` must be marked as typed, which locks that release out. If the mark is missing, add it and return
         False, so that the caller starts again."""
-        head = self.view.head
+        head = self.tip.head
         if head is None or (typed := head.admitting(text)) is head:
             return True
-        await self._set_up(self.view, typed)
+        await self._set_up(self.tip, typed)
         return False
 
-    async def _set_up(self, view: View, typed: Head | None = None) -> None:
-        """Create the object of `view`, replace its `Head` by `typed`, or migrate it, unless another program is
+    async def _set_up(self, tip: Tip, typed: Head | None = None) -> None:
+        """Create the object of `tip`, replace its `Head` by `typed`, or migrate it, unless another program is
         faster."""
         try:
             if typed is not None:
-                await self._log.replace_head(view, typed)
-            elif view.head is None:
-                await self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), view)
+                await self._log.replace_head(tip, typed)
+            elif tip.head is None:
+                await self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), tip)
             else:
-                await self._migrate(view.head, view)
+                await self._migrate(tip.head, tip)
         except Forbidden as error:
-            if view.head is None or typed is not None:
+            if tip.head is None or typed is not None:
                 raise
             raise Forbidden(
-                f"The object {self._log.name!r} still has version {view.head.version}. A user who may write below "
+                f"The object {self._log.name!r} still has version {tip.head.version}. A user who may write below "
                 f"{self._log.prefix} must use version {self._version} first, which migrates it."
             ) from error
         except DdbError as error:
@@ -220,7 +220,7 @@ class Follower(Generic[S]):
             # error.
             raise Unreachable(f"Setting up {self._log.name!r} got no answer, so nothing was called.") from error
 
-    async def _migrate(self, head: Head, view: View) -> None:
+    async def _migrate(self, head: Head, tip: Tip) -> None:
         """Replay the log with the old class, convert the state, and store it as the object's new state."""
         migration = self._migrations.get(head.version)
         if migration is None:
@@ -246,15 +246,15 @@ class Follower(Generic[S]):
         # the migrated state would fail.
         lease = await self._log.pause_lease()
         try:
-            await self._log.pause(view, lease)
-            view = await self._log.view()
-            contents = await self._log.load(head, view) if view.head == head else None
+            await self._log.pause(tip, lease)
+            tip = await self._log.tip()
+            contents = await self._log.load(head, tip) if tip.head == head else None
             if contents is None:
                 return
             state = contents.replay(old).state
             state = self._kind.take_over(old, state) if migration.convert is None else migration.convert(state)
             is_from_5_1 = head.is_from_5_1 and migration.convert is None
-            await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), view, is_from_5_1)
+            await self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), tip, is_from_5_1)
         finally:
             await lease.give_back()
 

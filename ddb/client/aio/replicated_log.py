@@ -90,8 +90,8 @@ class End(NamedTuple):
     rev: int
 
 
-class View(NamedTuple):
-    """The object at one revision. `head` is None if there is no such object."""
+class Tip(NamedTuple):
+    """The object's head and the end of its log, at one revision. `head` is None if there is no such object."""
 
     head: Head | None
     head_rev: int
@@ -172,7 +172,7 @@ class CallLog:
 
     # --- read ---------------------------------------------------------------------------------------------------
 
-    async def view(self) -> View:
+    async def tip(self) -> Tip:
         """Read the object's `Head` and its count of calls. Raises Diverged if only one of the two keys exists, or if
         one is malformed."""
         page = await self._db.scan(f"{self.prefix}info/", timeout_s=self.timeout_s)
@@ -180,28 +180,28 @@ class CallLog:
         head = items.get(self._head_key)
         count = items.get(self.count_key)
         if head is None and count is None:
-            return View(None, 0, End(0, 0, page.rev))
+            return Tip(None, 0, End(0, 0, page.rev))
         if head is None or count is None:
             raise self._damaged()
         try:
             fields = {name: head.value[name] for name in Head._fields}  # a later release may add more
-            return View(Head(**fields), head.rev, End(int(count.value), count.rev, page.rev))
+            return Tip(Head(**fields), head.rev, End(int(count.value), count.rev, page.rev))
         except (KeyError, TypeError, ValueError):
             raise self._damaged() from None
 
-    async def load(self, head: Head, view: View) -> Contents | None:
-        """Read the snapshot of `view`, and the calls after it. Returns None if the object's `Head` has changed
+    async def load(self, head: Head, tip: Tip) -> Contents | None:
+        """Read the snapshot of `tip`, and the calls after it. Returns None if the object's `Head` has changed
         meanwhile. Raises Diverged if the snapshot or the number of calls does not match it."""
         text = await self._db.get(self._state_key, "", timeout_s=self.timeout_s)
         snapshot = Snapshot(head.calls, str(text))
         items, _ = await self._db._read(self._calls_prefix(head.epoch), self.timeout_s)
         try:
-            calls = _calls_of(sorted((item for item in items if item.rev <= view.end.rev), key=call_order))
+            calls = _calls_of(sorted((item for item in items if item.rev <= tip.end.rev), key=call_order))
         except (LookupError, TypeError):
             raise self._damaged() from None
-        if snapshot.digest == head.digest and head.calls + len(calls) == view.end.calls:
+        if snapshot.digest == head.digest and head.calls + len(calls) == tip.end.calls:
             return Contents(snapshot, calls)
-        if (await self.view()).head_rev == view.head_rev:
+        if (await self.tip()).head_rev == tip.head_rev:
             raise self._damaged()
         return None
 
@@ -237,15 +237,15 @@ class CallLog:
         digits = f"{check.calls:012x}{check.last}{check.before[:12]}{check.after[:12]}"
         return self._calls_prefix(head.epoch) + os.urandom(RANDOM_DIGITS // 2).hex() + digits
 
-    async def replace_head(self, view: View, head: Head) -> None:
-        """Store `head` as the object's `Head`, unless another program has changed it since `view` was read."""
-        await self._write([self._has_head(view)], [requests.put(self._head_key, head._asdict())])
+    async def replace_head(self, tip: Tip, head: Head) -> None:
+        """Store `head` as the object's `Head`, unless another program has changed it since `tip` was read."""
+        await self._write([self._has_head(tip)], [requests.put(self._head_key, head._asdict())])
 
-    async def append(self, view: View, call: Call) -> tuple[int, End] | None:
+    async def append(self, tip: Tip, call: Call) -> tuple[int, End] | None:
         """Append `call`, exactly once. Returns the revision of the call before it, and the new end of the log. Returns
-        None, and does nothing, if the object's `Head` has changed since `view`, or a migration has paused the
+        None, and does nothing, if the object's `Head` has changed since `tip`, or a migration has paused the
         object. Raises OutcomeUnknown if the call may have been appended. Any other DdbError means that it was not."""
-        is_open: list[Condition] = [self._has_head(view), {"key": self._pause_key, "exists": False}]
+        is_open: list[Condition] = [self._has_head(tip), {"key": self._pause_key, "exists": False}]
         writes = [requests.get(self.count_key), requests.incr(self.count_key), requests.put(call.key, [call.text])]
         try:
             reply = await self._write(is_open, writes)
@@ -261,25 +261,25 @@ class CallLog:
     async def compact(self, epoch: str, kind: ReplicatedClass[Any]) -> None:
         """Replay the log of `epoch`, store the state at its last checkpoint as the snapshot, and delete the calls
         that this covers. Does nothing if the object's `Head` changes meanwhile."""
-        view = await self.view()
-        head = view.head
-        if head is None or head.epoch != epoch or (contents := await self.load(head, view)) is None:
+        tip = await self.tip()
+        head = tip.head
+        if head is None or head.epoch != epoch or (contents := await self.load(head, tip)) is None:
             return
         snapshot = contents.replay(kind, COVERED_MAX).snapshot
         if deletes := [requests.delete(call.key) for call in contents.calls[: snapshot.calls - head.calls]]:
             new_head = head._replace(calls=snapshot.calls, digest=snapshot.digest)
-            await self._write([self._has_head(view)], [*self._puts(new_head, snapshot), *deletes])
+            await self._write([self._has_head(tip)], [*self._puts(new_head, snapshot), *deletes])
 
     async def pause_lease(self) -> Lease:
         """Get a lease for `pause`, and keep it alive. If the migrating program dies, the pause ends with the lease."""
         ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._cluster.round_trip_s())
         return (await self._db.lease(ttl_s, timeout_s=self.timeout_s)).keep()
 
-    async def pause(self, view: View, lease: Lease) -> None:
-        """Make the log refuse new calls. Does nothing if the object's `Head` has changed since `view`. The pause
+    async def pause(self, tip: Tip, lease: Lease) -> None:
+        """Make the log refuse new calls. Does nothing if the object's `Head` has changed since `tip`. The pause
         ends with `lease`, or when the object is migrated, reset or deleted."""
         try:
-            await self._write([self._has_head(view)], [requests.put(self._pause_key, True, lease=lease)])
+            await self._write([self._has_head(tip)], [requests.put(self._pause_key, True, lease=lease)])
         except BadRequest as error:
             # An expired lease only means that there is no pause. No call can be lost, because the migration checks that
             # the log has not grown.
@@ -287,17 +287,17 @@ class CallLog:
                 raise
 
     async def begin_epoch(
-        self, kind: ReplicatedClass[Any], version: int, text: str, view: View | None, is_from_5_1: bool = False
+        self, kind: ReplicatedClass[Any], version: int, text: str, tip: Tip | None, is_from_5_1: bool = False
     ) -> None:
-        """Replace the object's state by `text`, and start an empty log (a new epoch). With a `view`, do so only if the
+        """Replace the object's state by `text`, and start an empty log (a new epoch). With a `tip`, do so only if the
         object has not changed since then."""
         snapshot = Snapshot(0, text)
         head = Head(
             os.urandom(6 if is_from_5_1 else 7).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest
         )
         unchanged: list[Condition] = []
-        if view is not None:
-            unchanged = [self._has_head(view), {"key": self.count_key, "rev": view.end.call_rev}]
+        if tip is not None:
+            unchanged = [self._has_head(tip), {"key": self.count_key, "rev": tip.end.call_rev}]
         await self._end_epoch(unchanged, [*self._puts(head, snapshot), requests.put(self.count_key, 0)])
 
     async def delete(self) -> None:
@@ -323,8 +323,8 @@ class CallLog:
             requests.put(self._state_key, snapshot.text),
         ]
 
-    def _has_head(self, view: View) -> Condition:
-        return {"key": self._head_key, "rev": view.head_rev}
+    def _has_head(self, tip: Tip) -> Condition:
+        return {"key": self._head_key, "rev": tip.head_rev}
 
     def _calls_prefix(self, epoch: str) -> str:
         return f"{self.prefix}log/{epoch}/"

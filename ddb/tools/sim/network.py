@@ -25,6 +25,7 @@ from ddb.errors import DdbError
 from ddb.net.client_connection import Responder, Service
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, PEER_TIMEOUT_S
 from ddb.net.streams import Stream
+from ddb.protocol.operations import Ordering
 from ddb.tools.sim.clock import Actor, Clock
 
 LATENCY_S: Final = 0.0004
@@ -443,9 +444,9 @@ class ServedConnection(Connection):
         "has_heartbeats",
         "is_local",
         "later",
+        "ordering",
         "pending",
         "service",
-        "state",
         "stream",
         "user",
     )
@@ -459,7 +460,7 @@ class ServedConnection(Connection):
         self.pending: deque[Responder] = deque()
         self.awaited: Responder | None = None  # until this request is answered, new ones wait in `later`
         self.later: deque[bytes] = deque()
-        self.state: Any = None
+        self.ordering: Ordering | None = None
         self.stream: Stream | None = None
         self.has_heartbeats = False
         self._is_arriving = False  # whether part of a request has arrived since the last `send_if_client_waits`
@@ -549,7 +550,7 @@ class ServedConnection(Connection):
         for responder in self.pending:
             responder.out = responder.out or b""  # there is nobody to answer
             if self.has_heartbeats:
-                responder.deadline = 0.0
+                responder.reply_by = 0.0
         self.pending.clear()
         super()._over(reason)
 

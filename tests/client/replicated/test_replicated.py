@@ -661,7 +661,7 @@ def test_a_call_waits_for_the_end_of_a_pause(db, monkeypatch):
     old = journal(db)
     old.call(Journal.add, "a")
     lease = old._log.pause_lease()
-    old._log.pause(old._log.view(), lease)
+    old._log.pause(old._log.tip(), lease)
     with monkeypatch.context() as patch, pytest.raises(ddb.Conflict, match="migrating"):
         patch.setattr(replicated_follower, "now", itertools.count(step=HOUR_S).__next__)
         old.call(Journal.add, "too late")
