@@ -9,7 +9,7 @@ from ddb import aio, wire
 from ddb.state.expiry import EXPIRED
 from ddb.state.table import ENDS, VALUE
 from tests.mutants.planting import mutant
-from tests.tools.sim.programs.faults import FAULTS_S, LEAVE_S, RESTART_S, Conditions, Scenario, Trouble
+from tests.tools.sim.programs.faults import FAULTS_S, Conditions, Scenario
 from tests.tools.sim.programs.program import Program
 from tests.tools.sim.programs.workload import Workload
 
@@ -119,10 +119,7 @@ class Expiry(Workload):
         sim = self.run.sim
         await db.put("late", [LONG_TTL_S, sim.now], ttl_s=LONG_TTL_S)
         await asyncio.sleep(0.75 * LONG_TTL_S)
-        for node in sim.cluster.nodes:
-            sim.kill(node, restart_s=0.5)
-        served_at = sim.now + 0.5 + RESTART_S + LEAVE_S + 2 * self.run.conditions.commit_s
-        self.run.faults.troubles.append(Trouble("outage", None, sim.now, sim.now + 0.5, served_at, served_at))
+        self.run.faults.restart_all(0.5)
 
 
 MACHINE = "ddb.state.kv:StateMachine."

@@ -126,6 +126,15 @@ class Faults:
             ends_at = sim.now + lasts_s
             self.troubles.append(Trouble(LATE_BYTES, name, sim.now, ends_at, ends_at, ends_at + LEAVE_S))
 
+    def restart_all(self, down_s: float) -> Trouble:
+        """Kill all nodes now, and start them again `down_s` later."""
+        sim = self._sim
+        for node in sim.cluster.nodes:
+            sim.kill(node, restart_s=down_s)
+        served_at = sim.now + down_s + RESTART_S + LEAVE_S + 2 * self._conditions.commit_s
+        self.troubles.append(Trouble("outage", None, sim.now, sim.now + down_s, served_at, served_at))
+        return self.troubles[-1]
+
     def _inject(self, kinds: list[str]) -> None:
         if self._sim.now < self._end_at:
             kind = self._rng.choice(kinds)

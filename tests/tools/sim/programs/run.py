@@ -16,6 +16,7 @@ from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
 from tests.tools.sim.programs import expiry, jobs, keys, recipes, views
 from tests.tools.sim.programs.faults import FAULTS_S, Faults, Scenario, set_fsync
+from tests.tools.sim.programs.mixed.workload import Mixed
 from tests.tools.sim.programs.program import Program
 
 WORKLOADS = [
@@ -31,7 +32,7 @@ WORKLOADS = [
     recipes.Waiters,
 ]
 """A seed runs the workload at the index of its last digit."""
-BY_NAME = {"expiry": expiry.Expiry, "views": views.Views, "jobs": jobs.Jobs, "series": recipes.Series}
+BY_NAME = {"expiry": expiry.Expiry, "views": views.Views, "jobs": jobs.Jobs, "series": recipes.Series, "mixed": Mixed}
 """The workloads that run only if they are named."""
 
 TIMING = Timing(tick_s=0.075, heartbeat_s=0.2)  # the default election timeout, and less processor time
@@ -54,6 +55,7 @@ class Run(logging.Handler):
         self.violation: Violation | None = None
         self.is_over = False
         self.done = 0  # calls that have succeeded
+        self.killed: set[str] = set()
         self._notes: list[tuple[float, str]] = []
         self._warnings: list[str] = []
 
@@ -82,10 +84,19 @@ class Run(logging.Handler):
         for task in tasks:
             task.add_done_callback(self.ended)
         end_at = self.sim.now + ENDS_S
-        while self.violation is None and not all(task.done() for task in tasks):
+        while self.violation is None and not all(map(self._is_gone, tasks)):
             self.sim.run(0.1)
             if self.sim.now > end_at:
                 self.fail(Violation(ENDS, "the end", repr([task for task in tasks if not task.done()])))
+
+    def _is_gone(self, task: asyncio.Task[Any]) -> bool:
+        return task.done() or task.get_loop().host.name in self.killed
+
+    def kill(self, name: str, power: bool) -> None:
+        """Kill the program `name` for good."""
+        self.note(name, "is killed")
+        self.killed.add(name)
+        self.sim.kill(name, power)
 
     async def _check(self) -> None:
         set_fsync(self.sim, 0.001)

@@ -1,0 +1,57 @@
+"""The bugs that the workload must find, each with its invariant and a seed."""
+
+from tests.mutants.planting import mutant
+from tests.tools.sim.programs.mixed import holds, keys, queues
+
+QUEUES = "ddb.client.aio.queues:"
+UNDO = "ddb.tools.cli.undo:"
+PLAN = "ddb.tools.cli.undo_plan:"
+IN_USE = "ddb.tools.cli.import_export.keys_in_use:KeysInUse."
+TRUSTS_COUNTER = (QUEUES + "Queue._reserve", "if last - count >= max(used, default=0):", "if True:")
+
+PLANTED = [
+    (mutant(
+        "put-replaces-item", "a put trusts a counter that has gone back, and has no condition",
+        *TRUSTS_COUNTER, QUEUES + "_create", "[*if_, *absent]", "if_",
+    ), queues.NOT_REPLACED, 8),
+    (mutant(
+        "put-jumps-queue", "a put takes the first free number of a counter that has gone back",
+        *TRUSTS_COUNTER,
+    ), queues.IN_LINE, 0),
+    (mutant(
+        "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
+        "ddb.client.aio.locks:Holdable._take", "{hold.key: hold.token}", "{}",
+    ), holds.LEARNS, 3),
+    (mutant(
+        "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",
+        QUEUES + "Task._take", "lease._stands_for =", "_ =",
+    ), holds.LEARNS, 0),
+    (mutant(
+        "undo-revives-item", "an undo takes the completion of an item for a deletion",
+        PLAN + "completions", "return found", "return {}",
+    ), queues.ONCE, 0),
+    (mutant(
+        "undo-deletes-result", "an undo leaves an item completed, but deletes its results",
+        PLAN + "plan", 'change["rev"] in staying', 'change["rev"] in staying and key.startswith(ROOT)',
+    ), queues.WHOLE, 0),
+    (mutant(
+        "undo-takes-leased-key", "an undo deletes a key that a live lease has created",
+        UNDO + "_read_plan", "if one.key in leased:", "if False:",
+    ), keys.KEEPS_KEY, 0),
+    (mutant(
+        "undo-keeps-mistake", "an undo leaves the mistaken value if the time of the old one is over",
+        PLAN + "Reversal.check_time", "self.old = None", "self.reason = EXPIRED",
+    ), keys.UNDONE, 3),
+    (mutant(
+        "undo-after-restart", "an undo gives a key the time again for which the expiry clock has stood still",
+        "ddb.state.history:History._with_previous", "not self.leads_in(term)", "False",
+    ), keys.NO_LONGER, 3),
+    (mutant(
+        "import-replaces-item", "an import writes an old item over a new one with the same number",
+        IN_USE + "_may_replace", "self._left_out[key] = TAKEN", "return True",
+    ), queues.STAYS, 14),
+    (mutant(
+        "import-takes-leased-key", "an import overwrites a key, and so takes it from its lease",
+        IN_USE + "sort_out", "if key in self._leased:", "if False:",
+    ), keys.KEEPS_KEY, 4),
+]  # fmt: skip
