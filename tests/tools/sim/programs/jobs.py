@@ -248,7 +248,7 @@ PLANTED = [
     (
         mutant(
             "once-releases-early", "the lock is released as soon as the start is recorded",
-            CALL + "_run_with_lock", "began_at = now()", "began_at = now(); await self._db.delete(self.lock.key)",
+            CALL + "_run_with_lock", "await work()", "await self._db.delete(self.lock.key); await work()",
         ),
         ALONE, 0,
     ),
