@@ -27,12 +27,12 @@ from ddb.config import Bounds, Timing
 from ddb.election import Answer, Election, Move, View, Vote, decide_vote
 from ddb.errors import BadRequest, NoLeader, Overloaded, invariant
 from ddb.protocol import codec
+from ddb.protocol.grammar import Command
 from ddb.protocol.messages import (
     NOOP,
     Append,
     AppendReply,
     Batch,
-    Command,
     Configuration,
     ElectionReply,
     ElectionRequest,

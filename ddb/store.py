@@ -161,7 +161,7 @@ class Store:
         """Like `row`, but the result may be only a header (state/table.py). That often saves reading the file."""
         # Only checkpoints update the header cache. If a key went from version 3 to 4 since then, the cache still says
         # 3, and the next put would create version 4 again.
-        return (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
+        return self.recent.get(key) or (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
 
     def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
         """Read the rows of `keys` with a few large queries, which is faster than one query for each key.
@@ -209,10 +209,6 @@ class Store:
         self.key_count -= 1
         # The None is a *tombstone*: it hides the row in the file until a checkpoint deletes that row.
         self.changed.put(key, None, old)
-
-    def grown(self, by_bytes: int) -> None:
-        """Record that the caller has replaced rows in `recent`, and that their values grew by `by_bytes` in total."""
-        self.changed.bytes += by_bytes
 
     def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
         """The keys in the range with their rows, in order or backwards.

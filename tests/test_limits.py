@@ -14,7 +14,8 @@ from ddb.net import client_connection, http, limits
 from ddb.protocol import unknown_fields
 from ddb.security import credentials, joining
 from ddb.service import handlers
-from ddb.state import commands, history, kv, leases, sessions, users
+from ddb.state import commands, conditions, history, kv, leases, sessions, users
+from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.storage import group_commit, sqlite_snapshot
 from ddb.tools.consul import api, layout, queries, server, verbs
 from tests.support.processes import REPOSITORY
@@ -37,19 +38,19 @@ LIMITS: dict[str, list[float]] = {
     "Request `id`": [client_connection.ID_BYTES_MAX],
     "Request `timeout`": [handlers.TIMEOUT_S, handlers.TIMEOUT_MAX_S],
     "HTTP head": [http.HEAD_BYTES_MAX, http.HEADERS_MAX],
-    "`scan` page": [commands.SCAN_LIMIT, commands.SCAN_LIMIT_MAX, kv.SCAN_BYTES_MAX],
+    "`scan` page": [commands.SCAN_LIMIT, commands.SCAN_LIMIT_MAX, SCAN_BYTES_MAX],
     "`history` page": [history.HISTORY_LIMIT, history.HISTORY_LIMIT_MAX],
     "`lease_list` page": [commands.SCAN_LIMIT, commands.SCAN_LIMIT_MAX],
     "`backup` piece": [backup_copy.PIECE_BYTES],
     "Operations or conditions": [commands.OPERATIONS_MAX],
     "Ranges": [commands.RANGES_MAX],
-    "Data examined by conditions": [kv.TXN_ROWS_MAX, kv.COMPARED_BYTES_MAX],
-    "Keys examined by a `txn`": [kv.TXN_ROWS_MAX],
-    "Results of a `txn`": [kv.TXN_ROWS_MAX // kv.SCANNED_ROW_WORK, kv.REPLY_BYTES_MAX],
+    "Data examined by conditions": [conditions.TXN_ROWS_MAX, conditions.COMPARED_BYTES_MAX],
+    "Keys examined by a `txn`": [conditions.TXN_ROWS_MAX],
+    "Results of a `txn`": [conditions.TXN_ROWS_MAX // kv.SCANNED_ROW_WORK, kv.REPLY_BYTES_MAX],
     "`delete_range` in a `txn`": [kv.DELETED_ROWS_MAX, kv.DELETED_BYTES_MAX],
     "Writes of a `transact`": [commands.OPERATIONS_MAX],
     "Keys read with `tx.get` or `tx.item`": [commands.OPERATIONS_MAX],
-    "Ranges read with `tx.items`": [commands.RANGES_MAX, kv.TXN_ROWS_MAX, kv.COMPARED_BYTES_MAX],
+    "Ranges read with `tx.items`": [commands.RANGES_MAX, conditions.TXN_ROWS_MAX, conditions.COMPARED_BYTES_MAX],
     "History kept": [NODE.policy.retain_entries, NODE.policy.retain_bytes],
     "`scan` or `count` at a past revision": [history.LOOKED_AT_MAX],
     "Sessions": [sessions.SESSIONS_MAX],
@@ -90,7 +91,7 @@ LIMITS: dict[str, list[float]] = {
     "Operations in a transaction": [api.OPERATIONS_MAX],
     "Results of a transaction": [verbs.RESULTS_MAX, verbs.RESULT_BYTES_MAX],
     "Sessions with a TTL, of all fronts": [leases.LEASES_MAX, leases.LEASES_MAX / 2],
-    "Read of a prefix": [queries.PAGES_MAX, queries.PAGE_KEYS, kv.SCAN_BYTES_MAX],
+    "Read of a prefix": [queries.PAGES_MAX, queries.PAGE_KEYS, SCAN_BYTES_MAX],
     "Waiting queries": [queries.WAITING_MAX],
     "`wait`": [api.WAIT_DEFAULT_S, api.WAIT_MAX_S],
     "Connections to the front": [server.CONNECTIONS_MAX],

@@ -13,7 +13,8 @@ from ddb import wire
 from ddb.client.requests import explain
 from ddb.client.values import from_wire, to_wire
 from ddb.errors import BadRequest, TooLarge
-from ddb.state.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, READS, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
+from ddb.protocol.grammar import READS
+from ddb.state.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
 
 PLAIN_LENGTH_MAX: Final = ENTRY_BYTES_MAX // 8  # such a string fits even if each character needs an escape of 6 bytes
 PLAIN_NUMBER_MAX: Final = 1e300

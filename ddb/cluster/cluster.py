@@ -37,6 +37,7 @@ from ddb.errors import Timeout
 from ddb.net.addresses import Encrypt
 from ddb.net.peers import Peers
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Contact, Leaving, Message, Newcomer
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import NO_TLS, machine_of
@@ -186,7 +187,7 @@ class Cluster:
     def _on_config(self, config: Configuration) -> None:
         """Act on a new configuration in the log. Raises BadRequest if this version of ddb does not know its feature
         level."""
-        upgrades.check(self._identity.name, upgrades.LEVELS, config)
+        upgrades.check(self._identity.name, LEVELS, config)
         before = self._config
         self._config = config
         self._incarnations.remember_members()
@@ -218,7 +219,7 @@ class Cluster:
             "op": "peer",
             "to": to,
             "version": 1,
-            "levels": upgrades.LEVELS,
+            "levels": LEVELS,
             "certified": self._identity.has_certificate,
             **self.contacts.describe(),
             **self._incarnations.introduction(to),

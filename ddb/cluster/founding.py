@@ -15,12 +15,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from ddb.cluster import upgrades
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
 from ddb.discovery.registration import Discovery
 from ddb.errors import DdbError, StartupError
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Member, Role
 from ddb.raft import Raft
 
@@ -115,7 +115,7 @@ class Founder:
         members = [member for member in listed if member.id != identity.id] + [identity.as_voter()]
         members.sort(key=lambda member: member.id)
         config = Configuration(
-            cluster, self._election, tuple(members), secured=identity.has_certificate, level=upgrades.LEVELS[-1]
+            cluster, self._election, tuple(members), secured=identity.has_certificate, level=LEVELS[-1]
         )
         log.info("%r: founds cluster %s of %d", self._raft, cluster, len(members))
         # Save the configuration and its timestamp before appending the first entry. Other members may get that entry

@@ -5,8 +5,8 @@ what members say to each other. The cluster's level is in the replicated configu
 belongs to it. So nodes can be upgraded one after the other, and can go back. `ddb upgrade` raises the level when every
 member knows the new one. From then on, older versions can't take part.
 
-If you add a feature that an older version would not understand, raise the second number of LEVELS, and use the feature
-only once `Configuration.level` has reached that number.
+If you add a feature that an older version would not understand, raise the second number of LEVELS
+(protocol/grammar.py), and use the feature only once `Configuration.level` has reached that number.
 
 Version 4.0.0 is from before the levels, and its nodes can't work with later ones. They are upgraded together.
 """
@@ -15,20 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from ddb.errors import BadRequest
 from ddb.protocol.messages import Configuration
 from ddb.util.version import __version__
-
-LEVELS: Final = (1, 3)
-"""The lowest and the highest feature level that this version knows. A new cluster begins with the highest.
-
-Level 2 came with 5.1.0. Level 3 came with 5.2.0, for a session's write that is applied only after another one
-(state/commands.py), and for keys that expire (state/expiry.py)."""
-LEASE_TIME_LEVEL: Final = 2
-"""The level from which a leader may log the entry `lease_time` (state/leases.py). It came with 5.1.0, as did the entry
-`level` (state/commands.py)."""
 
 
 def is_without_levels(introduction: Mapping[str, Any]) -> bool:

@@ -35,9 +35,9 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, Final
 
-from ddb.cluster.upgrades import LEASE_TIME_LEVEL
 from ddb.errors import BadRequest, Forbidden, NoLeader
-from ddb.protocol.messages import Command, FreeSpace
+from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command
+from ddb.protocol.messages import FreeSpace
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole

@@ -33,11 +33,13 @@ from zlib import crc32
 from ddb import wire
 from ddb.errors import BadRequest, CorruptLog, CorruptStore, Overloaded, ReadOnly, StartupError, TooLarge
 from ddb.protocol.codec import encode_batch
-from ddb.protocol.messages import Batch, Command, Configuration, HardState
+from ddb.protocol.grammar import BATCH_PARTS, INNER, OP, READS, Command, unwrapped
+from ddb.protocol.messages import Batch, Configuration, HardState
 from ddb.state import kv
-from ddb.state.commands import BATCH_PARTS, INNER, OP, READS
+from ddb.state.conditions import ConditionReader, holds
 from ddb.state.history import NOT_KEPT, Extract, Page, Record
 from ddb.state.kv import StateMachine
+from ddb.state.queries import answer
 from ddb.state.system_records import record_checksum
 from ddb.state.table import CHECKSUM, DIGEST_MASK, REV, VALUE, VERSION, Row, checksum
 from ddb.storage import log_record, sqlite_history, sqlite_snapshot
@@ -391,7 +393,7 @@ class _OldStateMachine(StateMachine):
 
     def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
         """In 4.0.0, there was no limit on how many bytes the conditions of an entry or a batch compared in total."""
-        return all(kv.holds(self.table, self._as_meant(condition), kv._ConditionReader()) for condition in conditions)
+        return all(holds(self.table, self._as_meant(condition), ConditionReader()) for condition in conditions)
 
     def _as_meant(self, condition: dict[str, Any]) -> dict[str, Any]:
         """Return `condition`, with a damaged string in it replaced by the correct one.
@@ -418,7 +420,7 @@ class _OldStateMachine(StateMachine):
         if not value.removeprefix(b"-").isdigit():
             name = key if len(key) <= 60 else key[:57] + "…"
             raise BadRequest(f"The value under {name!r} is not an integer, so it can't be incremented.")
-        row = self._write(rev, key, old, wire.encode(int(value) + by))
+        row = self._store(rev, key, old, wire.encode(int(value) + by))
         return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (row[VALUE], rev, row[VERSION])
 
     def _txn(self, rev: int, command: Command) -> bytes:
@@ -429,7 +431,7 @@ class _OldStateMachine(StateMachine):
         bytes_left = 16 << 20
         for part in then if succeeded else otherwise:
             if part[OP] in READS:
-                result = kv.answer(self.table, part, rev, self.clock.read_ms)
+                result = answer(self.table, part, rev, self.clock.read_ms)
             else:
                 result = self._apply_by_op[part[OP]](rev, part)
             bytes_left -= len(result)
@@ -459,7 +461,7 @@ class _Strings:
         for batch in batches:
             if batch.config is None and b"\\" in batch.data:
                 for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
-                    command = command[INNER] if command[OP] == "once" else command
+                    command = unwrapped(command)
                     # 4.0.0 replayed the puts in a txn correctly.
                     for part in command[BATCH_PARTS] if command[OP] == "batch" else [command]:
                         match part:

@@ -4,6 +4,6 @@ Begin with operations.py, which lists what a client may ask for, and fields.py. 
 person types, and help.py explains them. unknown_fields.py decides about a field that an operation does not have, with
 the guesses of spelling.py and foreign_fields.py.
 
-messages.py has the messages between members, and codec.py turns those into bytes. waiter.py describes how a request
-waits for its reply.
+grammar.py lists the commands of the log. messages.py has the messages between members, and codec.py turns those into
+bytes. waiter.py describes how a request waits for its reply.
 """

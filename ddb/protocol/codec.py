@@ -20,13 +20,13 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest
+from ddb.protocol.grammar import INNER, KEY, OP, PUT_VALUE, WRAPPERS, Command, is_plain_put
 from ddb.protocol.messages import (
     Append,
     AppendReply,
     Batch,
     Call,
     CallReply,
-    Command,
     Configuration,
     Digest,
     DiskFull,
@@ -148,14 +148,14 @@ def with_text(command: Command, entry: bytes) -> Command:
     second."""
     if len(entry) <= LARGE_BYTES:
         return command
-    if command[0] in ("as", "once"):  # these wrap another write, which is their last element
-        head = wire.encode(command[:-1])[:-1] + b","
+    if command[OP] in WRAPPERS:
+        head = wire.encode(command[:INNER])[:-1] + b","
         if entry.startswith(head):
-            return [*command[:-1], with_text(command[-1], entry[len(head) : -1])]
-    elif command[0] == "put" and len(command) == 3:
-        head = b'["put",%b,' % wire.encode_string(command[1])
+            return [*command[:INNER], with_text(command[INNER], entry[len(head) : -1])]
+    elif is_plain_put(command):
+        head = b'["put",%b,' % wire.encode_string(command[KEY])
         if entry.startswith(head):
-            return ["put", command[1], entry[len(head) : -1]]
+            return ["put", command[KEY], entry[len(head) : -1]]
     return command
 
 
@@ -165,8 +165,8 @@ def _quote_strings(commands: list[Command]) -> None:
     for command in commands:
         match command:
             case ["put", _, str(value), *_]:
-                command[2] = b'"%b"' % value.encode()
-            case ["as" | "once" | "timed", *_, inner]:
+                command[PUT_VALUE] = b'"%b"' % value.encode()
+            case [op, *_, inner] if op in WRAPPERS:
                 _quote_strings([inner])
 
 

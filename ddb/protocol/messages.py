@@ -15,8 +15,7 @@ import enum
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, TypeVar, dataclass_transform
 
-Command = list[Any]
-"""One entry, decoded from JSON: `["put", key, value]`, for example."""
+from ddb.protocol.grammar import Command
 
 NOOP: Final[Command] = ["noop"]
 

@@ -22,7 +22,7 @@ from typing import Final
 
 from ddb import wire
 from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import OP, Command, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.kv import StateMachine
@@ -161,7 +161,7 @@ class Reads:
                     continue
                 size = self._answer(command, reader, leader_field)
                 answered_bytes += size
-                is_get = command[0] == "get" or (command[0] == "as" and command[-1][0] == "get")
+                is_get = command[OP] == "get" or unwrapped(command)[OP] == "get"
                 checks_time = size > LARGE_REPLY_BYTES or not position % GETS_PER_TIME_CHECK or not is_get
                 if checks_time and self._clock() > ends_at:
                     # The turn's time is used up. The rest of the group comes first in the next turn.
@@ -177,7 +177,7 @@ class Reads:
         try:
             # A user's rights are checked against the same state that answers the read. `asked` is what the user
             # asked for. It is `command` itself, unless a worker thread does the real read later (service/reading.py).
-            if command[0] == "as":
+            if command[OP] == "as":
                 _, user, asked, command = command
                 machine.users.require(user).rights.check(asked)
             body = self._look_up(machine.table, command, machine.applied)

@@ -25,6 +25,7 @@ from typing import Final
 
 from ddb.errors import CorruptStore
 from ddb.protocol import codec
+from ddb.protocol.grammar import overwritten_keys, written_keys
 from ddb.protocol.messages import (
     Append,
     AppendReply,
@@ -43,7 +44,6 @@ from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
 from ddb.replica.writes import Writes
-from ddb.state.commands import overwritten_keys, written_keys
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage.group_commit import STALLED_S, LogWriter

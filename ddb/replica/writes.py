@@ -32,21 +32,28 @@ from typing import Final
 from ddb import wire
 from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Timeout
 from ddb.protocol import codec
-from ddb.protocol.messages import Batch, Command, Configuration, Forward, ForwardReply, FreeSpace
+from ddb.protocol.grammar import (
+    EXPIRY_LEVEL,
+    LEVELS,
+    OP,
+    PLAIN_PUT_LENGTH,
+    PUT_VALUE,
+    Command,
+    at_level,
+    cost,
+    has_ttl,
+    is_sure_put,
+    level_of,
+    removes,
+    timed,
+    unwrapped,
+    user_of,
+)
+from ddb.protocol.messages import Batch, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
-from ddb.state.commands import (
-    EXPIRY_LEVEL,
-    WRAPPERS,
-    at_level,
-    cost,
-    has_only_ttl,
-    has_ttl,
-    removes,
-    timed,
-    well_formed,
-)
+from ddb.state.commands import well_formed
 from ddb.state.kv import StateMachine
 from ddb.util.histogram import Histogram
 
@@ -72,7 +79,7 @@ class Write:
     waiter: Waiter  # gets the reply
     number: int  # writes are numbered in the order of their arrival at this member
     size: int  # the bytes that it counts towards the queue's limit, about half of the memory that it takes
-    is_plain_put: bool  # a put without a condition or a lease: the most common write, which skips some steps
+    is_sure_put: bool  # a put without a condition or a lease: the most common write, which skips some steps
     begin_by: float  # the client's deadline: the write must not be proposed after this moment
     has_ttl: bool = False  # it needs a reading of the expiry clock
 
@@ -148,19 +155,17 @@ class Writes:
 
         The write fails without effect if it can't be proposed before both `begin_by` and the waiter's `reply_by`.
         """
-        inner = command
-        while inner[0] in WRAPPERS:  # look inside the wrappers that name a user, a session or a level
-            inner = inner[-1]
-        is_plain_put = inner[0] == "put" and (len(inner) == 3 or has_only_ttl(inner))
-        size = len(entry) if is_plain_put and type(inner[2]) is bytes else _size(entry)
+        inner = unwrapped(command)
+        is_sure = is_sure_put(inner)
+        size = len(entry) if is_sure and type(inner[PUT_VALUE]) is bytes else _size(entry)
         # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
         is_half_full = len(self._queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
         if is_half_full and not self._admits(command, size):
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
         self._last_number += 1
-        with_ttl = len(inner) > 3 if is_plain_put else has_ttl(inner)
-        self._queue.append(Write(entry, command, waiter, self._last_number, size, is_plain_put, begin_by, with_ttl))
+        with_ttl = len(inner) > PLAIN_PUT_LENGTH if is_sure else has_ttl(inner)
+        self._queue.append(Write(entry, command, waiter, self._last_number, size, is_sure, begin_by, with_ttl))
         self._queue_bytes += size
 
     def send(self, now: float) -> None:
@@ -215,7 +220,7 @@ class Writes:
             # its client gives up and writes x=2 through B. If x=1 were still proposed, it would overwrite x=2.
             if write.begin_by > now and write.waiter.reply_by > now:
                 taken.append(write)
-                batch_cost += 1 if write.is_plain_put else self._cost(write.command)
+                batch_cost += 1 if write.is_sure_put else self._cost(write.command)
             else:
                 write.waiter.fail(self._too_late_error())
         return taken
@@ -226,16 +231,16 @@ class Writes:
         """As the leader, append the next batch of writes to the log (§5.3). Their replies wait for `applied`."""
         level = self._raft.config.level
         writes = self._take_batch(now)
-        if level < EXPIRY_LEVEL:
-            writes = _refuse_ttl(writes)
+        if level < LEVELS[-1]:
+            writes = _refuse_too_new(writes, level)
         if writes:
             entries: list[bytes] = []
             commands: list[Command] = []
             is_timed = False  # one reading of the expiry clock serves the rest of the batch
             for write in writes:
                 # The effect of some writes depends on the cluster's feature level (cluster/upgrades.py). Their entries
-                # record the level, so that a replay after an upgrade has the same effect. No plain put depends on it.
-                if write.is_plain_put:
+                # record the level, so that a replay after an upgrade has the same effect. No sure put depends on it.
+                if write.is_sure_put:
                     entry, command = write.entry, write.command
                 else:
                     entry, command = at_level(level, write.entry, write.command)
@@ -337,7 +342,7 @@ class Writes:
         """Propose `config` as the new configuration (diss. §4.1), and reply to `waiter` when it is committed. The
         change skips the queue. Raises the errors of `Raft.change`."""
         batch = self._raft.change(config, self._wall_ms())
-        write = Write(b"", CONFIGURATION, waiter, number=0, size=0, is_plain_put=False, begin_by=math.inf)
+        write = Write(b"", CONFIGURATION, waiter, number=0, size=0, is_sure_put=False, begin_by=math.inf)
         self._proposed.append(_Proposal(batch.first, batch.term, now, [write]))
 
     # --- the leader changes or is lost, or a snapshot replaces the state ------------------------------------------
@@ -453,8 +458,8 @@ class Writes:
         bounds = self._bounds
         if len(self._queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
             return False
-        user = _user_of(command)
-        if user is None:
+        user = user_of(command)
+        if not user:
             return True
 
         def share(size: int) -> float:
@@ -463,17 +468,16 @@ class Writes:
         if self._shares is None:
             self._shares = defaultdict(float)
             for write in self._queue:
-                if (owner := _user_of(write.command)) is not None:
+                if owner := user_of(write.command):
                     self._shares[owner] += share(write.size)
         self._shares[user] += share(size)
         return self._shares[user] <= 0.5
 
     def _cost(self, command: Command) -> int:
         """The work of applying `command`, counted in puts. Revoking a lease also deletes each of the lease's keys."""
-        while command[0] in ("once", "as"):
-            command = command[-1]
+        command = unwrapped(command)
         leases = self._machine.leases
-        return 1 + leases.key_count(command[1]) if command[0] == "lease_revoke" else cost(command)
+        return 1 + leases.key_count(command[1]) if command[OP] == "lease_revoke" else cost(command)
 
     def _refuse_for_full_disks(self, space: FreeSpace) -> None:
         """Fail the queued writes that the leader, or a majority, has no disk space for. Otherwise they would wait until
@@ -508,12 +512,17 @@ def _expires_at(write: Write) -> float:
     return min(write.waiter.reply_by, write.begin_by)
 
 
-def _refuse_ttl(writes: list[Write]) -> list[Write]:
-    """Fail those of `writes` that have a `ttl`, which older members could not apply. Returns the others."""
+def _refuse_too_new(writes: list[Write], level: int) -> list[Write]:
+    """Fail those of `writes` that a member at the feature `level` could not apply. Returns the others."""
+    others = []
     for write in writes:
-        if write.has_ttl:
+        if write.has_ttl and level < EXPIRY_LEVEL:
             write.waiter.fail(BadRequest("Keys can have a `ttl` only after `ddb upgrade`, so nothing was done."))
-    return [write for write in writes if not write.has_ttl]
+        elif not write.is_sure_put and level < level_of(write.command):
+            write.waiter.fail(BadRequest("This write works only after `ddb upgrade`, so nothing was done."))
+        else:
+            others.append(write)
+    return others
 
 
 def _time_out(writes: list[Write], message: str) -> None:
@@ -522,13 +531,8 @@ def _time_out(writes: list[Write], message: str) -> None:
         write.waiter.fail(Timeout(message))
 
 
-def _user_of(command: Command) -> int | None:
-    """The id of the user who sent `command`, or None. A user's command has the form `["as", user, command]`."""
-    return command[1] if command[0] == "as" else None
-
-
 def _size(entry: bytes) -> int:
-    """The bytes that a write counts towards the queue's limit, unless it is a plain put.
+    """The bytes that a write counts towards the queue's limit, unless it is a sure put.
 
     That is the length of its JSON, plus an allowance for each value in it, which the commas estimate. Without the
     allowance, a transaction of many tiny operations would count too little: decoded, it takes ten times more memory

@@ -21,6 +21,7 @@ from ddb.errors import BadRequest, DdbError, NoLeader, Timeout
 from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
 from ddb.net.request_order import Begin
+from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Member
 from ddb.protocol.waiter import Continuation
 from ddb.replica.replica import Replica
@@ -204,7 +205,7 @@ class Administration:
 
     def upgrade(self, request: Request, responder: Responder) -> None:
         """Raise the cluster's feature level, once all members run a version that supports the new one."""
-        introductions = {self._identity.id: {"levels": upgrades.LEVELS}, **self._peers.introductions()}
+        introductions = {self._identity.id: {"levels": LEVELS}, **self._peers.introductions()}
         self._change(upgrades.upgraded(self._raft.config, introductions), responder)
 
     # --- the leader ---------------------------------------------------------------------------------------------

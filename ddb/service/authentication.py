@@ -27,7 +27,7 @@ from ddb.cluster.removals import Removals
 from ddb.errors import BadRequest, NoLeader, Unauthorized
 from ddb.net.client_connection import PLAIN_REFUSED, HttpResponder, Responder, attempt
 from ddb.net.request_order import Begin, RequestOrder
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import Command, unwrapped
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
 from ddb.replica.replica import Replica
 from ddb.security.credentials import hash_token
@@ -240,10 +240,9 @@ class Authentication:
             data = batch.data or log.bytes_of(batch.first)
             entries = wire.decode_trusted(data).get("entries", ()) if b'["user_' in data else ()
             for revision, command in enumerate(entries, batch.first):
-                while command[0] in ("as", "once"):
-                    command = command[-1]
-                if command[0] in ("user_allow", "user_remove"):
-                    changed[command[1]] = revision
+                match unwrapped(command):
+                    case ["user_allow" | "user_remove", name, *_]:
+                        changed[name] = revision
         return changed
 
     # --- what they may do ---------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
 from ddb.net.client_connection import Responder
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import Command
 from ddb.protocol.waiter import Waiter
 from ddb.replica.reads import Then
 from ddb.replica.replica import Replica

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from ddb import wire
-from ddb.cluster import upgrades
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.voters import MemberHealth, failures_survived, is_spare
 from ddb.engine.engine import Engine
 from ddb.net.loop import Loop
+from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Member
 from ddb.security.joining import is_exposed
 from ddb.service.watchers import Watchers
@@ -98,7 +98,7 @@ class Status:
             "uptime": round(now - identity.started_at, 3),
             "version": __version__,
             "level": raft.config.level,
-            "newest_level": upgrades.LEVELS[-1],
+            "newest_level": LEVELS[-1],
             "keys": engine.store.key_count,
             "sessions": len(machine.sessions),
             "leases": len(machine.leases),

@@ -24,7 +24,7 @@ from ddb import wire
 from ddb.errors import BadRequest, DdbError, NoLeader, ShuttingDown
 from ddb.net.client_connection import Responder
 from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import Command
 from ddb.replica.replica import Replica
 from ddb.state.commands import prefix_end
 from ddb.state.history import History, Page, Record, event, first_revision, key_range

@@ -11,7 +11,7 @@ from ddb.errors import BY_CODE, DdbError, Forbidden, Internal
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import Command, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
 from ddb.replica.reads import Reads, Then
@@ -75,7 +75,7 @@ class Writing:
         """Handle `delete_range`. Unlike other writes, it may take several log entries (see `RangeDelete`)."""
         entry, command = prepare(request, user)
         self._forwarding.check(request)
-        end = command[-1][-1] if user else command[-1]
+        _, _, end = unwrapped(command)
         waiter = RangeDelete(self._writes, self._loop, end, responder, user)
         if user:
             self._add_if_allowed(entry, command, responder, waiter, user)
@@ -89,7 +89,7 @@ class Writing:
         from filling the log.
         """
         try:
-            self._check_rights(user, command[-1])
+            self._check_rights(user, unwrapped(command))
         except Forbidden:  # the right may be so new that this node lacks it, so catch up with the leader and retry
             responder.connection.await_reply(responder)  # later writes must not overtake this one
             self._reads.confirm(
@@ -99,7 +99,7 @@ class Writing:
             self._writes.add(entry, command, waiter, responder.begin_by)
 
     def _check_and_add(self, entry: bytes, command: Command, waiter: Waiter, begin_by: float, user: int) -> None:
-        self._check_rights(user, command[-1])
+        self._check_rights(user, unwrapped(command))
         self._writes.add(entry, command, waiter, begin_by)
 
 

@@ -1,26 +1,4 @@
-"""Commands: this module checks a client's request, and turns it into the form in which the log stores it.
-
-A *command* is a JSON array that begins with its name (`?` marks a part that may be missing):
-
-    ["put", KEY, VALUE, OPTIONS?]                     ["delete", KEY, {"if": [CONDITION, …]}?]
-    ["incr", KEY, BY, {"ttl": TTL in ms}?]            ["batch", [PUT or DELETE, …]]
-    ["delete_range", START, END or null]              deletes the first keys of the range, or all of them in a txn
-    ["txn", [CONDITION, …], [COMMAND, …], [COMMAND, …]]
-    ["get", KEY]    ["scan", RANGE]    ["count", RANGE]
-    ["session_open"]    ["session_close", CLIENT]     ["lease_grant", TTL in ms]    ["lease_revoke", LEASE]
-    ["once", CLIENT, SEQ, COMMAND]                    a write in a session, which is applied at most once
-    ["once", CLIENT, SEQ, [CLIENT, SEQ], COMMAND]     the same, but only after the named write (feature level 3)
-    ["user_add", NAME, HASH OF THE TOKEN, ALLOW]      ["user_allow", NAME, ALLOW]     ["user_remove", NAME]
-    ["as", USER, COMMAND]                             any write of the user with this id
-    ["level", 2, COMMAND]                             a whole entry, under the rules of this feature level: `at_level`
-    ["timed", CLOCK, COMMAND]                         a whole entry, at this reading of the expiry clock (expiry.py)
-    ["outcome", [PUT or DELETE, …], REPLY]            what a command did under older rules; only a migration writes it
-
-    OPTIONS:   {"if": [CONDITION, …]}, and {"lease": LEASE} or {"ttl": TTL in ms}, each alone or together in one
-    CONDITION: {"key": KEY, "op": "=", "rev": 12}, or "version", "value" or "exists" in the place of "rev",
-               or {"start": KEY, "end": KEY or null, "op": "=", "rev": 12}, or "count" in the place of "rev"
-    ALLOW:     {PREFIX: "r", "rw" or "", …}, {"": "admin"} or {"": "metrics"}
-    RANGE:     {"start": KEY, "end": KEY or null}, in a scan with "limit", "reverse" and "keys_only" besides
+"""Checks a client's request, and turns it into a command, the form in which the log stores it (protocol/grammar.py).
 
 `prepare` encodes the value of a put only once. The command holds it as `bytes`, and the row keeps the same bytes.
 
@@ -36,17 +14,25 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ddb.errors import BadRequest, TooLarge
+from ddb.protocol.grammar import (
+    KEY,
+    ON_RANGES,
+    OP,
+    ORDER_LEVEL,
+    PLAIN_PUT_LENGTH,
+    READS,
+    Command,
+    Prepared,
+    is_plain_put,
+    user_of,
+)
 from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.spelling import suggestion
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.wire import check_own, encode, encode_string, optional
-
-if TYPE_CHECKING:
-    # The client imports this module, and should not have to load the messages between members.
-    from ddb.protocol.messages import Command
 
 KEY_BYTES_MAX: Final = 4096
 SHORT_KEY_LENGTH_MAX: Final = KEY_BYTES_MAX // 4  # a key of this many characters always fits, at 4 bytes each in UTF-8
@@ -54,16 +40,9 @@ ENTRY_BYTES_MAX: Final = 16 << 20  # the size limit for one command in the log
 # A request fails with TooLarge if it has more operations than this in a `batch` or in one branch of a txn, or more
 # conditions in its `if`.
 OPERATIONS_MAX: Final = 10_000
-RANGE_COST: Final = 4096  # `cost` counts a command on a range of keys as this many puts
 # A request fails with TooLarge if its `if` tests more key ranges than this, or if one branch of a txn has more
 # operations on ranges. Each range may be slow to read.
 RANGES_MAX: Final = 20
-# From this feature level on, a session also stores replies above `sessions.REPLIES_BYTES_MAX`, and the conditions of an
-# entry read each range only once.
-LIMITS_LEVEL: Final = 2
-# From this feature level on, a write in a session can name the write that must be applied before it.
-ORDER_LEVEL: Final = 3
-EXPIRY_LEVEL: Final = 3  # from this feature level on, a key can have a `ttl`
 SCAN_LIMIT: Final = 1000  # how many items a scan returns if the request gives no limit
 SCAN_LIMIT_MAX: Final = 10_000
 
@@ -73,25 +52,6 @@ USER_NAME_MAX: Final = 100  # characters
 PREFIXES_MAX: Final = 100  # the most prefixes in one `allow` object
 RIGHTS: Final = ("r", "rw", "")
 
-# Positions in a command, for code that does not unpack the whole list.
-OP: Final = 0  # the name of any command
-KEY: Final = 1  # in a put, delete, incr or get
-PUT_VALUE: Final = 2
-OPTIONS: Final = -1  # in a put, delete or incr that has options
-RANGE: Final = 1  # in a scan or count
-INNER: Final = -1  # the wrapped command in one of the WRAPPERS
-USER: Final = 1  # in an `as`
-BATCH_PARTS: Final = 1
-TXN_CONDITIONS: Final = 1
-TXN_THEN: Final = 2
-TXN_ELSE: Final = 3
-PLAIN_PUT_LENGTH: Final = 3  # a *plain put* has no options: ["put", KEY, VALUE]
-
-REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
-READS: Final = frozenset({"get", "scan", "count"})
-WRAPPERS: Final = frozenset({"timed", "level", "as", "once"})  # commands whose last element is another command
-COMPOUND: Final = WRAPPERS | {"batch", "txn"}  # commands that contain other commands
-ON_RANGES: Final = frozenset({"scan", "count", "delete_range"})
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
 SUBJECTS: Final = ("rev", "version", "value", "exists")
 RANGE_SUBJECTS: Final = ("rev", "count")
@@ -106,9 +66,6 @@ _NESTED_SETS: Final = {op: frozenset(fields) for op, fields in NESTED_FIELDS.ite
 OPERATION_FIELDS: Final = frozenset({"if", "client", "seq", "rev"}).union(*NESTED_FIELDS.values())
 """An operation within a batch or txn may have these fields. The first four are refused with a more helpful error than
 that of an unknown field."""
-
-Prepared = tuple[bytes, "Command"]
-"""A checked write in two forms: `(entry, command)`. The entry is the command encoded as JSON, for the log."""
 
 
 def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) -> Prepared:
@@ -137,8 +94,8 @@ def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) ->
 
 
 def prepare_read(request: dict[str, Any]) -> Command:
-    """Check a get, scan or count. Returns the command, for `kv.answer`. Raises BadRequest if the request is malformed,
-    and TooLarge if a key is too long."""
+    """Check a get, scan or count. Returns the command, for `queries.answer`. Raises BadRequest if the request is
+    malformed, and TooLarge if a key is too long."""
     op = request.get("op")
     if op == "get":
         return ["get", _key(request)]
@@ -147,91 +104,6 @@ def prepare_read(request: dict[str, Any]) -> Command:
     if op == "count":
         return ["count", _range(request)]
     raise BadRequest(f"{_shown(op)} is not a read; the reads are {_listed(sorted(READS))}.")
-
-
-def at_level(level: int, entry: bytes, command: Command) -> Prepared:
-    """Wrap a write in a `level` command if the cluster's feature `level` could change its outcome.
-
-    The leader calls this before it proposes the write. The entry then names the rules that apply to it, so it has the
-    same effect when a node replays it after an upgrade.
-    """
-    if level >= LIMITS_LEVEL:
-        write = command[INNER] if command[OP] == "as" else command
-        if write[OP] == "once":
-            depends_on_level = may_reply_much(write[INNER])
-        else:
-            depends_on_level = any("start" in condition for condition in _conditions_in(write))
-        if depends_on_level:
-            return b'["level",%d,%b]' % (LIMITS_LEVEL, entry), ["level", LIMITS_LEVEL, command]
-    return entry, command
-
-
-def timed(clock_ms: int, entry: bytes, command: Command) -> Prepared:
-    """Wrap a write in a `timed` command. The leader does this with the first write of a batch that `has_ttl`."""
-    return b'["timed",%d,%b]' % (clock_ms, entry), ["timed", clock_ms, command]
-
-
-def has_only_ttl(put: Command) -> bool:
-    """Whether `put`, which has options, has a `ttl` and no other. Like a plain put, it can't fail."""
-    return len(put[OPTIONS]) == 1 and "ttl" in put[OPTIONS]
-
-
-def has_ttl(write: Command) -> bool:
-    """Whether `write`, which is none of the WRAPPERS, may give a key a time to live."""
-    if write[OP] in COMPOUND:
-        parts = write[BATCH_PARTS] if write[OP] == "batch" else write[TXN_THEN] + write[TXN_ELSE]
-        return any(has_ttl(part) for part in parts if len(part) > PLAIN_PUT_LENGTH)
-    return len(write) > PLAIN_PUT_LENGTH and write[OP] in ("put", "incr") and "ttl" in write[OPTIONS]
-
-
-def may_reply_much(command: Command) -> bool:
-    """Whether the reply to `command` may contain stored values, and so be long. That is true of a txn, and of a
-    conditional put or delete, which returns the current value if its condition fails."""
-    has_options = (command[OP], len(command)) in (("put", 4), ("delete", 3))
-    return "if" in command[OPTIONS] if has_options else command[OP] == "txn"
-
-
-def _conditions_in(command: Command) -> Sequence[dict[str, Any]]:
-    if not may_reply_much(command):
-        return ()
-    conditions: list[dict[str, Any]] = command[TXN_CONDITIONS] if command[OP] == "txn" else command[OPTIONS]["if"]
-    return conditions
-
-
-def with_parts(commands: Sequence[Command]) -> Sequence[Command]:
-    """Return `commands`, followed by all commands that are nested in them at any depth."""
-    compound = [command for command in commands if command[OP] in COMPOUND]
-    if not compound:
-        return commands
-    parts: list[Command] = []
-    for command in compound:
-        if command[OP] in WRAPPERS:
-            parts.append(command[INNER])
-        else:
-            parts += command[BATCH_PARTS] if command[OP] == "batch" else command[TXN_THEN] + command[TXN_ELSE]
-    return [*commands, *with_parts(parts)]
-
-
-def removes(command: Command) -> bool:
-    """Whether `command` only removes or reads data, or changes a user's rights, so that a full disk is no reason to
-    refuse it."""
-    return {part[OP] for part in with_parts([command])} <= COMPOUND | READS | REMOVALS
-
-
-def cost(command: Command) -> int:
-    """Estimate how long it takes to apply `command`. The unit is the time of one put without options."""
-    match command:
-        case ["put", _, _, options] | ["delete", _, options]:
-            return cost(["txn", options.get("if", ()), (), ()]) + 1
-        case ["once" | "as", *_, inner]:
-            return cost(inner)
-        case ["batch", commands]:
-            return len(commands)
-        case ["txn", conditions, commands, others]:
-            parts = [*conditions, *commands, *others]
-            has_range = any("start" in part if type(part) is dict else part[OP] in ON_RANGES for part in parts)
-            return len(parts) + RANGE_COST * has_range
-    return RANGE_COST if command[OP] in ON_RANGES else 1
 
 
 def well_formed(entry: bytes, command: Any) -> bool:
@@ -244,30 +116,13 @@ def well_formed(entry: bytes, command: Any) -> bool:
         return False
     try:
         check_own(entry, flat=type(command[-1]) is str and len(command) == PLAIN_PUT_LENGTH)
-        if command[OP] == "put" and len(command) == PLAIN_PUT_LENGTH:
+        if is_plain_put(command):
             _key({"key": command[KEY]})
             return True
-        user = 0
-        if command[OP] == "as":
-            _, user, command = command
-        expected, _ = prepare(_request_for(command), user)
+        expected, _ = prepare(_request_for(command), user_of(command))
         return expected == entry
     except (BadRequest, TooLarge, LookupError, TypeError, ValueError, OverflowError):
         return False
-
-
-def written_keys(commands: Sequence[Command]) -> set[str]:
-    """The keys that `commands` may put, increment or delete by name. Keys in ranges or on leases are not included."""
-    keys = {command[KEY] for command in with_parts(commands) if command[OP] in ("put", "incr", "delete")}
-    return keys.union(*[command[-1] for command in commands if command[OP] == "expire"])
-
-
-def overwritten_keys(commands: Sequence[Command]) -> set[str]:
-    """The keys that `commands` write with puts that have no options. Puts inside a batch or a txn are not
-    included."""
-    writes = [command[INNER] if command[OP] == "as" else command for command in commands]
-    writes = [write[INNER] if write[OP] == "once" else write for write in writes]
-    return {write[KEY] for write in writes if write[OP] == "put" and len(write) == PLAIN_PUT_LENGTH}
 
 
 def prefix_end(prefix: str) -> str | None:
@@ -593,6 +448,8 @@ def _request_for(command: Any) -> dict[str, Any]:
             return {"op": op, **range}
         case ["lease_grant", ttl_ms]:
             return {"op": "lease_grant", "ttl": ttl_ms / 1000}
+        case ["as", _, inner]:
+            return _request_for(inner)
         case ["once", client, seq, inner]:
             return {**_request_for(inner), "client": client, "seq": seq}
         case ["once", client, seq, after, inner]:

@@ -4,10 +4,12 @@ Raft gives every member the same log. The members then have the same data only i
 (Raft §2). So nothing here reads a clock, draws a random number, or depends on the version of Python. The data is kept
 in a `Table` (table.py), which may be in memory or on a disk.
 
+protocol/grammar.py lists the commands. The method with a command's name applies it, so begin with `_put`.
+
 Invariants:
 - The same batches, applied in order, give the same rows, replies and digest on every node. That includes the wording of
   errors, even between two versions of ddb, because sessions store replies and the digest covers sessions.
-- A new rule applies only to entries that name a later feature level (`commands.at_level`). Otherwise an upgraded node A
+- A new rule applies only to entries that name a later feature level (`grammar.at_level`). Otherwise an upgraded node A
   could accept an entry that an older node B refuses, and their data would differ.
 - A command that is refused has changed nothing. If a transaction fails halfway, its changes are undone, newest first.
 - A command that this version does not know stops the node. If B skipped an entry that A and C applied, it would serve
@@ -18,14 +20,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from operator import eq, gt, lt, ne
 from typing import Any, Final
-from zlib import crc32
 
 from ddb.errors import BadRequest, Forbidden, Overloaded, SessionExpired, TooLarge, Unauthorized, invariant
 from ddb.protocol.codec import begins_cluster, decode_batch
-from ddb.protocol.messages import Batch, Command
-from ddb.state.commands import (
+from ddb.protocol.grammar import (
+    COMMANDS,
     INNER,
     KEY,
     LIMITS_LEVEL,
@@ -35,15 +35,18 @@ from ddb.state.commands import (
     PUT_VALUE,
     RANGE,
     READS,
-    SCAN_LIMIT_MAX,
     USER,
     WRAPPERS,
-    has_only_ttl,
+    Command,
+    is_sure_put,
     may_reply_much,
     with_parts,
 )
-from ddb.state.expiry import EXPIRED, LoggedClock, ReadClock, has_ended, ttl_field
+from ddb.protocol.messages import Batch
+from ddb.state.conditions import TXN_ROWS_MAX, ConditionReader, holds
+from ddb.state.expiry import EXPIRED, LoggedClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
+from ddb.state.queries import answer, count_reply, scan_reply
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
 from ddb.state.table import (
@@ -54,15 +57,12 @@ from ddb.state.table import (
     REV,
     VALUE,
     VERSION,
-    ReadableTable,
     Row,
     Table,
     checksum,
 )
 from ddb.state.users import User, Users
 from ddb.wire import decode_trusted, encode, encode_string, failure
-
-_COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 
 Change = tuple[int, str, Row | None, Row | None, int, str, int]
 """One change to one key: `(rev, key, new row, old row, session, user, old end)`. The new row is None for a deletion,
@@ -79,19 +79,12 @@ OVERLOADED: Final = b'{"ok":false,"error":"overloaded"'
 COUNTER_DIGITS_MAX: Final = 100  # `incr` refuses a stored integer with more digits
 # A txn whose results add up to more bytes than this is undone, and fails with TooLarge.
 REPLY_BYTES_MAX: Final = 16 << 20
-# A txn fails with TooLarge if its scans, counts and range deletions read more rows than this in total. The range
-# conditions of an entry have a separate limit of the same size.
-TXN_ROWS_MAX: Final = 20_000
 SCANNED_ROW_WORK: Final = 8  # each row that a scan returns counts as this many rows against TXN_ROWS_MAX
-# An entry fails with TooLarge if its conditions examine more bytes of stored values than this.
-COMPARED_BYTES_MAX: Final = 16 << 20
 # A node applies a batch of log entries without a break. Once the conditions in a batch have examined more bytes of
 # values than this, its remaining entries with conditions fail with Overloaded.
 BATCH_COMPARED_BYTES_MAX: Final = 32 << 20
 DELETED_ROWS_MAX: Final = 2000  # one delete_range entry deletes at most this many keys
 DELETED_BYTES_MAX: Final = 4 << 20  # a delete_range entry also stops once its deleted values exceed this size
-# A scan stops with `more: true` before its items exceed this many bytes. It returns its first item at any size.
-SCAN_BYTES_MAX: Final = 4 << 20
 # Every node builds the replies to a batch of log entries. Once they exceed this many bytes in total, the batch's
 # remaining txns and conditional writes fail with Overloaded.
 BATCH_REPLY_BYTES_MAX: Final = 32 << 20
@@ -115,37 +108,14 @@ class StateMachine:
         self.on_changes: Callable[[Batch, list[Change]], None] | None = None
         self._changes: list[Change] = []
         self._attached: list[tuple[str, int]] = []  # (key, old lease) for each change of a key's lease, for `_undo`
-        self._level = 1  # the feature level whose rules hold for the entry that is being applied
+        self._entry_level = 1  # the feature level whose rules hold for the entry that is being applied
         self._client = 0  # the session whose write is being applied
         self._user: User | None = None  # the user whose write is being applied; None means all rights
         self._reply_bytes_left = 0  # how much of BATCH_REPLY_BYTES_MAX the current batch has left
         self._compared_bytes_left = 0  # how much of BATCH_COMPARED_BYTES_MAX the current batch has left
         self._apply_by_op: dict[str, Callable[[int, Command], bytes]] = {
-            "put": self._put,
-            "delete": self._delete,
-            "delete_range": self._delete_range,
-            "incr": self._incr,
-            "batch": self._batch,
-            "txn": self._txn,
-            "level": self._at_level,
-            "timed": self._timed,
-            "expire": self._expire,
-            "once": self._once,
-            "session_open": self._session_open,
-            "session_close": self._session_close,
-            "session_expire": self._session_expire,
-            "lease_grant": self._lease_grant,
-            "lease_revoke": self._lease_revoke,
-            "lease_expire": self._lease_expire,
-            "lease_time": self._lease_time,
-            "as": self._as,
-            "user_add": self._user_add,
-            "user_allow": self._user_allow,
-            "user_remove": self._user_remove,
-            "outcome": self._outcome,
-            "noop": lambda rev, _: b'{"ok":true,"rev":%d}' % rev,
+            op: getattr(self, f"_{op}") for op in COMMANDS if op not in READS
         }
-        self._known = READS.union(self._apply_by_op)
 
     def close(self) -> None:
         """Make the machine unusable, so that Python frees its sessions and leases without a garbage collection."""
@@ -163,9 +133,9 @@ class StateMachine:
                 names = {command[OP] for command in with_parts(batch.commands or [])}
         except (LookupError, TypeError, AttributeError):
             names = {"?"}
-        if not names <= self._known:
+        if not names <= COMMANDS.keys():
             raise BadRequest(
-                f"The log has a {min(names - self._known, key=repr)!r:.50}, which this version of ddb can't apply. "
+                f"The log has a {min(names - COMMANDS.keys(), key=repr)!r:.50}, which this version of ddb can't apply. "
                 "Start this node with the version that the leader has, or a later one."
             )
 
@@ -197,8 +167,8 @@ class StateMachine:
         self._reply_bytes_left = BATCH_REPLY_BYTES_MAX
         self._compared_bytes_left = BATCH_COMPARED_BYTES_MAX
         self.clock.begin_batch(batch.term, batch.at_ms)
-        replies = self._run(commands or (), rev, 1)
-        self.applied = batch.last  # not earlier, because `_run` raises halfway if the table is damaged
+        replies = [self._apply_entry(index, command) for index, command in enumerate(commands or (), rev)]
+        self.applied = batch.last  # not earlier, because a damaged table raises an error halfway
         self._digest_records()
         self._attached.clear()
         if self._changes:
@@ -209,115 +179,43 @@ class StateMachine:
 
     def _digest_records(self) -> None:
         """Update the table's digest (its checksum) for the changes to sessions, leases and users since the last
-        call."""
+        call, and cut it to its 64 bits."""
         self.sessions.save()
         table = self.table
         table.digest = (table.digest + table.system_records.growth) & DIGEST_MASK
         table.system_records.growth = 0
 
-    def _run(self, commands: Iterable[Command], rev: int, step: int) -> list[bytes]:
-        """Apply `commands`, the first of them at the revision `rev`, and return their replies.
+    def _apply_entry(self, rev: int, command: Command) -> bytes:
+        """Apply one entry, and return its reply. Most entries are puts that can't fail, and take a short cut."""
+        if is_sure_put(command):
+            return self._put(rev, command, is_final=True)
+        return self._put_if_admitted(rev, command) or self._apply(rev, command)
 
-        With a `step` of 1, each command is a log entry with its own revision and reply. With a `step` of 0, the
-        commands are the parts of one entry: they share its revision, and get no replies.
-        """
-        # This is the hot path, and locals are quicker than attributes.
-        table = self.table
-        recent = table.recent
-        # A command inside an entry may be undone, and that needs the whole old row. A put without a condition or a
-        # lease that is an entry of its own never fails, so it needs only `created`, the version and the checksum: the
-        # row's header.
-        row_of = table.header if step else table.row
-        put = table.put
-        quote = encode_string
-        changes = self._changes
-        no_wrapper = (self._user_name, self._client, 0)  # the writer, session and seq of a bare command
-        leased = self.leases.of
-        # The changes are needed for `on_changes`, or to undo the first parts of an entry if a later part fails.
-        recording = self.on_changes is not None or not step
-        needs_bookkeeping = recording or bool(leased)
-        digest_growth = 0  # what the plain puts below add to the digest
-        grown_bytes = 0  # how much longer those puts make the values in `recent`
-        replies: list[bytes] = []
-        try:
-            for command in commands:
-                op = command[OP]
-                is_put = op == "put"
-                writer, client, seq = no_wrapper
-                if not is_put and op in WRAPPERS and (unwrapped := self._unwrap_plain_put(command)):
-                    command, writer, client, seq = unwrapped
-                    is_put = True
-                if is_put and ((is_plain := len(command) == PLAIN_PUT_LENGTH) or has_only_ttl(command)):
-                    # This branch does the work of `_put` and `_change` inline, because most writes are such puts. It
-                    # replaces a recently changed row directly in `recent`, which saves a third of the time.
-                    key = command[KEY]
-                    value = command[PUT_VALUE]
-                    if type(value) is not bytes:
-                        value = quote(value) if type(value) is str else encode(value)
-                    old = recent.get(key)
-                    replaces = old is not None
-                    if old is not None or (old := row_of(key)) is not None:
-                        old_value, _, created, version, old_crc, old_ends_ms = old
-                        version += 1
-                        digest_growth -= old_crc * old_crc
-                    else:
-                        created = rev
-                        version = 1
-                    if is_plain:
-                        ends_ms = 0
-                        crc = crc32(b"%b\n%b\n%d %d %d" % (key.encode(), value, rev, created, version))
-                    else:
-                        ends_ms = self._end_for(command[OPTIONS])
-                        crc = checksum(key, value, rev, created, version, ends_ms)
-                    row = (value, rev, created, version, crc, ends_ms)
-                    if replaces and (is_plain or 0 < old_ends_ms <= ends_ms):
-                        recent[key] = row
-                        grown_bytes += len(value) - len(old_value)
-                    else:
-                        put(key, row, old)
-                    digest_growth += crc * crc
-                    if needs_bookkeeping:
-                        was_leased = key in leased
-                        if recording:
-                            changes.append((rev, key, row, old, client, writer, self._old_end(key, old)))
-                        if was_leased:
-                            self._attach(key, 0)  # otherwise the end of the old lease would delete the new value
-                    if step:
-                        replies.append(b'{"ok":true,"rev":%d,"version":%d}' % (rev, version))
-                        if seq:
-                            self.sessions.keep(client, seq, rev, replies[-1])
-                elif step:
-                    replies.append(self._apply(rev, command))
-                    needs_bookkeeping = recording or bool(leased)
-                else:
-                    self._apply_by_op[op](rev, command)
-                rev += step
-        finally:
-            table.digest = (table.digest + digest_growth) & DIGEST_MASK
-            table.grown(grown_bytes)
-        return replies
-
-    def _unwrap_plain_put(self, command: Command) -> tuple[Command, str, int, int] | None:
-        """Look into one of the WRAPPERS. If it holds a put without options that `_as` and `_once` would certainly
-        apply, return that put, its user's name, its session and its seq. The last three may be empty or 0."""
-        has_user = command[OP] == "as"
-        write = command[INNER] if has_user else command
+    def _put_if_admitted(self, rev: int, command: Command) -> bytes | None:
+        """The short cut for a put that can't fail, if `_as` and `_once` would certainly let it pass. For any other
+        command or wrapper, this does nothing and returns None."""
+        write = command[INNER] if command[OP] == "as" else command
         put = write[INNER] if write[OP] == "once" else write
-        if put[OP] != "put" or len(put) != PLAIN_PUT_LENGTH:
+        if not is_sure_put(put):
             return None
-        name, owner = "", 0
-        if has_user:
-            user = self.users.by_id.get(command[USER])
+        user, owner, client, seq = None, 0, 0, 0
+        if write is not command:
+            user = self.users.by_id.get(owner := command[USER])
             if user is None or not put[KEY].startswith(user.rights.writable):
                 return None
-            if put is write:
-                return put, user.name, 0, 0
-            name, owner = user.name, user.id
-        _, client, seq, *after, _ = write
-        for earlier_client, earlier_seq in after:  # at most one
-            if not self.sessions.has_applied(earlier_client, earlier_seq, owner):
+        if put is not write:
+            _, client, seq, *after, _ = write
+            for earlier_client, earlier_seq in after:  # at most one
+                if not self.sessions.has_applied(earlier_client, earlier_seq, owner):
+                    return None
+            if not self.sessions.is_new(client, seq, owner):
                 return None
-        return (put, name, client, seq) if self.sessions.is_new(client, seq, owner) else None
+        self._user, self._client = user, client
+        reply = self._put(rev, put, is_final=True)
+        self._user, self._client = None, 0
+        if seq:
+            self.sessions.keep(client, seq, rev, reply)
+        return reply
 
     def _apply(self, rev: int, command: Command) -> bytes:
         """Apply one command, and return its reply. If the command is refused, the reply is the error."""
@@ -344,7 +242,7 @@ class StateMachine:
         and Overloaded if the batch's replies exceed BATCH_REPLY_BYTES_MAX. The command is then undone."""
         if op == "user_allow":
             return  # `_undo` can't restore a user's rights, so this reply must not be refused
-        if self._client and self._level < LIMITS_LEVEL:
+        if self._client and self._entry_level < LIMITS_LEVEL:
             check_reply(reply)
         elif op not in WRAPPERS:
             # A wrapper such as `once` passes on the reply of its inner command, which was counted already. Refusing it
@@ -356,12 +254,16 @@ class StateMachine:
         if self._reply_bytes_left < 0:
             raise Overloaded(TOO_LONG)
 
-    def _at_level(self, rev: int, command: Command) -> bytes:
-        _, self._level, inner = command
-        try:
-            return self._apply(rev, inner)
-        finally:
-            self._level = 1
+    # --- the steps that all commands share ----------------------------------------------------------------------
+
+    def _store(self, rev: int, key: str, old: Row | None, value: bytes, ends_ms: int = 0) -> Row:
+        """Put `value` under `key`, until `ends_ms` if that is not 0. Each write is a new version, even the second one
+        in the same entry."""
+        created = rev if old is None else old[CREATED]
+        version = 1 if old is None else old[VERSION] + 1
+        row = (value, rev, created, version, checksum(key, value, rev, created, version, ends_ms), ends_ms)
+        self._change(rev, key, old, row)
+        return row
 
     def _change(self, rev: int, key: str, old: Row | None, row: Row | None) -> None:
         """Replace the row `old` with `row`, update the digest, and record the change for the history and for `_undo`.
@@ -372,15 +274,15 @@ class StateMachine:
             table.digest += row[CHECKSUM] * row[CHECKSUM]
         elif old is not None:
             table.remove(key, old)
+        old_end = 0
         if old is not None:
             table.digest -= old[CHECKSUM] * old[CHECKSUM]
-        table.digest &= DIGEST_MASK
-        self._changes.append((rev, key, row, old, self._client, self._user_name, self._old_end(key, old)))
-
-    def _old_end(self, key: str, old: Row | None) -> int:
-        if old is not None and old[ENDS]:
-            return self.clock.time_of_day_ms(old[ENDS])
-        return WITH_LEASE if key in self.leases.of else 0
+            if old[ENDS]:
+                old_end = self.clock.time_of_day_ms(old[ENDS])
+            elif key in self.leases.of:
+                old_end = WITH_LEASE
+        writer = "" if self._user is None else self._user.name
+        self._changes.append((rev, key, row, old, self._client, writer, old_end))
 
     def _undo(self, changes: int, attached: int) -> None:
         """Undo the newest changes, until `_changes` has only `changes` items and `_attached` has only `attached`."""
@@ -397,35 +299,41 @@ class StateMachine:
         if old != lease:
             self._attached.append((key, old))
 
-    def _write(self, rev: int, key: str, old: Row | None, value: bytes, ends_ms: int = 0) -> Row:
-        """Put `value` under `key`, until `ends_ms` if that is not 0. Each write is a new version, even the second one
-        in the same entry."""
-        created = rev if old is None else old[CREATED]
-        version = 1 if old is None else old[VERSION] + 1
-        row = (value, rev, created, version, checksum(key, value, rev, created, version, ends_ms), ends_ms)
-        self._change(rev, key, old, row)
-        return row
+    def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
+        """Whether all `conditions` are true. Raises TooLarge or Overloaded if they would read too much data."""
+        if conditions and self._compared_bytes_left < 0:
+            raise Overloaded("Other conditions have compared large values just now, so nothing was done; try again.")
+        values = ConditionReader(self._entry_level)
+        try:
+            return all(holds(self.table, condition, values) for condition in conditions)
+        finally:
+            self._compared_bytes_left -= values.bytes
 
-    def _put(self, rev: int, command: Command) -> bytes:
-        if len(command) == PLAIN_PUT_LENGTH:
-            _, key, value = command
-            options = {}
-        else:
-            _, key, value, options = command
-        lease = options.get("lease", 0)
-        if lease:
-            # The lease may have ended since the client sent this put. Nothing would ever delete a key attached to it.
-            self.leases.require(lease, self._owner)
-        # Conditions are tested when the entry is applied, not when the request arrives. If two clients both put a key
-        # "if it does not exist", both requests may arrive while it is missing, but only the first in the log succeeds.
-        old = self.table.row(key)
-        if not self._all_hold(options.get("if", ())):
-            return _not_applied(b"", old)
+    # --- keys ---------------------------------------------------------------------------------------------------
+
+    def _put(self, rev: int, command: Command, is_final: bool = False) -> bytes:
+        """`is_final` says that the put can neither fail nor be undone, so that the header of the old row suffices."""
+        key, value = command[KEY], command[PUT_VALUE]
+        old = self.table.header(key) if is_final else self.table.row(key)
+        lease = ends_ms = 0
+        reply = b'{"ok":true,"rev":%d,"version":%d}'
+        if len(command) > PLAIN_PUT_LENGTH:
+            options = command[OPTIONS]
+            if lease := options.get("lease", 0):
+                # The lease may have ended since the client sent this put. Nothing would ever delete its key then.
+                self.leases.require(lease, self._owner)
+            if "if" in options:
+                # Conditions are tested now, not when the request arrives. If two clients both put a key "if it does not
+                # exist", both requests may arrive while it is missing, but only the first in the log succeeds.
+                if not self._all_hold(options["if"]):
+                    return _not_applied(b"", old)
+                reply = b'{"ok":true,"applied":true,"rev":%d,"version":%d}'
+            ends_ms = self._end_for(options)
         data = value if type(value) is bytes else encode_string(value) if type(value) is str else encode(value)
-        row = self._write(rev, key, old, data, self._end_for(options))
-        self._attach(key, lease)
-        applied = b',"applied":true' if "if" in options else b""
-        return b'{"ok":true%b,"rev":%d,"version":%d}' % (applied, rev, row[VERSION])
+        row = self._store(rev, key, old, data, ends_ms)
+        if lease or key in self.leases.of:  # otherwise the end of an old lease would delete the new value
+            self._attach(key, lease)
+        return reply % (rev, row[VERSION])
 
     def _delete(self, rev: int, command: Command) -> bytes:
         _, key, *options = command
@@ -467,37 +375,21 @@ class StateMachine:
             )
         return encode(reply), reply["deleted"]
 
-    def _all_hold(self, conditions: Iterable[dict[str, Any]]) -> bool:
-        """Whether all `conditions` are true. Raises TooLarge or Overloaded if they would read too much data."""
-        if conditions and self._compared_bytes_left < 0:
-            raise Overloaded("Other conditions have compared large values just now, so nothing was done; try again.")
-        values = _ConditionReader(self._level)
-        try:
-            return all(holds(self.table, condition, values) for condition in conditions)
-        finally:
-            self._compared_bytes_left -= values.bytes
-
     def _incr(self, rev: int, command: Command) -> bytes:
         _, key, by, *options = command
         old = self.table.row(key)
         value = (0 if old is None else _integer(key, old[VALUE])) + by
         # Only the `incr` that creates a counter sets its end. Otherwise a rate limit would never end for a busy client.
         ends_ms = self._end_for(options[0] if options else {}) if old is None else old[ENDS]
-        row = self._write(rev, key, old, encode(value), ends_ms)
+        row = self._store(rev, key, old, encode(value), ends_ms)
         ttl = ttl_field(ends_ms, self.clock.read_ms) if ends_ms else b""
         return b'{"ok":true,"value":%b,"rev":%d,"version":%d%b}' % (row[VALUE], rev, row[VERSION], ttl)
 
     def _batch(self, rev: int, command: Command) -> bytes:
         _, parts = command
-        self._run(parts, rev, 0)
+        for part in parts:
+            self._apply_by_op[part[OP]](rev, part)
         return b'{"ok":true,"rev":%d}' % rev
-
-    def _outcome(self, rev: int, command: Command) -> bytes:
-        """Apply an entry that a migration wrote. It lists the writes and the reply that the original command had under
-        an older version's rules (engine/migration.py)."""
-        _, writes, reply = command
-        self._run(writes, rev, 0)
-        return str(reply).encode()
 
     def _txn(self, rev: int, command: Command) -> bytes:
         _, conditions, then, otherwise = command
@@ -505,23 +397,9 @@ class StateMachine:
         results: list[bytes] = []
         bytes_left = REPLY_BYTES_MAX
         rows_left = TXN_ROWS_MAX
-        clock_ms = self.clock.read_ms
         for operation in then if succeeded else otherwise:
-            op = operation[OP]
-            if op == "scan":
-                most = rows_left // SCANNED_ROW_WORK + 1
-                result, rows_read = _scan(self.table, operation[RANGE], rev, clock_ms, most)
-                rows_left -= SCANNED_ROW_WORK * rows_read
-            elif op == "count":
-                result, rows_read = _count(self.table, operation[RANGE], rev, rows_left)
-                rows_left -= rows_read
-            elif op == "delete_range":
-                result, deleted = self._delete_whole_range(rev, operation)
-                rows_left -= deleted
-            elif op == "get":
-                result = answer(self.table, operation, rev, clock_ms)
-            else:
-                result = self._apply_by_op[op](rev, operation)
+            result, rows = self._txn_step(rev, operation, rows_left)
+            rows_left -= rows
             if rows_left < 0:
                 raise TooLarge(
                     f"A transaction may look at {TXN_ROWS_MAX} keys in ranges, or return "
@@ -533,6 +411,41 @@ class StateMachine:
             results.append(result)
         outcome = b"true" if succeeded else b"false"
         return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (outcome, b",".join(results), rev)
+
+    def _txn_step(self, rev: int, operation: Command, rows_left: int) -> tuple[bytes, int]:
+        """Apply one operation of a txn. Returns its result, and what it counts against TXN_ROWS_MAX."""
+        op = operation[OP]
+        if op == "get":
+            return answer(self.table, operation, rev, self.clock.read_ms), 0
+        if op == "scan":
+            most = rows_left // SCANNED_ROW_WORK + 1
+            result, rows = scan_reply(self.table, operation[RANGE], rev, self.clock.read_ms, most)
+            return result, SCANNED_ROW_WORK * rows
+        if op == "count":
+            return count_reply(self.table, operation[RANGE], rev, rows_left)
+        if op == "delete_range":
+            return self._delete_whole_range(rev, operation)
+        return self._apply_by_op[op](rev, operation), 0
+
+    # --- elections and upgrades ---------------------------------------------------------------------------------
+
+    def _noop(self, rev: int, _: Command) -> bytes:
+        """A new leader logs this, to commit the entries of earlier terms (Raft §8)."""
+        return b'{"ok":true,"rev":%d}' % rev
+
+    def _level(self, rev: int, command: Command) -> bytes:
+        _, self._entry_level, inner = command
+        try:
+            return self._apply(rev, inner)
+        finally:
+            self._entry_level = 1
+
+    def _outcome(self, rev: int, command: Command) -> bytes:
+        """Apply an entry that a migration wrote. It lists the writes and the reply that the original command had under
+        an older version's rules (engine/migration.py)."""
+        _, writes, reply = command
+        self._batch(rev, ["batch", writes])
+        return str(reply).encode()
 
     # --- keys that expire ---------------------------------------------------------------------------------------
 
@@ -563,10 +476,6 @@ class StateMachine:
     def _owner(self) -> int:
         """The id of the user whose write is being applied, or 0. That user owns the sessions and leases it creates."""
         return 0 if self._user is None else self._user.id
-
-    @property
-    def _user_name(self) -> str:
-        return "" if self._user is None else self._user.name
 
     def lease_owner(self, user: int) -> int | None:
         """Whose leases `user` may see, renew and revoke: its own (the result is `user`), or everybody's (None) if it
@@ -716,180 +625,3 @@ def _quoted(key: str) -> str:
     """Quote `key` for an error message. This avoids `repr`, whose output depends on the version of Python: sessions
     store error messages, so they must be the same on every node."""
     return encode_string(key if len(key) <= 60 else key[:57] + "…").decode()
-
-
-# -------------------------------------------------------------- conditions
-
-
-class _ConditionReader:
-    """Reads the data that the conditions of one entry compare, and enforces the limits on how much they read.
-
-    It decodes each value only once. From the feature level LIMITS_LEVEL on, it also reads each range only once.
-    """
-
-    def __init__(self, level: int = 1) -> None:
-        self.bytes = 0
-        self._level = level
-        self._rows = 0
-        self._ranges: dict[tuple[str, str | None], tuple[int, int]] = {}
-        self._decoded: dict[str, Any] = {}
-
-    def decoded(self, key: str, row: Row) -> Any:
-        """The decoded value of `row`, the row of `key`. Raises TooLarge once the values examined so far exceed
-        COMPARED_BYTES_MAX."""
-        if key not in self._decoded:
-            self.bytes += len(row[VALUE])
-            if self.bytes > COMPARED_BYTES_MAX:
-                raise TooLarge(
-                    f"The values that these conditions compare have more than {COMPARED_BYTES_MAX} bytes; "
-                    "compare the keys' `rev` instead."
-                )
-            self._decoded[key] = decode_trusted(row[VALUE])
-        return self._decoded[key]
-
-    def of_range(self, table: ReadableTable, condition: dict[str, Any]) -> int:
-        """The number that a range `condition` tests: the count of keys, or their highest revision. Raises TooLarge once
-        the conditions have examined more than TXN_ROWS_MAX rows or COMPARED_BYTES_MAX bytes."""
-        bounds = condition["start"], condition["end"]
-        if bounds not in self._ranges or self._level < LIMITS_LEVEL:
-            self._ranges[bounds] = self._examine(table, *bounds)
-        count, newest = self._ranges[bounds]
-        return count if "count" in condition else newest
-
-    def _examine(self, table: ReadableTable, start: str, end: str | None) -> tuple[int, int]:
-        newest = 0
-        count = 0
-        for _, row in table.rows(start, end):
-            newest = max(newest, row[REV])
-            count += 1
-            self.bytes += len(row[VALUE])
-            if self._rows + count > TXN_ROWS_MAX or self.bytes > COMPARED_BYTES_MAX:
-                raise TooLarge(self._refusal())
-        self._rows += count
-        return count, newest
-
-    def _refusal(self) -> str:
-        keys = f"{TXN_ROWS_MAX} keys"
-        values = f"{COMPARED_BYTES_MAX} bytes of values"
-        if self._level < LIMITS_LEVEL:
-            return f"The ranges in these conditions have more than {keys}, or {values}; use smaller ones."
-        excess = values if self.bytes > COMPARED_BYTES_MAX else keys
-        return f"These conditions examine more than {excess}; use smaller ranges."
-
-
-def holds(table: ReadableTable, condition: dict[str, Any], values: _ConditionReader) -> bool:
-    """Whether a condition from state/commands.py holds in `table`.
-
-    An absent key has revision 0, version 0 and no value, so only `!=` holds for its value. `null` is a value. `<` and
-    `>` compare two numbers exactly, or two strings by code points. They don't hold between other values.
-
-    The `rev` of a range is the highest revision of its keys. A client can test `rev` and `count` together to make sure
-    that nothing in a range has changed: a put raises the `rev`, and a deletion without a put lowers the `count`.
-    """
-    compare = _COMPARE[condition["op"]]
-    if "start" in condition:
-        return compare(values.of_range(table, condition), condition["count" if "count" in condition else "rev"])
-    row = table.row(condition["key"])
-    if "rev" in condition:
-        return compare(0 if row is None else row[REV], condition["rev"])
-    if "version" in condition:
-        return compare(0 if row is None else row[VERSION], condition["version"])
-    if "exists" in condition:
-        return compare(row is not None, condition["exists"])
-    op = condition["op"]
-    wanted = condition["value"]
-    if row is None:
-        return bool(op == "!=")
-    if op in ("<", ">"):
-        held = values.decoded(condition["key"], row)
-        ordered = (type(held) is str and type(wanted) is str) or (_is_number(held) and _is_number(wanted))
-        return ordered and compare(held, wanted)
-    same = row[VALUE] == encode(wanted)
-    # Equal strings have equal bytes, but other values may not: `1` equals `1.0`.
-    if not same and type(wanted) is not str:
-        same = json_equal(values.decoded(condition["key"], row), wanted)
-    return same is (op == "=")
-
-
-def _is_number(value: Any) -> bool:
-    return type(value) is int or type(value) is float
-
-
-def json_equal(a: Any, b: Any) -> bool:
-    """Whether two decoded values are equal as JSON: `1` equals `1.0`, `true` does not equal `1`, and the order of an
-    object's names does not matter. Python compares an int with a float exactly."""
-    if _is_number(a):
-        return _is_number(b) and bool(a == b)
-    if type(a) is not type(b):
-        return False
-    if type(a) is list:
-        return len(a) == len(b) and all(map(json_equal, a, b))
-    if type(a) is dict:
-        return len(a) == len(b) and all(name in b and json_equal(value, b[name]) for name, value in a.items())
-    return bool(a == b)
-
-
-# ------------------------------------------------------------------- reads
-
-
-def answer(table: ReadableTable, command: Command, rev: int, clock_ms: ReadClock) -> bytes:
-    """The reply to a read from `commands.prepare_read`. `rev` is the last revision of `table`, and `clock_ms` is asked
-    only about keys that expire. Raises CorruptStore if a stored row is damaged."""
-    op = command[OP]
-    if op == "get":
-        return get_reply(command[KEY], table.row(command[KEY]), clock_ms)
-    if op == "count":
-        reply, _ = _count(table, command[RANGE], rev)
-        return reply
-    invariant(op == "scan", f"{op!r} is a read")
-    reply, _ = _scan(table, command[RANGE], rev, clock_ms)
-    return reply
-
-
-def get_reply(key: str, row: Row | None, clock_ms: ReadClock) -> bytes:
-    """The reply to a `get` of `key`, which has this `row`."""
-    name = encode_string(key)
-    if row is None:
-        return b'{"ok":true,"found":false,"key":%b,"value":null,"rev":0,"created":0,"version":0}' % name
-    value, rev, created, version, _, ends_ms = row
-    ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
-    end = b',"rev":%d,"created":%d,"version":%d%b}' % (rev, created, version, ttl)
-    # `join` allocates the exact size. Formatting with `%` allocates a quarter more at first, which fragments the heap
-    # if values are large.
-    return b"".join((b'{"ok":true,"found":true,"key":', name, b',"value":', value, end))
-
-
-def _count(table: ReadableTable, range: dict[str, Any], rev: int, most: int | None = None) -> tuple[bytes, int]:
-    """Answer a count. Returns the reply and the number of rows read, which is 0 for a count of all keys because the
-    table knows that total. If the range has more than `most` keys, both numbers may be too low."""
-    count = table.count(range["start"], range["end"], most)
-    rows_read = 0 if range["start"] == "" and range["end"] is None else count
-    return b'{"ok":true,"count":%d,"rev":%d}' % (count, rev), rows_read
-
-
-def _scan(
-    table: ReadableTable, range: dict[str, Any], rev: int, clock_ms: ReadClock, most: int = SCAN_LIMIT_MAX
-) -> tuple[bytes, int]:
-    """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
-    limit = min(range["limit"], most)
-    keys_only = range["keys_only"]
-    items: list[bytes] = []
-    size = 0
-    more = b"false"
-    for key, row in table.rows(range["start"], range["end"], range["reverse"]):
-        data, row_rev, created, version, _, ends_ms = row
-        value = b"" if keys_only else b'"value":%b,' % data
-        item = b'{"key":%b,%b"rev":%d,"created":%d,"version":%d%b}' % (
-            encode_string(key),
-            value,
-            row_rev,
-            created,
-            version,
-            ttl_field(ends_ms, clock_ms) if ends_ms else b"",
-        )
-        size += len(item)
-        if len(items) == limit or (items and size > SCAN_BYTES_MAX):
-            more = b"true"
-            break
-        items.append(item)
-    return b'{"ok":true,"items":[%b],"more":%b,"rev":%d}' % (b",".join(items), more, rev), len(items)

@@ -4,7 +4,7 @@ A right applies to all keys that begin with a prefix. `r` allows reading them, a
 is no right to write without reading, because replies to writes reveal versions and values. The right `admin` allows
 everything, and `metrics` allows only reading the metrics. These two are given for the empty prefix.
 
-`needs` lists the keys that a command touches. It examines the command (state/commands.py) and not the client's request,
+`needs` lists the keys that a command touches. It examines the command and not the client's request,
 because the command is what gets executed. So the check and the execution can't interpret a request differently.
 
 Invariants:
@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import Forbidden
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import KEY, OP, Command, is_sure_put
 from ddb.protocol.operations import OPERATIONS, Who
-from ddb.state.commands import INNER, KEY, OP, PLAIN_PUT_LENGTH, prefix_end
+from ddb.state.commands import prefix_end
 
 READ: Final = "r"
 WRITE: Final = "rw"
@@ -76,7 +76,7 @@ def needs(command: Command) -> Iterator[Range | str]:
             yield from _conditions(conditions)
             for part in (*then, *otherwise):
                 yield from needs(part)
-        case ["once", *_, inner]:
+        case ["once", *_, inner]:  # no other wrapper may stand inside of an `as`
             yield from needs(inner)
         case [op, *_] if op in OPERATIONS and OPERATIONS[op].who in _NEEDED:
             yield from _NEEDED[OPERATIONS[op].who]
@@ -114,10 +114,9 @@ class Rights:
     def check(self, command: Command) -> None:
         """Raise Forbidden if `command` is not allowed."""
         # Fast path: most commands get or put one key and are allowed, which can be checked without building ranges.
-        inner = command[INNER] if command[OP] == "once" else command
-        if inner[OP] == "get" and inner[KEY].startswith(self.readable):
+        if command[OP] == "get" and command[KEY].startswith(self.readable):
             return
-        if inner[OP] == "put" and len(inner) == PLAIN_PUT_LENGTH and inner[KEY].startswith(self.writable):
+        if is_sure_put(command) and command[KEY].startswith(self.writable):
             return
         self._check_needs(command)
 

@@ -70,11 +70,6 @@ class Table(ReadableTable, Protocol):
     digest: int
     """A checksum of all rows and system records (see DIGEST_MASK). The state machine keeps it up to date."""
 
-    recent: Rows
-    """The rows that changed recently, exposed as a fast path for puts. The state machine may replace a row in this dict
-    directly, instead of calling `row` and `put`. It must then report the change in size to `grown`. It never adds or
-    removes a key in this dict, and never moves a key's end earlier or gives it one."""
-
     cold: bool
     """Whether the last `prefetch`, or a read since then, needed rows that were not in memory. If so, the next
     `prefetch` is likely to save time."""
@@ -89,9 +84,6 @@ class Table(ReadableTable, Protocol):
 
     def remove(self, key: str, old: Row) -> None:
         """Remove `key`, whose current row is `old`."""
-
-    def grown(self, by_bytes: int) -> None:
-        """Record that the caller has replaced rows in `recent`, and that their values grew by `by_bytes` in total."""
 
     def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
         """Load the rows of `keys` together, because the caller is about to read them one by one. For the keys that are

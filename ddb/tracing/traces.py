@@ -20,7 +20,7 @@ from ddb.errors import BadRequest, DdbError
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
 from ddb.net.streams import Event, Stream
-from ddb.protocol.messages import Command
+from ddb.protocol.grammar import Command
 from ddb.replica.replica_state import ReplicaState
 from ddb.tracing import faults
 from ddb.tracing.recorder import Recorder

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from ddb import aio, errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
-from ddb.state import kv
+from ddb.state import queries
 from ddb.tools.verify.hostile_values import STRINGS
 from tests.support.proving import examples, size
 from tests.support.simulated_tests import Observed, simulated
@@ -155,12 +155,12 @@ async def test_an_item_that_was_put_back_shortly_before_its_claim_is_finished(si
     assert not await queue.size()
 
 
-@pytest.mark.parametrize(("busy", "page_bytes"), [(1, kv.SCAN_BYTES_MAX), (3, kv.SCAN_BYTES_MAX), (3, 0)])
+@pytest.mark.parametrize(("busy", "page_bytes"), [(1, queries.SCAN_BYTES_MAX), (3, queries.SCAN_BYTES_MAX), (3, 0)])
 @simulated()
 async def test_a_queue_keeps_its_order_and_priorities_while_others_work(
     sim: Observed, busy: int, page_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kv, "SCAN_BYTES_MAX", page_bytes)  # with 0, each item fills a page, as large ones do
+    monkeypatch.setattr(queries, "SCAN_BYTES_MAX", page_bytes)  # with 0, each item fills a page, as large ones do
     queue = sim.connect().queue("q")
     await queue.put_all(range(8))
     async with contextlib.AsyncExitStack() as workers:

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ddb.cluster.upgrades import LEVELS
+from ddb.protocol.grammar import LEVELS
 from ddb.state.history import LOOKED_AT_MAX
 from tests.support.alone import memory_bytes
 from tests.support.harness import NodeServer, RegistryServer, wait

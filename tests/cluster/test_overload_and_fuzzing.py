@@ -25,7 +25,7 @@ from typing import Any
 
 import pytest
 
-from ddb.cluster.upgrades import LEVELS
+from ddb.protocol.grammar import LEVELS
 from tests.support.alone import (
     cpu_s,
     forget_memory_peak,

@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from ddb import connect
-from ddb.cluster.upgrades import LEVELS
 from ddb.errors import OutcomeUnknown, StartupError, Unauthorized
+from ddb.protocol.grammar import LEVELS
 from ddb.security.certificates import Authority, Key
 from ddb.security.credentials import Credentials
 from ddb.security.joining import ask, own_certificate

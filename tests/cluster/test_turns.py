@@ -21,7 +21,6 @@ from ddb.net.limits import Limits
 from ddb.protocol.codec import decode_batch, encode_batch, encode_message
 from ddb.protocol.messages import ElectionRequest, Forward, ForwardReply, Role
 from ddb.replica.writes import _ForwardedGroup
-from ddb.state import kv
 from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable
@@ -197,7 +196,7 @@ def test_conditions_decode_a_value_once_and_not_too_many_bytes() -> None:
     assert apply(op="txn", **{"if": [{"key": "k00000", "value": [1]}] * 10_000})["succeeded"] is False
     assert apply(op="txn", **{"if": [{"key": "k00000", "value": [1], "op": "!="}] * 10_000})["succeeded"] is True
     assert time.thread_time() - started < 2.0  # each by itself would take a minute
-    with mock.patch.object(kv, "COMPARED_BYTES_MAX", 300_000):
+    with mock.patch("ddb.state.conditions.COMPARED_BYTES_MAX", 300_000):
         unequal = [{"key": f"k0000{number}", "value": [1], "op": "!="} for number in range(3)]
         assert apply(op="txn", **{"if": unequal[:1]})["succeeded"] is True
         assert apply(op="txn", **{"if": unequal})["error"] == "too_large"

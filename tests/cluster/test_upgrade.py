@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from ddb import __version__
-from ddb.cluster.upgrades import LEVELS
+from ddb.protocol.grammar import LEVELS
 from ddb.tools.verify.hostile_values import marked
 from tests.support import releases
 from tests.support.harness import Cluster, NodeServer, wait

@@ -19,7 +19,7 @@ CLUSTER: list[Mutant] = [
         "a condition is not looked at",
         "a put is done whether its conditions hold or not",
         KV + "_put",
-        'if not self._all_hold(options.get("if", ())):',
+        'if not self._all_hold(options["if"]):',
         "if False:",
         claim="state/test_kv.py::test_a_put_whose_condition_fails_returns_the_present_value",
     ),

@@ -207,9 +207,9 @@ LEASES: list[Mutant] = [
     mutant(
         "a plain put does not detach",
         "a key that was put without a lease is deleted with its old lease",
-        MACHINE + "_run",
-        "if was_leased:",
-        "if False:",
+        MACHINE + "_put",
+        "if lease or key in self.leases.of:",
+        "if lease:",
         claim="state/test_leases.py::test_a_put_says_to_which_lease_a_key_belongs",
     ),
     mutant(

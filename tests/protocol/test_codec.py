@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from ddb import wire
 from ddb.errors import BadRequest
 from ddb.protocol import codec
+from ddb.protocol.grammar import Command
 from ddb.protocol.messages import (
     NOOP,
     Append,
@@ -23,7 +24,6 @@ from ddb.protocol.messages import (
     Batch,
     Call,
     CallReply,
-    Command,
     Configuration,
     DiskFull,
     ElectionReply,

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ddb.errors import Forbidden
+from ddb.protocol.grammar import LEVELS
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Ordering, Retry, Who, properties
 from ddb.state.commands import WRITES
 from ddb.state.rights import Rights
@@ -56,28 +57,42 @@ def test_an_operation_that_is_not_declared_is_never_repeated_nor_allowed() -> No
 
 
 @pytest.mark.slow
-def test_an_operation_is_added_as_contributing_says(tmp_path: Path) -> None:
+def test_an_operation_and_a_write_are_added_as_contributing_says(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "ddb", tmp_path / "ddb")
     guide = (REPOSITORY / "CONTRIBUTING.md").read_text(encoding="utf-8")
-    changes = re.findall(r"```diff\n    (.*\n)   \+(.*\n)", guide)
-    for name, (context, added) in zip(("protocol/operations.py", "service/handlers.py"), changes, strict=True):
-        file = tmp_path / "ddb" / name
-        source = file.read_text(encoding="utf-8")
+    steps = re.findall(r"\n\d\. [^`]*`(ddb/\S+)`(?s:.*?)```diff\n    (.*\n)((?:   \+.*\n)+)", guide)
+    level = LEVELS[-1] + 1
+    raised = (
+        "ddb/protocol/grammar.py",
+        f"LEVELS: Final = {LEVELS}\n",
+        f"LEVELS = 1, {level}\nTOGGLE_LEVEL = {level}\n",
+    )
+    for name, context, added in [*steps, raised]:
+        source = (tmp_path / name).read_text(encoding="utf-8")
         assert source.count(context) == 1
-        file.write_text(source.replace(context, context + added), encoding="utf-8")
+        added = re.sub(r"(?m)^   \+", "", added)
+        (tmp_path / name).write_text(source.replace(context, context + added), encoding="utf-8")
     program = """if True:
         from tests.support.secured import Talk, add_user, secured
         from tests.support.simulated import Simulated
+        from ddb.cluster import founding
+        founding.LEVELS = 1, founding.LEVELS[-1] - 1
         with secured():
-            one = Simulated(1)
+            one = Simulated(3)
             one.settle()
-            add_user(one, "bob", {"a": "r"})
+            add_user(one, "bob", {"a": "rw"})
             print(Talk(one, one.leader, "bob").ask(op="uptime")["seconds"] > 0)
             print(Talk(one, one.leader, "").ask(op="uptime")["error"])
+            bob = Talk(one, one.followers[0], "bob")
+            print("ddb upgrade" in bob.ask(op="toggle", key="a")["message"])
+            Talk(one, one.leader, None).ask(op="upgrade")
+            client = bob.ask(op="session_open")["client"]
+            print(*(bob.ask(op="toggle", key="a", client=client, seq=seq)["value"] for seq in (1, 1, 2)))
+            print(bob.ask(op="toggle", key="b")["error"])
     """
     command = [sys.executable, "-c", program]  # which finds the ddb in its directory first
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120)
-    assert done.stdout.split() == ["True", "unauthorized"], done.stderr
+    assert done.stdout.split() == ["True", "unauthorized", "True", "True", "True", "False", "forbidden"], done.stderr
 
 
 @pytest.mark.parametrize("who", [Who.ADMINISTRATORS, Who.MONITORS, Who.WRITERS, Who.USERS], ids=str)

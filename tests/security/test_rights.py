@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from ddb import wire
 from ddb.errors import DdbError, Forbidden
 from ddb.protocol import codec
-from ddb.protocol.messages import Batch, Command
+from ddb.protocol.grammar import Command
+from ddb.protocol.messages import Batch
 from ddb.state.commands import WRITES, prepare
 from ddb.state.kv import StateMachine
 from ddb.state.rights import Range, Rights, needs
@@ -55,7 +56,6 @@ class Touched(MemoryTable):
 
     def __init__(self) -> None:
         super().__init__()
-        self.recent = {}
         self.read: set[str] = set()
         self.written: set[str] = set()
 
@@ -158,10 +158,10 @@ def test_the_plain_puts_of_users_have_the_same_effect_on_the_fast_path(later: li
         changes = []
         machine.on_changes = lambda _, more: changes.extend(more)
         replies = machine.apply_batch(Batch(1, len(commands), 1, b"", commands=commands))
-        return replies, changes, table.recent, table.digest, machine.leases.of
+        return replies, changes, list(table.rows()), table.digest, machine.leases.of
 
     fast = outcome()
-    with mock.patch.object(StateMachine, "_unwrap_plain_put", return_value=None):
+    with mock.patch.object(StateMachine, "_put_if_admitted", return_value=None):
         assert outcome() == fast
 
 

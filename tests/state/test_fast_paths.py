@@ -32,7 +32,7 @@ def test_puts_in_sessions_have_the_same_effect_on_the_fast_path(seed: int, monke
         first = fast.machine.applied + 1
         slow.restore()
         slow.machine.on_changes = lambda _, changes: slow_changes.extend(changes)
-        monkeypatch.setattr(slow.machine, "_unwrap_plain_put", lambda command: None)
+        monkeypatch.setattr(slow.machine, "_apply_entry", slow.machine._apply)
         expected = [slow.machine.apply_batch(encode_batch(first + n, 1, 0, [one]))[0] for n, one in enumerate(entries)]
         assert fast.machine.apply_batch(encode_batch(first, 1, 0, entries, commands)) == expected
         assert fast.table.system_records.by_name == slow.table.system_records.by_name
@@ -52,6 +52,10 @@ def test_puts_in_sessions_have_the_same_effect_on_the_fast_path(seed: int, monke
             request["after"] = [rng.choice([*owners, 999]), rng.randint(1, highest)]
         if rng.random() < 0.1:
             request["lease"] = lease
+        elif rng.random() < 0.2:
+            request["ttl"] = rng.choice([0.5, 60])
+        if rng.random() < 0.2:
+            del request["client"], request["seq"]
         return request, owners.get(client, 0) if rng.random() < 0.9 else rng.choice([0, user, 999])
 
     for highest in range(10, 400, 10):

@@ -21,7 +21,8 @@ from ddb.service.watchers import prepare_watch
 from ddb.state import commands, history
 from ddb.state.commands import prepare_read
 from ddb.state.history import CHANGE_BYTES, History, Record, prepare_history
-from ddb.state.kv import StateMachine, answer
+from ddb.state.kv import StateMachine
+from ddb.state.queries import answer
 from ddb.state.table import Row
 from ddb.storage import sqlite_history, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint

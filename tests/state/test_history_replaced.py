@@ -9,8 +9,9 @@ import pytest
 from ddb.config import CheckpointPolicy
 from ddb.errors import Compacted, TooLarge
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.grammar import timed
 from ddb.state import history
-from ddb.state.commands import prepare, timed
+from ddb.state.commands import prepare
 from ddb.state.history import History, prepare_history
 from ddb.state.kv import StateMachine
 from ddb.store import Store

@@ -12,11 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb.errors import BadRequest, CorruptStore, InvariantError, TooLarge
+from ddb.protocol import grammar
 from ddb.protocol.codec import decode_batch
+from ddb.protocol.grammar import written_keys
 from ddb.protocol.messages import Batch, Configuration
-from ddb.state import commands, kv
-from ddb.state.commands import prefix_end, prepare, prepare_read, written_keys
-from ddb.state.kv import StateMachine, holds
+from ddb.state import commands, kv, queries
+from ddb.state.commands import prefix_end, prepare, prepare_read
+from ddb.state.conditions import ConditionReader, holds
+from ddb.state.kv import StateMachine
 from ddb.state.table import checksum
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.wire import decode, encode
@@ -31,7 +34,7 @@ def db() -> Database:
 
 
 def error_of(request: dict[str, Any], kind: type[BadRequest] | type[TooLarge] = BadRequest) -> str:
-    judge = prepare_read if request.get("op") in list(commands.READS) else prepare
+    judge = prepare_read if request.get("op") in list(grammar.READS) else prepare
     with pytest.raises(kind) as caught:
         judge(request)
     return caught.value.message
@@ -521,7 +524,7 @@ def test_conditions_on_a_key_that_is_there_and_one_that_is_not(
     for value in (1, 2, 3):
         db("put", "third", value=value)
     for key, expected in (("absent", on_absent), ("third", on_third_version)):
-        assert holds(db.table, {"op": "=", **condition, "key": key}, kv._ConditionReader()) is expected
+        assert holds(db.table, {"op": "=", **condition, "key": key}, ConditionReader()) is expected
 
 
 @pytest.mark.parametrize(
@@ -570,15 +573,15 @@ def test_a_misspelt_field_within_a_request_is_refused(db: Database) -> None:
 @pytest.mark.parametrize(
     ("request_", "least"),
     [
-        ({"op": "put", "key": "k", "value": 1, "if": {"prefix": "a", "count": 1}}, commands.RANGE_COST),
-        ({"op": "delete", "key": "k", "if": [{"rev": 1}, {"prefix": "a", "count": 1}]}, commands.RANGE_COST),
-        ({"op": "txn", "if": {"prefix": "a", "count": 1}}, commands.RANGE_COST),
+        ({"op": "put", "key": "k", "value": 1, "if": {"prefix": "a", "count": 1}}, grammar.RANGE_COST),
+        ({"op": "delete", "key": "k", "if": [{"rev": 1}, {"prefix": "a", "count": 1}]}, grammar.RANGE_COST),
+        ({"op": "txn", "if": {"prefix": "a", "count": 1}}, grammar.RANGE_COST),
         ({"op": "put", "key": "k", "value": 1, "lease": 1}, 1),
     ],
 )
 def test_what_takes_long_to_apply_shares_its_batch_with_few_others(request_: dict[str, Any], least: int) -> None:
     for user in (0, 7):
-        assert least <= commands.cost(prepare(request_, user)[1]) <= least + 3
+        assert least <= grammar.cost(prepare(request_, user)[1]) <= least + 3
 
 
 def test_the_conditions_of_one_batch_compare_only_so_much(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -686,7 +689,7 @@ def test_a_scan_can_be_continued(db: Database) -> None:
 
 
 def test_a_scan_stops_before_its_reply_is_huge(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kv, "SCAN_BYTES_MAX", 1000)
+    monkeypatch.setattr(queries, "SCAN_BYTES_MAX", 1000)
     for i in range(5):
         db("put", f"k{i}", value="x" * 300)
     reply = db("scan")

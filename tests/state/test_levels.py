@@ -11,8 +11,10 @@ from hypothesis import strategies as st
 
 from ddb.errors import TooLarge
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.grammar import at_level
 from ddb.state import kv, sessions
-from ddb.state.commands import at_level, prepare, well_formed
+from ddb.state.commands import prepare, well_formed
+from ddb.state.conditions import COMPARED_BYTES_MAX
 from ddb.wire import decode, decode_trusted
 from tests.support.proving import examples
 from tests.support.state_machines import MemoryMachine, whole_digest
@@ -95,7 +97,7 @@ def test_an_entry_without_a_level_keeps_the_rules_and_the_words_of_5_0_0(db: Lev
         "The reply has 50059 bytes, where a session keeps 32768, so nothing was done; "
         "read less in the transaction, or write without `client` and `seq`."
     )
-    db.ask("put", key="r/", value="x" * (kv.COMPARED_BYTES_MAX // 2))
+    db.ask("put", key="r/", value="x" * (COMPARED_BYTES_MAX // 2))
     assert db.ask("txn", **unchanged("r/", 1))["message"] == (
         "The ranges in these conditions have more than 20000 keys, or 16777216 bytes of values; use smaller ones."
     )

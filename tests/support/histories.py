@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ddb.state import commands, kv
+from ddb.protocol.grammar import READS
+from ddb.state import commands, kv, queries
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tools.verify.history import Operation, Outcome
 from tests.support.state_machines import batch_of
@@ -52,8 +53,8 @@ class Database:
         self.machine = kv.StateMachine(self.table)
 
     def __call__(self, request: Request) -> dict[str, Any]:
-        if request["op"] in commands.READS:
-            reply = kv.answer(self.table, commands.prepare_read(request), self.machine.applied, lambda: 0)
+        if request["op"] in READS:
+            reply = queries.answer(self.table, commands.prepare_read(request), self.machine.applied, lambda: 0)
         else:
             (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
         found = dict(json.loads(reply))
@@ -190,7 +191,7 @@ def spoil(chance: random.Random, history: Sequence[Operation]) -> list[Operation
 def brute_force(history: Sequence[Operation]) -> bool:
     """Whether the real machine, in any order that the times allow, answers what was told, revisions aside."""
     done = [operation for operation in history if operation.outcome is Outcome.DONE]
-    unknown = [o for o in history if o.outcome is Outcome.UNKNOWN and o.request["op"] not in commands.READS]
+    unknown = [o for o in history if o.outcome is Outcome.UNKNOWN and o.request["op"] not in READS]
     return any(
         _order_exists([*done, *some], frozenset(), ())
         for count in range(len(unknown) + 1)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ddb.cluster.upgrades import LEVELS
 from ddb.engine.lease_expiry import LeaseExpiry
+from ddb.protocol.grammar import LEVELS
 from tests.support.replica_cluster import Asked, ReplicaCluster
 
 

@@ -3,12 +3,16 @@ first and the last feature level that it knows."""
 
 from __future__ import annotations
 
+import sys
+
 from ddb import node
-from ddb.cluster import upgrades
+from ddb.protocol.grammar import LEVELS
 
 
 def main(arguments: list[str]) -> int:
     """See `ddb.node.main`."""
     *arguments, first, last = arguments
-    upgrades.LEVELS = int(first), int(last)  # type: ignore[misc]
+    for name, module in list(sys.modules.items()):
+        if name.startswith("ddb.") and vars(module).get("LEVELS") is LEVELS:
+            module.LEVELS = int(first), int(last)
     return node.main(arguments)

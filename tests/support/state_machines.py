@@ -7,10 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.grammar import READS
 from ddb.protocol.messages import Batch
-from ddb.state import commands
 from ddb.state.commands import prepare, prepare_read
-from ddb.state.kv import StateMachine, answer
+from ddb.state.kv import StateMachine
+from ddb.state.queries import answer
 from ddb.state.system_records import SystemRecords, record_checksum
 from ddb.state.table import DIGEST_MASK, Row
 from ddb.store import Store
@@ -38,7 +39,7 @@ class Database:
 
     def __call__(self, op: str, key: str | None = None, **fields: Any) -> dict[str, Any]:
         request = {"op": op, **fields} if key is None else {"op": op, "key": key, **fields}
-        if op in commands.READS:
+        if op in READS:
             return decode(answer(self.table, prepare_read(request), self.machine.applied, self.machine.clock.read_ms))
         (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
         return decode(reply)

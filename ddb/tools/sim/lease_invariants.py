@@ -23,7 +23,8 @@ from ddb import wire
 from ddb.errors import CorruptStore
 from ddb.node import Node
 from ddb.protocol.codec import decode_batch
-from ddb.protocol.messages import Batch, Command
+from ddb.protocol.grammar import Command
+from ddb.protocol.messages import Batch
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.host import Host
 from ddb.tools.sim.invariants import Violation

@@ -10,17 +10,17 @@ from ddb.state.table import Row, Rows
 
 
 class MemoryTable:
-    """A `Table` that is kept in a dict, with a sorted list of the keys for scans. All rows are in `recent`."""
+    """A `Table` that is kept in a dict, with a sorted list of the keys for scans."""
 
     def __init__(self) -> None:
         self.digest = 0
         self.system_records = SystemRecords()
         self.cold = False
-        self.recent: Rows = {}
+        self._rows: Rows = {}
         self._order: list[str] = []
 
     def row(self, key: str) -> Row | None:
-        return self.recent.get(key)
+        return self._rows.get(key)
 
     header = row
 
@@ -30,20 +30,17 @@ class MemoryTable:
     def put(self, key: str, row: Row, old: Row | None) -> None:
         if old is None:
             insort(self._order, key)
-        self.recent[key] = row
+        self._rows[key] = row
 
     def remove(self, key: str, old: Row) -> None:
-        del self.recent[key]
+        del self._rows[key]
         del self._order[bisect_left(self._order, key)]
-
-    def grown(self, by_bytes: int) -> None:
-        pass
 
     def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
         keys = self._order[self._slice(start, end)]
         if reverse:
             keys.reverse()
-        return ((key, row) for key in keys if (row := self.recent[key]) is not None)
+        return ((key, row) for key in keys if (row := self._rows[key]) is not None)
 
     def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
         return len(self._order[self._slice(start, end)])
