@@ -4,6 +4,7 @@ effects."""
 from __future__ import annotations
 
 import ast
+import pkgutil
 import re
 import sys
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ import pytest
 
 import ddb
 from tests.support.processes import REPOSITORY
+from tests.support.simulated import Simulated
 
 PACKAGE = REPOSITORY / "ddb"
 FILES = sorted(PACKAGE.rglob("*.py"))
@@ -273,6 +275,25 @@ def test_the_files_that_the_documentation_names_exist() -> None:
     for document in [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *(REPOSITORY / "docs").glob("*.md")]:
         for name in re.findall(r"`([\w./*-]+\.py)`", document.read_text(encoding="utf-8")):
             assert [*REPOSITORY.glob(name), *PACKAGE.glob(name)], f"{document.name} names {name}"
+
+
+def test_a_put_passes_the_functions_that_the_documentation_names_in_their_order() -> None:
+    text = (REPOSITORY / "docs" / "architecture.md").read_text(encoding="utf-8")
+    _, *rows = text.split("| step | file | functions |\n")[1].partition("\n\n")[0].splitlines()
+    cluster, called = Simulated(), []
+    cluster.settle()
+    sys.setprofile(lambda frame, event, _: event == "call" and called.append(frame.f_code))
+    try:
+        cluster.put(cluster.leader)
+    finally:
+        sys.setprofile(None)
+    later = iter(called)
+    assert rows
+    for file, *names in (re.findall("`(.+?)`", row) for row in rows):
+        for name in names:
+            function = pkgutil.resolve_name(f"ddb.{file.removesuffix('.py').replace('/', '.')}:{name}")
+            is_simulated = name.startswith(("ClientConnection.", "Disk."))
+            assert is_simulated or function.__code__ in later, name
 
 
 def test_the_files_that_comments_name_exist() -> None:
